@@ -1,4 +1,5 @@
-"""The name server: tells clients which address leads which broker group. Stateless but for its key-value settings.
+"""The name server, which gives clients the addresses of each replica group and its leader.
 
-`route_info.py` is the core, `processor.py` maps request codes to it, `server.py` runs it.
+It is stateless except for its key-value settings. `route_info.py` is the core, `processor.py` maps request codes to it,
+and `server.py` runs it.
 """

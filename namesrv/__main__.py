@@ -1,6 +1,6 @@
-"""`python -m namesrv [-p PORT] [-c namesrv.conf]`: a name server process.
+"""The name server process: `python -m namesrv [-p PORT] [-c namesrv.conf]`.
 
-Exit status 0 after SIGTERM or SIGINT, 1 when it could not start (one line says why), 2 for wrong usage.
+The exit status is 0 after SIGTERM or SIGINT, 1 if it cannot start (with a one-line reason), and 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ def _port(text: str) -> int:
 
 def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="trimq-namesrv", description="trimq's name server.")
-    parser.add_argument("-p", "--port", type=_port, help="listen port (default 9876, or listenPort of the file)")
+    parser.add_argument(
+        "-p", "--port", type=_port, help="listen port (default: listenPort in the configuration file, or 9876)"
+    )
     parser.add_argument("-c", "--config", type=Path, metavar="FILE", help="namesrv.conf with RocketMQ's keys")
     parser.add_argument("--log-level", default="INFO", choices=["DEBUG", "INFO", "WARNING", "ERROR"])
     parser.add_argument("--version", action="version", version=f"trimq {full_version()}")
@@ -46,13 +48,13 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 async def _run(config: NamesrvConfig, kv: KVFile) -> None:
-    """Serve until a signal comes. Signals are watched from the start, so an early one is not lost."""
+    """Serve until a signal arrives. The handlers are installed first, so an early signal is not lost."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
 
             async def stop_on_signal() -> None:
                 async for number in signals:
-                    log.info("name server stops", extra={"signal": signal.Signals(number).name})
+                    log.info("name server is stopping", extra={"signal": signal.Signals(number).name})
                     nursery.cancel_scope.cancel()
 
             nursery.start_soon(stop_on_signal)
@@ -61,7 +63,7 @@ async def _run(config: NamesrvConfig, kv: KVFile) -> None:
 
 
 def explain(error: BaseException, config: NamesrvConfig) -> str:
-    """One line that says what to do."""
+    """Return a one-line description of a startup error and its remedy."""
     tls_files = config.tls_server_cert_path, config.tls_server_key_path, config.tls_server_trust_cert_path
     if isinstance(error, OSError) and error.filename in tls_files:
         return f"TLS: cannot read {error.filename}: {error.strerror}"
@@ -73,14 +75,17 @@ def explain(error: BaseException, config: NamesrvConfig) -> str:
             " Behind NAT, set bindAddress=0.0.0.0"
         )
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-        return f"port {config.listen_port} is in use: stop what listens there, or choose another with -p or listenPort"
+        return (
+            f"port {config.listen_port} is in use: stop the process that listens on it, or choose another with -p or "
+            "listenPort"
+        )
     if isinstance(error, OSError) and error.errno == errno.EACCES and error.filename is None:
         return f"cannot listen on {config.bind_address}:{config.listen_port}: {error.strerror}"
     return f"cannot use {config.kv_config_path}: {error}. Correct or remove it, or set kvConfigPath"
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """The console script `trimq-namesrv`."""
+    """Entry point of `trimq-namesrv`."""
     arguments = _arguments(argv)
     setup(arguments.log_level)
     try:
@@ -96,7 +101,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         trio.run(_run, config, KVFile(Path(config.kv_config_path).expanduser()))
     except* (OSError, ValueError) as group:
         why = explain(first_cause(group), config)
-    if why:  # not above: early versions of Python 3.11 put what `except*` raises into a group
+    if why:  # not inside `except*`, where early releases of Python 3.11 would wrap SystemExit in a group
         sys.exit(f"namesrv: {why}")
 
 

@@ -1,15 +1,15 @@
-"""The name server's settings: RocketMQ's own keys, in a `.conf`/`.properties` file or TOML.
+"""The name server's settings, which use RocketMQ's keys, in a `.conf`, `.properties` or TOML file.
 
-A bad value stops the start with key, value and allowed range. A key that we do not have (RocketMQ's thread counts, or
-a typing mistake) is reported once by name: sample files start unchanged, and a mistake does not stay unnoticed.
+An invalid value stops startup with the key, the value and the allowed range. An unknown key (RocketMQ's thread counts,
+or a typo) is reported once by name, so that RocketMQ's sample files work unchanged and mistakes are still noticed.
 
-Which addresses a client is told: a broker registers one, and clients of some networks reach it by another.
+A broker registers one address, but clients in some networks may reach it at another. `addressesByNetwork` lists these
+mappings. Responses that contain broker addresses are rewritten for the requesting client. They also list the
+replacements (`advertised`), because brokers refer to their leader by its registered address.
 
-`addressesByNetwork` lists these. Answers that name brokers are rewritten for the client that asks, and say what was
-replaced (`advertised`), since brokers name their leader by the registered address.
-
-Where all brokers are on the name server's host, answers also say by which address it was reached (`reachedAt`). A
-client that dialled another one has come through a port mapping, and may find the brokers the same way.
+If all brokers are on the name server's host, responses also contain the address at which the name server was reached
+(`reachedAt`). A client that dialled a different address came through a port mapping, and may reach the brokers in the
+same way.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Rule(NamedTuple):
 def _read(text: str) -> Rule:
     found = _RULE.fullmatch(text)
     if found is None or not all(0 < int(each.rpartition(":")[2]) < 65536 for each in found.group(1, 2)):
-        raise Unclear(f"{text!r} is no rule")
+        raise Unclear(f"{text!r} is not a valid rule")
     try:
         return Rule(found[1], found[2], ip_network(found[3]))
     except ValueError as error:
@@ -63,7 +63,7 @@ RULES: Final = Parser(
 
 
 def for_client(response: bytes, rules: Sequence[Rule], peer: str, local: str, brokers: Iterable[str]) -> bytes:
-    """The answer for the client at `peer`, which reached us at `local`. `brokers`: all registered addresses."""
+    """Adapt a response for the client at `peer`, which connected to `local`. `brokers` are all registered addresses."""
     reported = _replaced(rules, peer) if rules else {}
     here = host_of(local)
     if reported:
@@ -79,7 +79,7 @@ def for_client(response: bytes, rules: Sequence[Rule], peer: str, local: str, br
 
 
 def _replaced(rules: Sequence[Rule], peer: str) -> dict[str, str]:
-    """Of several rules for one broker, that of the smallest network counts."""
+    """Return the address replacements for a client. Of several rules for a broker, the smallest network wins."""
     try:
         client = ip_address(host_of(peer))
     except ValueError:
@@ -90,43 +90,43 @@ def _replaced(rules: Sequence[Rule], peer: str) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamesrvConfig:
-    """Defaults are RocketMQ's."""
+    """The name server's settings. The defaults are RocketMQ's."""
 
     listen_port: int = 9876
-    """0 takes a free one."""
+    """0 selects a free port."""
     bind_address: str = "0.0.0.0"  # noqa: S104  (a server for a network)
     kv_config_path: str = "~/namesrv/kvConfig.json"
     order_message_enable: bool = False
-    """Routes carry `orderTopicConf` from the key-value settings."""
+    """Whether routes include `orderTopicConf` from the key-value settings."""
     return_order_topic_config_to_broker: bool = True
     enable_all_topic_list: bool = True
-    """Answer 206; off: "disable"."""
+    """Whether to serve code 206. If not, the response is the error "disable"."""
     enable_topic_list: bool = True
-    """Answer 224, 304, 311-313."""
+    """Whether to serve codes 224, 304 and 311-313."""
     scan_not_active_broker_interval: int = 5000
-    """Milliseconds between two looks for brokers that fell silent."""
+    """Milliseconds between scans for brokers whose heartbeat has timed out."""
     admin_allow_from: str = ""
-    """Addresses and networks (`10.0.0.7;10.1.0.0/16`), besides this machine, that may change what clients are told."""
+    """Addresses and networks (`10.0.0.7;10.1.0.0/16`), besides this machine, that may send administrative requests."""
     proxy_protocol_from: tuple[str, ...] = ()
-    """Load balancers, whose connections begin with a PROXY header."""
+    """Load balancers, whose connections start with a PROXY header."""
     addresses_by_network: tuple[Rule, ...] = ()
-    """What clients of some networks are told instead of a broker's registered address. A trimq extension."""
+    """Addresses that replace a broker's registered one for clients in given networks. A trimq extension."""
     namespace_isolation_enable: bool = False
-    """Look the topics of a gRPC client's namespace up as `NAMESPACE%NAME`."""
+    """Whether topics in a gRPC client's namespace are looked up as `NAMESPACE%NAME`."""
     web_socket_enable: bool = True
-    """The WebSocket gateway on listenPort + 4, where browsers ask for routes. A trimq extension, as the next one."""
+    """Whether to serve routes to browsers on listenPort + 4. A trimq extension, like the next setting."""
     web_socket_allowed_origins: tuple[str, ...] = ()
-    """Web pages that may connect, besides those that this very address serves: `http://host:port;...` or `*`."""
+    """Origins that may connect, in addition to this server's own: `http://host:port;...` or `*`."""
     inner_client_authentication_credentials: Credentials | None = None
-    """Brokers have to sign with it, or they are not registered."""
+    """The credentials with which brokers must sign their requests in order to register."""
     tls_server_mode: str = "permissive"
     """`disabled`, `permissive`, or `enforcing`."""
     tls_server_cert_path: str = ""
     tls_server_key_path: str = ""
     tls_server_trust_cert_path: str = ""
-    """Clients need a certificate that this authority signed."""
+    """The certificate authority that must have signed clients' certificates."""
     delete_topic_with_broker_registration: bool = False
-    """Every broker's topic table is whole: what is missing from it is gone. Ours say so themselves."""
+    """Whether every registered topic table counts as complete. trimq's brokers mark complete tables themselves."""
 
     @property
     def tls(self) -> ServerTls | None:
@@ -142,7 +142,7 @@ class NamesrvConfig:
 
     @property
     def client_port_tls(self) -> ServerTls | None:
-        """TLS for clients: without a configured certificate, with a generated one."""
+        """TLS for the client port. It uses a self-signed certificate if none is configured."""
         return None if self.tls_server_mode == "disabled" else self.tls or SelfSignedTls()
 
 
@@ -182,7 +182,7 @@ assert _PARSERS.keys() == set(KEYS.values())
 
 
 def parse(content: str, base: NamesrvConfig | None = None) -> tuple[NamesrvConfig, list[str]]:
-    """Read a file's text; returns the settings and what its operator should be told once. Raises `ConfigError`."""
+    """Parse a file's text, and return the settings and the notices to log. Raises `ConfigError`."""
     return _parsed(read_properties(content), base)
 
 
@@ -211,9 +211,9 @@ def _parsed(settings: Settings, base: NamesrvConfig | None) -> tuple[NamesrvConf
 def read(
     path: Path, base: NamesrvConfig | None = None, *, environment: Mapping[str, str] | None = None
 ) -> tuple[NamesrvConfig, list[str]]:
-    """As `parse`, from a file, which may be TOML; the error names the file.
+    """Like `parse`, but read a file, which may be TOML. Errors include the file's name.
 
-    With an `environment`, kvConfigPath is the file itself: `~` and variables are replaced.
+    If `environment` is given, `~` and variables in kvConfigPath are expanded.
     """
     settings = Settings()
     try:
@@ -229,7 +229,7 @@ def read(
 
 
 def to_properties(config: NamesrvConfig) -> str:
-    """The settings as text, as `getNamesrvConfig` shows them."""
+    """Format the settings as `getNamesrvConfig` shows them."""
     lines = []
     for key, field in sorted(KEYS.items()):
         value = getattr(config, field)

@@ -1,8 +1,8 @@
-"""Key-value settings (codes 100-102, 219): the only thing that a name server keeps on disk.
+"""Key-value settings (codes 100-102, 219), the only state that a name server keeps on disk.
 
-`KVConfig` is a pure table; `KVFile` writes it. A change is answered when it is on the disk: the file is written under
-another name, synced, renamed, and its directory synced, so that a crash leaves the old or the new one. The format is
-RocketMQ's `kvConfig.json`, `{"configTable":{namespace:{key:value}}}`.
+`KVConfig` is the table and `KVFile` persists it. A change is acknowledged once it is durable: the file is written under
+a temporary name, synced and renamed, and its directory is synced, so a crash leaves either the old or the new file. The
+format is RocketMQ's `kvConfig.json`, `{"configTable":{namespace:{key:value}}}`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ORDER_TOPIC_CONFIG = "ORDER_TOPIC_CONFIG"
 """Namespace of order configurations: topic -> `broker-a:4;broker-b:4`."""
 
 BYTES_MAX = 4 * 1024 * 1024
-"""All names and values together: the table is written whole with every change."""
+"""Maximum total length of all names and values. Every change rewrites the whole table."""
 
 
 class KVFull(Exception):
@@ -33,14 +33,14 @@ class KVFull(Exception):
 
 
 class KVStore(Protocol):
-    """Where the table is kept."""
+    """Persistent storage for the table."""
 
     async def load(self) -> bytes | None:
-        """What was saved last; None when nothing was. Raises `OSError`."""
+        """Return the last saved data, or None if there is none. Raises `OSError`."""
         ...
 
     async def save(self, data: bytes) -> None:
-        """Returns when `data` is on the disk. Raises `OSError`; the old content is valid then."""
+        """Durably store `data`. On `OSError`, the previous content remains valid."""
         ...
 
 
@@ -55,10 +55,10 @@ class KVConfig:
 
     @classmethod
     def decode(cls, data: bytes) -> KVConfig:
-        """The table of a file, which somebody may have edited. Raises `ValueError` for one that is no such table."""
+        """Parse a file's content, which may have been edited by hand. Raises `ValueError` if it is invalid."""
         text = decode(data)
         if UNDECODED.search(text):
-            raise ValueError("it has letters in a code page that it does not name: save it as UTF-8")
+            raise ValueError("the file's character encoding is unknown: save it as UTF-8")
         try:
             stored = msgspec.json.decode(text, type=dict[str, dict[str, dict[str, str]]])
         except (msgspec.DecodeError, RecursionError) as error:
@@ -74,12 +74,12 @@ class KVConfig:
         return self._table.get(namespace, {}).get(key)
 
     def namespace(self, namespace: str) -> dict[str, str] | None:
-        """A copy of all keys of a namespace; None when it has none."""
+        """Return a copy of a namespace's keys and values, or None if it has none."""
         kvs = self._table.get(namespace)
         return dict(kvs) if kvs else None
 
     def changed(self, namespace: str, key: str, value: str | None) -> KVConfig:
-        """A new table with `key` set, or removed when `value` is None. Raises `KVFull`."""
+        """Return a new table with `key` set, or removed if `value` is None. Raises `KVFull`."""
         table = {name: dict(kvs) for name, kvs in self._table.items()}
         if value is None:
             table.get(namespace, {}).pop(key, None)
@@ -89,12 +89,12 @@ class KVConfig:
             table.setdefault(namespace, {})[key] = value
         changed = KVConfig(table)
         if changed._size > BYTES_MAX:
-            raise KVFull(f"key-value settings may have {BYTES_MAX} characters in all")
+            raise KVFull(f"key-value settings are limited to {BYTES_MAX} characters in total")
         return changed
 
 
 class KVFile:
-    """A file on the real disk; calls run in a thread."""
+    """A `KVStore` in a local file. Its I/O runs in a thread."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

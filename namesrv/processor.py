@@ -1,18 +1,17 @@
-"""Request codes of the name server: each is a short function from a request to an answer.
+"""The name server's request handlers, each a short function from a request to a response.
 
-All of them are synchronous, so a change is visible to the very next query, on whatever connection it comes; only
-key-value changes wait (for the disk) and are answered by the server's writer task. What a broken request can cost is
-that request: a header or body that cannot be read is answered with code 1 and its reason, an unknown code with 3.
-There is no code that changes the name server's own configuration: in RocketMQ such requests were a way to execute
-code, twice, so 318 is refused.
+All handlers are synchronous, so a change is visible to the next query on any connection. Only key-value changes wait
+for the disk, and the server's writer task responds to them. A bad request affects only itself: an invalid header or
+body gets code 1 with the reason, and an unknown request code gets code 3. No request can change the name server's own
+configuration. In RocketMQ such requests twice allowed remote code execution, so code 318 is refused.
 
-**Requests.** The headers here are those that only a name server reads; the others are in `trimq.wire.headers.route`.
-What brokers send is checked here, before it reaches the route table. A name that cannot be written as UTF-8, or with
-control characters, is refused: it would come back in everybody's topic list. The address is not checked beyond that:
-brokers know better than a name server what clients can reach.
+**Requests.** This module defines the headers that only a name server reads; the others are in
+`trimq.wire.headers.route`. Data from brokers is validated here, before it reaches the route table. A name that cannot
+be encoded as UTF-8 or contains control characters is refused, because it would appear in every client's topic list.
+Addresses are not validated further, because a name server cannot judge which addresses clients can reach.
 
-**Answers.** `trimq.wire.body` writes the tables as compact JSON with quoted keys: Go's client cuts `brokerAddrs` by
-text, others parse strictly, and Java reads this as well as its own unquoted form.
+**Responses.** `trimq.wire.body` writes the tables as compact JSON with quoted keys. The Go client splits `brokerAddrs`
+as text, other clients parse strictly, and Java accepts this as well as its own unquoted form.
 """
 
 from __future__ import annotations
@@ -113,7 +112,7 @@ class BrokerHeartbeatHeader(Header, frozen=True, kw_only=True):
     broker_name: str
     broker_addr: str
     heartbeat_timeout_mills: I64 | None = None
-    """Spelled so on the wire."""
+    """The misspelling is part of the wire format."""
 
 
 class MemberGroupHeader(Header, frozen=True, kw_only=True):
@@ -138,7 +137,7 @@ class CountAdded(Header, frozen=True, kw_only=True):
 
 
 class DeleteTopicHeader(Header, frozen=True, kw_only=True):
-    """Code 216; without a cluster the topic goes everywhere."""
+    """Code 216. Without a cluster, the topic is deleted from all clusters."""
 
     topic: str
     cluster_name: str = ""
@@ -155,7 +154,7 @@ class TopicHeader(Header, frozen=True, kw_only=True):
 
     topic: str
     data_version: str = ""
-    """trimq extension: the version of the broker's topic table, which this topic completes."""
+    """trimq extension: the version of the broker's topic table that includes this change."""
     kind: str | None = None
     """trimq extension: see `topic_kind`."""
 
@@ -171,7 +170,7 @@ def _group(group: BrokerGroup) -> BrokerData:
 
 
 def route(found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTable | None = None) -> bytes:
-    """The answer to 105. `as_plain`: the whole table, for a client that knows no logical queues."""
+    """Return the response body for code 105. Pass the table as `as_plain` if the client lacks logical queues."""
     mappings = {name: queues.mapping for name, queues in found.queues if queues.mapping is not None}
     data = TopicRouteData(
         brokerDatas=[_group(group) for group in found.groups],
@@ -192,12 +191,13 @@ def route(found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTa
 
 
 def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData:
-    """Logical queues as the plain queues of one broker name. Behind it is a group that passes requests on.
+    """Present logical queues as the plain queues of one broker name, served by a group that forwards requests.
 
-    A client has one address for that name, whatever the topic: so it is the group that has the most such `topics`.
+    A client keeps one address per broker name for all topics, so the group with the most logical `topics` is chosen.
 
-    These clients repeat a send only at another broker name. So producers see the same queues under two more names, at
-    the group's other replicas. A key keeps its queue, since `hash % (3 * count) % count` is `hash % count`.
+    These clients retry a send only on another broker name. So producers see the same queues under two more names, which
+    point to the group's other replicas. A key still maps to the same queue, because `hash % (3 * count) % count` equals
+    `hash % count`.
     """
     mappings = data.topicQueueMappingByBroker or {}
     door = max(
@@ -223,7 +223,7 @@ def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData
 
 
 def cluster_info(groups: Iterable[BrokerGroup], missing: Iterable[MissingGroup] = ()) -> bytes:
-    """The answer to 106."""
+    """Return the response body for code 106."""
     brokers: dict[str, BrokerData] = {}
     clusters: dict[str, list[str]] = {}
     for group in groups:
@@ -234,25 +234,26 @@ def cluster_info(groups: Iterable[BrokerGroup], missing: Iterable[MissingGroup] 
 
 
 def member_group(cluster: str, name: str, group: BrokerGroup | None) -> bytes:
-    """The answer to 901; empty for an unknown name."""
+    """Return the response body for code 901, which lists no members if the name is unknown."""
     members = BrokerMemberGroup(brokerAddrs=group.addrs() if group else {}, brokerName=name, cluster=cluster)
     return BrokerMemberGroupResponse(brokerMemberGroup=members).to_json()
 
 
 def checked(text: str, what: str, longest: int = NAME_MAX) -> str:
-    """`text`, if it is printable and not too long. Raises `ProtocolError` naming `what`."""
+    """Return `text` if it is non-empty, printable and not too long. Otherwise raise `ProtocolError`, naming `what`."""
     if not text or len(text) > longest or not text.isprintable():
-        raise ProtocolError(f"{what} {text[:80]!r}: 1 to {longest} printable characters are needed")
+        raise ProtocolError(f"{what} must be 1 to {longest} printable characters, got {text[:80]!r}")
     return text
 
 
 def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: bool) -> BrokerRegistration:
-    """Read a REGISTER_BROKER request. Raises `ProtocolError`.
+    """Decode a REGISTER_BROKER request. Raises `ProtocolError`.
 
-    `whole`: take every table as whole; else the sender must say so (`full=true` among the ext fields, ours).
+    With `whole`, every topic table counts as complete. Otherwise the sender must mark it with the ext field
+    `full=true`, a trimq extension.
     """
     if not 0 <= header.broker_id <= BROKER_ID_MAX:
-        raise ProtocolError(f"brokerId {header.broker_id}: 0 to {BROKER_ID_MAX} is allowed")
+        raise ProtocolError(f"brokerId must be between 0 and {BROKER_ID_MAX}, got {header.broker_id}")
     body = RegisterBrokerBody.read(command.body, compressed=header.compressed, crc32=header.body_crc32)
     table = body.topicConfigSerializeWrapper
     mappings = table.topicQueueMappingInfoMap or {}
@@ -284,12 +285,12 @@ def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: 
 
 
 def read_data_version(body: bytes) -> DataVersion:
-    """The body of QUERY_DATA_VERSION. Raises `ProtocolError`."""
+    """Decode the body of QUERY_DATA_VERSION. Raises `ProtocolError`."""
     return DataVersion.from_json(body) if body.strip() else DataVersion()
 
 
 def read_topic_queues(body: bytes) -> list[tuple[str, TopicQueues]]:
-    """The body of REGISTER_TOPIC_IN_NAMESRV. Raises `ProtocolError`."""
+    """Decode the body of REGISTER_TOPIC_IN_NAMESRV. Raises `ProtocolError`."""
     return [
         (
             queues.brokerName,
@@ -301,20 +302,20 @@ def read_topic_queues(body: bytes) -> list[tuple[str, TopicQueues]]:
 
 @dataclass(frozen=True, slots=True)
 class NamesrvRequest:
-    """A decoded request and where it came from."""
+    """A decoded request and its origin."""
 
     command: Command
     conn_id: int
     peer: str
     now: float
-    """Seconds of the clock that expiry uses."""
+    """The current time in seconds, on the clock that is used for expiry."""
     local: str = ""
-    """Where the peer reached us."""
+    """The local address to which the peer connected."""
 
 
 @dataclass(frozen=True, slots=True)
 class KVChange:
-    """A key-value change that is to be made durable before it is answered; `value` None removes the key."""
+    """A key-value change that must be durable before the response is sent. A `value` of None removes the key."""
 
     namespace: str
     key: str
@@ -326,7 +327,7 @@ Response = bytes | KVChange | KindsPoll
 
 @dataclass(slots=True)
 class Processor:
-    """The name server's answers."""
+    """The name server's state and request handlers."""
 
     config: NamesrvConfig
     table: RouteTable = field(default_factory=RouteTable)
@@ -334,7 +335,7 @@ class Processor:
     kv: KVConfig = field(default_factory=KVConfig)
     """Replaced as a whole by `change_kv`."""
     _routes: dict[tuple[str, bool], bytes] = field(default_factory=dict)
-    """Encoded route bodies, valid while the table has the generation `_routes_of`."""
+    """Cache of encoded routes, valid while the table's generation equals `_routes_of`."""
     _routes_of: int = -1
     _with_accounts: dict[tuple[str, str], str] = field(default_factory=dict)
     """(Broker name, address) → cluster, of the replicas that registered as having accounts."""
@@ -345,7 +346,7 @@ class Processor:
         self._routes.clear()
 
     def process(self, request: NamesrvRequest) -> Response:
-        """Answer one request; never raises for what is in it."""
+        """Handle one request. Invalid content gets an error response and never raises."""
         command = request.command
         handler = _HANDLERS.get(command.code)
         if handler is None:
@@ -353,8 +354,10 @@ class Processor:
                 command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, remark=f" request type {command.code} not supported"
             )
         if command.code in _OF_BROKERS and not self._belongs(command):
-            log.warning("no broker of this cluster", extra={"peer": request.peer, "request": code_name(command.code)})
-            remark = "the broker does not sign with the innerClientAuthenticationCredentials of this name server"
+            log.warning(
+                "broker authentication failed", extra={"peer": request.peer, "request": code_name(command.code)}
+            )
+            remark = "the request is not signed with this name server's innerClientAuthenticationCredentials"
             return response_to(command, ResponseCode.NO_PERMISSION, remark=remark)
         if command.code in _LOCAL_ONLY and not self._may_change(request):
             return self._not_from_there(request)
@@ -368,10 +371,12 @@ class Processor:
             return response_to(command, ResponseCode.SYSTEM_ERROR, remark=str(error))
         except Exception:
             log.exception("request failed", extra={"peer": request.peer, "code": command.code})
-            return response_to(command, ResponseCode.SYSTEM_ERROR, remark="name server failed: see its log")
+            return response_to(
+                command, ResponseCode.SYSTEM_ERROR, remark="internal error in the name server: see its log"
+            )
 
     def _belongs(self, command: Command) -> bool:
-        """Does the sender know what brokers of this cluster sign with? Without such an account everybody is one."""
+        """Return whether the request is signed with the brokers' credentials, or True if none are configured."""
         known = self.config.inner_client_authentication_credentials
         if known is None:
             return True
@@ -386,9 +391,8 @@ class Processor:
         name = code_name(request.command.code)
         log.warning("administration refused", extra={"peer": request.peer, "request": name})
         remark = (
-            f"{name} from {host_of(request.peer)} is refused: it changes what clients are told,"
-            " and is served to this machine only; run the tool on the name server's host, or name yours in"
-            " adminAllowFrom"
+            f"{name} from {host_of(request.peer)} is refused: it changes routes or settings, which is allowed "
+            "only from the name server's host; run the tool there, or add your address to adminAllowFrom"
         )
         return response_to(request.command, ResponseCode.NO_PERMISSION, remark=remark)
 
@@ -422,7 +426,7 @@ class Processor:
         return response_to(command, ResponseCode.SUCCESS, ext=response.to_ext() | self._accounts_of(command), body=body)
 
     def _accounts_of(self, command: Command) -> dict[str, str]:
-        """The field that tells a broker that a registered replica of its cluster has accounts."""
+        """Return the response field that shows whether any registered replica of the broker's cluster has accounts."""
         for (name, addr), cluster in list(self._with_accounts.items()):
             group = self.table.group(name)
             if group is None or addr not in group.addrs().values():
@@ -439,7 +443,7 @@ class Processor:
         return response_to(request.command, ResponseCode.SUCCESS, ext=self._accounts_of(request.command))
 
     def _release_if_removed(self, name: str) -> None:
-        """The topics of a replica group that is neither registered nor missing may be created elsewhere."""
+        """Release the topic names of a replica group that is neither registered nor missing, for use elsewhere."""
         if self.table.group(name) is None and all(group.name != name for group in self.table.missing()):
             self.kinds.replace(name, {})
 
@@ -579,7 +583,7 @@ class Processor:
         return response_to(request.command, ResponseCode.SUCCESS)
 
     def register_topic(self, request: NamesrvRequest) -> bytes:
-        """Code 217: of an operator at this machine, and of the leader that the topic is on."""
+        """Handle code 217, which is accepted from a local operator and from the leader that hosts the topic."""
         header = TopicHeader.from_ext(request.command.ext)
         queues = read_topic_queues(request.command.body)
         led = [name for name, _ in queues if self.table.leads_through(name, request.conn_id)]
@@ -627,7 +631,7 @@ class Processor:
 
     def update_config(self, request: NamesrvRequest) -> bytes:
         log.warning("configuration change refused", extra={"peer": request.peer})
-        remark = "the name server's configuration is changed in its file, followed by a restart, never by request"
+        remark = "the name server's configuration cannot be changed by request: edit its file and restart it"
         return response_to(request.command, ResponseCode.NO_PERMISSION, remark=remark)
 
 
@@ -641,7 +645,7 @@ _LOCAL_ONLY = frozenset(
         RequestCode.FORGET_GROUP,
     }
 )
-"""Until there are accounts: to operators at this machine (and see `register_topic`)."""
+"""Requests that are accepted only from this machine and `adminAllowFrom`. See also `register_topic`."""
 
 _OF_BROKERS = frozenset(
     {

@@ -1,27 +1,27 @@
-"""The route table: which brokers serve which topics, and who leads each broker group. All of it is in memory.
+"""The in-memory route table: which brokers serve which topics, and the leader of each replica group.
 
-A pure core: no clock, no sockets; the caller passes `now` (seconds of any clock that does not jump) and a number for
-the connection that a request came through. Brokers tell everything in it, and tell it again within 30 s, so a name
-server keeps no routes on disk, and several name servers know nothing of each other.
+The table does no I/O. The caller passes `now` (seconds on any monotonic clock) and the id of the connection on which a
+request arrived. Brokers register all of the data and refresh it within 30 s, so a name server stores no routes on disk,
+and name servers are independent of each other.
 
-The rules, beyond plain tables:
+- A **closed connection** immediately removes the entries that were registered through it. Otherwise an entry expires if
+  it is not refreshed within its heartbeat timeout (120 s unless the broker specifies one). That covers machines that
+  disappear without closing their connections (`expire_silent_brokers`).
+- An address has **one id** per broker name, and registering under a new id removes the old one. So a leader that became
+  a follower is no longer listed as the leader.
+- **A stale leader cannot reclaim the route.** `DataVersion.stateVersion` carries the term, and id 0 is refused to a
+  term below the highest one that has held it. That term is forgotten with the broker name's last entry, because a
+  replica group that was wiped and formed again starts at term 1.
+- Topic data is accepted from **id 0 only**, and only if its data version differs from the stored one. A topic that is
+  missing from a registration is removed only if the sender marks the table as complete (`full`), because RocketMQ 5's
+  brokers also send partial tables. Otherwise, topics are removed by `delete_topic`, by `put_topic` without queues, or
+  with their last broker.
+- When its last replica leaves, a replica group disappears from the routes but is recorded as **missing**, so that tools
+  do not mistake the remaining groups for the whole cluster. A drained group that shuts down cleanly is not recorded.
 
-- A **closed connection** removes the entries that were registered through it, at once; else an entry expires when it
-  was not refreshed for its heartbeat time (120 s when the broker named none). `expire_silent_brokers` is the loop for
-  that: it is for machines that vanished without closing their connections.
-- An address has **one id** per broker name: seen under a new one it leaves the old one. So a leader that became a
-  follower no longer stands in the route as the leader.
-- **A revived old leader cannot take the route back.** `DataVersion.stateVersion` carries the term: id 0 is refused to
-  a lower one than id 0 was ever given. The memory of that ends with the broker name's last entry, for a group that
-  was wiped and formed again starts at term 1.
-- Topic data is taken from **id 0 only**, and only when its data version differs from the one held. A topic missing from
-  a table leaves only when the sender says that the table is whole (`full`), since RocketMQ 5's brokers also send
-  partial ones; else topics go by `delete_topic`, by `put_topic` without queues, or with their last broker.
-- A group whose last replica leaves disappears from the routes but is remembered as **missing**, so that tools do not
-  mistake the remaining groups for the whole cluster. A drained group that shuts down cleanly is not remembered.
+Queries have no side effects. `generation` increases with every change, so it can be used as a cache key.
 
-Queries change nothing; `generation` moves with every change, so answers may be cached under it.
-Source: RocketMQ's RouteInfoManager (tables, 120 s, connection close, stateVersion guard of 5.x).
+Based on RocketMQ's RouteInfoManager (tables, 120 s timeout, connection close, the stateVersion check of 5.x).
 """
 
 from __future__ import annotations
@@ -61,20 +61,20 @@ PERM_WRITE = 2
 PERM_READ_WRITE = 6
 
 GROUPS_MAX = 10_000
-"""Broker names. A cluster has tens; the limit keeps a mad client from filling our memory."""
+"""Maximum number of broker names. A cluster has tens; the limit keeps a faulty client from exhausting memory."""
 REPLICAS_MAX = 64
-"""Addresses under one broker name."""
+"""Maximum number of addresses per broker name."""
 TOPICS_MAX = 500_000
 MISSING_MAX = 256
 
 
 class TableFull(Exception):
-    """A registration that would exceed one of the limits above; nothing of it was taken."""
+    """A registration would exceed one of the table's limits. None of it was applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicQueues:
-    """One topic on one broker group."""
+    """The queues of one topic on one replica group."""
 
     read_queues: int
     write_queues: int
@@ -83,14 +83,14 @@ class TopicQueues:
     sys_flag: int = 0
     """1 = unit topic, 2 = has a unit subscription."""
     mapping: MappingInfo | None = None
-    """Of a topic with logical queues."""
+    """The queue mapping, if the topic has logical queues."""
     kind: str = ""
     """Empty for a plain topic (`namesrv.topic_kinds`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerRegistration:
-    """What a broker says about itself."""
+    """The contents of a broker's registration request."""
 
     cluster: str
     broker_name: str
@@ -99,9 +99,9 @@ class BrokerRegistration:
     ha_addr: str = ""
     version: DataVersion = NO_VERSION
     topics: Mapping[str, TopicQueues] | None = None
-    """None: no table came with it (it cannot be the first one of an id 0 then)."""
+    """The topic table, or None if the request contained none."""
     full: bool = False
-    """The table is whole: topics that are missing from it are gone."""
+    """Whether `topics` is complete, so that topics which it omits are removed."""
     heartbeat_s: float = HEARTBEAT_LIMIT_S
     acting_master: bool | None = None
     zone: str = ""
@@ -109,7 +109,7 @@ class BrokerRegistration:
 
 @dataclass(slots=True)
 class RegisteredReplica:
-    """One address of a broker group."""
+    """One registered replica of a replica group."""
 
     addr: str
     broker_id: int
@@ -132,23 +132,23 @@ class BrokerGroup:
     replicas: dict[int, RegisteredReplica] = field(default_factory=dict)
     """By broker id."""
     leader_version: int = 0
-    """The highest stateVersion that id 0 was given for."""
+    """The highest stateVersion that has registered as id 0."""
     topics_version: DataVersion | None = None
-    """Version of the topic table that we hold; None: none was taken yet."""
+    """Version of the stored topic table, or None if the next table must be accepted."""
     acting_master: bool | None = None
     zone: str = ""
     wiped: bool = False
-    """An administrator took the write permission from all its topics, those to come included."""
+    """Whether an administrator removed the write permission from all its topics, including future ones."""
 
     def permitted(self, queues: TopicQueues) -> TopicQueues:
         return replace(queues, perm=queues.perm & ~PERM_WRITE) if self.wiped else queues
 
     def addrs(self) -> dict[int, str]:
-        """Addresses by id, ascending."""
+        """Return the addresses by broker id, in ascending order."""
         return {broker_id: self.replicas[broker_id].addr for broker_id in sorted(self.replicas)}
 
     def forget_version(self) -> None:
-        """Take the leader's next table whatever its version is."""
+        """Accept the leader's next topic table regardless of its version."""
         self.topics_version = None
         if (leader := self.replicas.get(LEADER_ID)) is not None:
             leader.version = NO_VERSION
@@ -159,39 +159,39 @@ class BrokerGroup:
 
 @dataclass(frozen=True, slots=True)
 class MissingGroup:
-    """A broker group whose last replica has left."""
+    """A replica group whose last replica has left."""
 
     name: str
     cluster: str
     addrs: Mapping[int, str]
-    """The last replica, by broker id."""
+    """The address of the last replica, by broker id."""
     topics: frozenset[str]
-    """Empty if no leader of the group ever registered here."""
+    """The group's topics. Empty if none of its leaders ever registered here."""
 
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """The answer to a registration."""
+    """The result of a registration."""
 
     accepted: bool
     reason: str = ""
-    """Why it was refused."""
+    """The reason for a rejection."""
     master_addr: str = ""
-    """For a replica that is not id 0: where its id 0 is, if known."""
+    """The address of id 0, if it is known and the registering replica has another id."""
     ha_addr: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicRoute:
-    """Where a topic's queues are."""
+    """The location of a topic's queues."""
 
     queues: tuple[tuple[str, TopicQueues], ...]
-    """(broker name, its queues), by name."""
+    """(broker name, queues) pairs, sorted by name."""
     groups: tuple[BrokerGroup, ...]
 
 
 class RouteTable:
-    """Brokers, their topics, and what clients ask about them."""
+    """The registered brokers and their topics."""
 
     def __init__(self) -> None:
         self._groups: dict[str, BrokerGroup] = {}
@@ -199,17 +199,17 @@ class RouteTable:
         """topic -> broker name -> queues"""
         self._missing: dict[str, MissingGroup] = {}
         self.generation = 0
-        """Moves whenever an answer may change."""
+        """Increases whenever the result of a query may change."""
 
-    # -- what brokers tell ---------------------------------------------------------------------------------------
+    # -- updates from brokers --------------------------------------------------------------------------------------
 
     def register(self, reg: BrokerRegistration, *, conn_id: int, now: float) -> Registered:
-        """Take a broker's registration. Raises `TableFull`."""
+        """Apply a broker's registration. Raises `TableFull`."""
         group = self._groups.get(reg.broker_name)
         if group is not None and reg.broker_id == LEADER_ID and (refusal := self._refusal(group, reg)):
             return Registered(False, refusal)
         if not reg.full and len(reg.topics or ()) == 1 and (group is None or group.find(reg.addr) is None):
-            # RocketMQ 5 pushes single topics as they change. As the first table it would pass for the whole one.
+            # RocketMQ 5 registers single topics as they change. As the first table, that would be taken as complete.
             return Registered(False, "register broker failed: unknown address, send the whole topic table")
         self._check_limits(group, reg)
         if group is None:
@@ -225,17 +225,20 @@ class RouteTable:
 
     @staticmethod
     def _refusal(group: BrokerGroup, reg: BrokerRegistration) -> str:
-        """Why `reg` may not be id 0; empty when it may.
+        """Return the reason why `reg` may not register as id 0, or "" if it may.
 
-        The very address that is id 0 now may come with a lower version: it is a new process there, its predecessor
-        cannot be alive.
+        The address that currently holds id 0 may register with a lower version. It must be a new process, because its
+        predecessor at that address cannot still be running.
         """
         version = reg.version.stateVersion
         leader = group.replicas.get(LEADER_ID)
         if version >= group.leader_version or (leader is not None and leader.addr == reg.addr):
             return ""
         holder = f", held by {leader.addr}" if leader is not None else ""
-        return f"{reg.addr} leads {group.name} no more: term {version} is older than {group.leader_version}{holder}"
+        return (
+            f"{reg.addr} is no longer the leader of {group.name}: term {version} is older than "
+            f"{group.leader_version}{holder}"
+        )
 
     def _check_limits(self, group: BrokerGroup | None, reg: BrokerRegistration) -> None:
         if group is None and len(self._groups) >= GROUPS_MAX:
@@ -248,7 +251,7 @@ class RouteTable:
                 raise TableFull(f"more than {TOPICS_MAX} topics")
 
     def _place(self, group: BrokerGroup, reg: BrokerRegistration, conn_id: int, now: float) -> None:
-        """Put the address under its id, and nowhere else."""
+        """Store the address under its broker id, and remove it from any other id."""
         for broker_id in [i for i, r in group.replicas.items() if r.addr == reg.addr and i != reg.broker_id]:
             del group.replicas[broker_id]
             self.generation += 1
@@ -275,7 +278,7 @@ class RouteTable:
         self.generation += 1
 
     def unregister(self, broker_name: str, addr: str) -> bool:
-        """A broker says goodbye; False when it was not there (any more)."""
+        """Remove a broker that is shutting down. Return False if it was not registered."""
         group = self._groups.get(broker_name)
         replica = group.find(addr) if group else None
         if group is None or replica is None:
@@ -289,7 +292,7 @@ class RouteTable:
     def refresh(
         self, broker_name: str, addr: str, *, conn_id: int, now: float, heartbeat_s: float | None = None
     ) -> DataVersion | None:
-        """A sign of life; returns the version of the topic table held for the group, None for an unknown address."""
+        """Record a heartbeat. Return the replica's stored data version, or None if the address is unknown."""
         group = self._groups.get(broker_name)
         replica = group.find(addr) if group else None
         if group is None or replica is None:
@@ -301,21 +304,21 @@ class RouteTable:
         return replica.version
 
     def connection_closed(self, conn_id: int) -> list[RegisteredReplica]:
-        """Remove what was registered through a connection that is gone; returns it."""
+        """Remove and return the replicas that were registered through a closed connection."""
         return self._remove_where(lambda replica: replica.conn_id == conn_id)
 
     def expire(self, now: float) -> list[RegisteredReplica]:
-        """Remove brokers that were silent too long; returns them."""
+        """Remove and return the replicas whose heartbeat has timed out."""
         return self._remove_where(lambda replica: replica.expires_at() <= now)
 
-    # -- what administrators change ------------------------------------------------------------------------------
+    # -- updates from administrators -------------------------------------------------------------------------------
 
     def forget(self, broker_name: str) -> bool:
-        """Stop reporting a group as missing; False if it was not."""
+        """Stop reporting a replica group as missing. Return False if it was not missing."""
         return self._missing.pop(broker_name, None) is not None
 
     def delete_topic(self, topic: str, cluster: str = "") -> bool:
-        """Forget a topic, in one cluster or everywhere; False when it was unknown."""
+        """Remove a topic from one cluster, or from all. Return False if the topic is unknown."""
         by_broker = self._topics.get(topic)
         if by_broker is None:
             return False
@@ -323,12 +326,12 @@ class RouteTable:
             group = self._groups.get(name)
             if group is not None and cluster in ("", group.cluster):
                 self._drop_topic(topic, name)
-                group.forget_version()  # a broker that has the topic all the same tells us so again
+                group.forget_version()  # a broker that still has the topic registers it again
         self.generation += 1
         return True
 
     def put_topic(self, topic: str, queues: Iterable[tuple[str, TopicQueues]]) -> None:
-        """Where one topic is on these (known) brokers now; without queues it is nowhere. Raises `TableFull`."""
+        """Set a topic's queues on the given registered brokers. Zero queues removes it there. Raises `TableFull`."""
         if topic not in self._topics and len(self._topics) >= TOPICS_MAX:
             raise TableFull(f"more than {TOPICS_MAX} topics")
         for name, each in queues:
@@ -339,35 +342,35 @@ class RouteTable:
         self.generation += 1
 
     def leads_through(self, broker_name: str, conn_id: int) -> bool:
-        """Whether the leader of a broker name registered through this connection."""
+        """Return whether the leader of `broker_name` registered through this connection."""
         group = self._groups.get(broker_name)
         leader = group.replicas.get(LEADER_ID) if group is not None else None
         return leader is not None and leader.conn_id == conn_id
 
     def moved_on(self, broker_name: str, version: DataVersion) -> None:
-        """The leader's topic table is at this version, and we have it."""
+        """Record that the stored topics match this version of the leader's topic table."""
         group = self._groups[broker_name]
         group.topics_version = group.replicas[LEADER_ID].version = version
 
     def wipe_write_permission(self, broker_name: str) -> int:
-        """Take the write bit from all topics of a broker; returns how many there are.
+        """Remove the write permission from all topics of a broker name, and return their number.
 
-        Holds until it is given back, or the broker's last replica leaves.
+        This lasts until the permission is added again, or the last replica leaves.
         """
         if (group := self._groups.get(broker_name)) is not None:
             group.wiped = True
         return self._set_permission(broker_name, lambda perm: perm & ~PERM_WRITE)
 
     def add_write_permission(self, broker_name: str) -> int:
-        """Make all topics of a broker readable and writable; returns how many there are."""
+        """Make all topics of a broker name readable and writable, and return their number."""
         if (group := self._groups.get(broker_name)) is not None:
             group.wiped = False
         return self._set_permission(broker_name, lambda perm: PERM_READ_WRITE)
 
-    # -- what clients ask ----------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------------
 
     def route(self, topic: str) -> TopicRoute | None:
-        """Where a topic's queues are; None when no live broker has it."""
+        """Return a topic's route, or None if no live broker has the topic."""
         by_broker = self._topics.get(topic)
         if not by_broker:
             return None
@@ -375,15 +378,15 @@ class RouteTable:
         return TopicRoute(tuple((n, by_broker[n]) for n in names), tuple(self._groups[n] for n in names))
 
     def logical_topics(self) -> Counter[str]:
-        """How many topics with logical queues each broker name has."""
+        """Return the number of topics with logical queues, by broker name."""
         return Counter(name for having in self._topics.values() for name, each in having.items() if each.mapping)
 
     def groups(self) -> list[BrokerGroup]:
-        """All broker groups, by name."""
+        """Return all replica groups, sorted by name."""
         return [self._groups[name] for name in sorted(self._groups)]
 
     def missing(self, topic: str = "") -> list[MissingGroup]:
-        """Groups without a registered replica, by name; or those that the route of `topic` may lack."""
+        """Return the groups with no registered replica, or those that the route of `topic` may lack, sorted by name."""
         found = [group for _, group in sorted(self._missing.items())]
         if topic:
             return [group for group in found if topic in group.topics or not group.topics]
@@ -393,23 +396,23 @@ class RouteTable:
         return self._groups.get(broker_name)
 
     def topics(self) -> list[str]:
-        """All topics, sorted."""
+        """Return all topics, sorted."""
         return sorted(self._topics)
 
     def topics_of_cluster(self, cluster: str) -> list[str]:
-        """Topics with queues on a broker of that cluster, sorted."""
+        """Return the topics with queues in `cluster`, sorted."""
         names = {group.name for group in self._groups.values() if group.cluster == cluster}
         return sorted(topic for topic, by_broker in self._topics.items() if not names.isdisjoint(by_broker))
 
     def topics_with_flag(self, required: int, forbidden: int = 0) -> list[str]:
-        """Topics one of whose system flags has all `required` bits and none of the `forbidden` ones, sorted."""
+        """Return the topics whose system flag, on some broker, has all `required` and no `forbidden` bits, sorted."""
         return sorted(
             topic
             for topic, by_broker in self._topics.items()
             if any(q.sys_flag & required == required and not q.sys_flag & forbidden for q in by_broker.values())
         )
 
-    # -- inside --------------------------------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------------------------------
 
     def _remove_where(self, gone: Callable[[RegisteredReplica], bool]) -> list[RegisteredReplica]:
         removed: list[RegisteredReplica] = []
@@ -434,7 +437,7 @@ class RouteTable:
             self._limit_missing()
 
     def _limit_missing(self) -> None:
-        """Drop the oldest records, so that they take no more memory than the live tables may."""
+        """Drop the oldest records of missing groups, so that they use no more memory than the live tables may."""
         topics = sum(len(group.topics) for group in self._missing.values())
         while len(self._missing) > MISSING_MAX or topics > TOPICS_MAX:
             topics -= len(self._missing.pop(next(iter(self._missing))).topics)
@@ -461,9 +464,9 @@ class RouteTable:
 
 
 async def expire_silent_brokers(table: RouteTable, every_s: float) -> NoReturn:
-    """Look every `every_s` seconds, for ever."""
+    """Remove expired brokers every `every_s` seconds, until cancelled."""
     while True:
         await trio.sleep(every_s)
         for replica in table.expire(trio.current_time()):
             extra = {"addr": replica.addr, "id": replica.broker_id, "silent_s": replica.heartbeat_s}
-            log.warning("broker removed: no sign of life", extra=extra)
+            log.warning("broker removed: heartbeat timed out", extra=extra)

@@ -1,10 +1,11 @@
-"""The name server as a service: `serve_namesrv` runs it until cancelled.
+"""The name server as a service. `serve_namesrv` runs it until cancelled.
 
-Requests are answered in the pass that reads them, except long polls and key-value changes. Those go through one writer
-task, one after the other, so that an answer always means "on the disk" and the file is never written twice at once.
-What a gRPC producer decides here about a message (`trimq.grpc.decisions`) is passed on to its broker, without any
-account of the name server's own.
-Several name servers know nothing of each other: brokers tell all of them everything.
+Requests are answered in the scheduler pass that reads them, except for long polls and key-value changes. One writer
+task applies key-value changes in sequence, so a success response means that the change is durable, and the file is
+never written concurrently. A gRPC producer's decision about a message (`trimq.grpc.decisions`) is forwarded to the
+message's broker, and the name server has no account of its own for that.
+
+Name servers are independent of each other, and every broker registers with all of them.
 """
 
 from __future__ import annotations
@@ -43,15 +44,15 @@ __all__ = ["NameServer", "serve_namesrv"]
 log = logging.getLogger(__name__)
 
 KV_WAITING_MAX = 100
-"""Key-value changes that may wait for the disk; administrators make them by hand."""
+"""Maximum number of key-value changes waiting for the disk. Administrators make these changes manually."""
 PASSING_MAX = 256
-"""Requests of gRPC clients that are on their way to a broker."""
+"""Maximum number of gRPC requests being forwarded to brokers."""
 PASSING_S = 5.0
 _WITH_ADDRESSES = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
 
 
 class NameServer:
-    """Connects the processor with connections and with the disk."""
+    """Connects the request processor to the network and the disk."""
 
     def __init__(self, config: NamesrvConfig, kv: KVStore | None) -> None:
         self.processor = Processor(config)
@@ -64,7 +65,7 @@ class NameServer:
         for frame in self.limits.admitted(conn, frames):
             command = decode(frame)
             if command.is_response:
-                continue  # nobody asked
+                continue  # the name server sends no requests on these connections
             response = self.respond(NamesrvRequest(command, conn.id, conn.peer, now, conn.local))
             if isinstance(response, KVChange):
                 self._queue_kv(conn, command, response)
@@ -74,12 +75,12 @@ class NameServer:
                 conn.send(response)
 
     def respond(self, request: NamesrvRequest) -> bytes | KVChange | KindsPoll:
-        """The processor's, with the addresses by which this client reaches the brokers."""
+        """Process a request, and translate broker addresses in the response to those that the client can reach."""
         command, processor = request.command, self.processor
         response = processor.process(request)
         if command.code not in _WITH_ADDRESSES or not isinstance(response, bytes):
             return response
-        peer = command.ext.get("clientAddr", request.peer)  # a broker asks for a client
+        peer = command.ext.get("clientAddr", request.peer)  # set by a broker that queries on a client's behalf
         brokers = (address for group in processor.table.groups() for address in group.addrs().values())
         return for_client(response, processor.config.addresses_by_network, peer, request.local, brokers)
 
@@ -93,16 +94,16 @@ class NameServer:
         try:
             self._kv_send.send_nowait((conn, command, change))
         except trio.WouldBlock:
-            conn.send(response_to(command, ResponseCode.SYSTEM_BUSY, remark="too many key-value changes at once"))
+            conn.send(response_to(command, ResponseCode.SYSTEM_BUSY, remark="too many concurrent key-value changes"))
 
     async def load_kv(self) -> None:
-        """Read the key-value settings. Raises `OSError`, or `ValueError` for a file that is no such table."""
+        """Load the key-value settings. Raises `OSError`, or `ValueError` if the file is invalid."""
         data = await self._kv_store.load() if self._kv_store is not None else None
         if data is not None:
             self.processor.change_kv(KVConfig.decode(data))
 
     async def write_kv(self) -> NoReturn:
-        """Make key-value changes durable, one after the other, and answer them."""
+        """Persist key-value changes one at a time, and respond to each."""
         async for conn, command, change in self._kv_receive:
             code, remark = await self._change_kv(change)
             if not command.is_oneway:
@@ -117,8 +118,8 @@ class NameServer:
         except KVFull as error:
             return ResponseCode.SYSTEM_ERROR, str(error)
         except OSError as error:
-            log.error("key-value settings not saved", extra={"error": str(error)})
-            return ResponseCode.SYSTEM_ERROR, f"not saved: {error.strerror}"
+            log.error("cannot save the key-value settings", extra={"error": str(error)})
+            return ResponseCode.SYSTEM_ERROR, f"cannot save the key-value settings: {error.strerror}"
         self.processor.change_kv(changed)
         return ResponseCode.SUCCESS, ""
 
@@ -129,7 +130,7 @@ def _send_kinds(conn: Connection, request: Command, version: str, body: bytes) -
 
 
 class GrpcRequests:
-    """Serves the requests that gRPC calls become: those that name a broker go there."""
+    """Serves the remoting requests that gRPC calls translate to. A request that names a broker is forwarded to it."""
 
     def __init__(self, server: NameServer, brokers: RemotingClient, nursery: trio.Nursery) -> None:
         self._server = server
@@ -146,7 +147,11 @@ class GrpcRequests:
                 assert isinstance(response, bytes)
                 client.send(response)
             elif self._passing >= PASSING_MAX:
-                client.send(response_to(command, ResponseCode.SYSTEM_BUSY, remark="too many requests for brokers"))
+                client.send(
+                    response_to(
+                        command, ResponseCode.SYSTEM_BUSY, remark="too many requests are being forwarded to brokers"
+                    )
+                )
             else:
                 self._passing += 1
                 self._nursery.start_soon(self._pass_on, client, command)
@@ -155,7 +160,7 @@ class GrpcRequests:
         name = command.ext["bname"]
         group = self._server.processor.table.group(name)
         response = Command(
-            code=ResponseCode.SYSTEM_ERROR, remark=f"{name[:80]} does not answer the name server: try again"
+            code=ResponseCode.SYSTEM_ERROR, remark=f"the name server cannot reach {name[:80]}: try again"
         )
         with trio.move_on_after(PASSING_S):
             for _, address in sorted(group.addrs().items()) if group is not None else ():
@@ -163,7 +168,9 @@ class GrpcRequests:
                     response = await self._brokers.invoke(address, Command(code=command.code, ext=command.ext))
                     break
         if response.code == ResponseCode.NO_PERMISSION:
-            response.remark += " (a name server cannot log in for a client: give the client the broker's address)"
+            response.remark += (
+                " (a name server cannot authenticate on a client's behalf: give the client the broker's address)"
+            )
         self._passing -= 1
         client.send(response_to(command, response.code, ext=response.ext, remark=response.remark))
 
@@ -171,13 +178,13 @@ class GrpcRequests:
 async def _open_gateway(
     nursery: trio.Nursery, config: NamesrvConfig, network: Network, remoting: RemotingServer, port: int
 ) -> None:
-    """Browsers ask for routes here. A port in use is a warning: everybody else is served without it."""
+    """Start the WebSocket gateway for browsers. If its port is in use, log a warning and continue without it."""
     gateway = Gateway(remoting.handle, allowed_origins=config.web_socket_allowed_origins, tls=remoting.tls)
     try:
         await nursery.start(gateway.serve, network, config.bind_address, port + PORT_OFFSET)
     except OSError as error:
         log.warning(
-            "no WebSocket gateway: its port cannot be bound (webSocketEnable=false does without)",
+            "cannot bind the WebSocket gateway's port; continuing without it (set webSocketEnable=false to disable it)",
             extra={"port": port + PORT_OFFSET, "error": error.strerror or str(error)},
         )
 
@@ -190,10 +197,10 @@ async def serve_namesrv(
     limits: ServerLimits | None = None,
     task_status: TaskStatus = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Run a name server until cancelled; `started(bound port)` once it answers.
+    """Run a name server until cancelled. Calls `started(bound port)` once it accepts requests.
 
-    Without `kv` the key-value settings live in memory only. Raises `OSError` when the address cannot be bound or the
-    settings cannot be read, `ValueError` when they are damaged.
+    Without `kv`, the key-value settings are kept only in memory. Raises `OSError` if the address cannot be bound or the
+    settings cannot be read, and `ValueError` if they are corrupt.
     """
     server = NameServer(config, kv)
     network = ProxiedNetwork(network, config.proxy_protocol_from)
@@ -201,7 +208,7 @@ async def serve_namesrv(
     failure: OSError | None = None
     async with open_remoting_client(network) as brokers, trio.open_nursery() as nursery:
         if config.tls is not None:
-            config.tls.context()  # files that cannot be used stop the start
+            config.tls.context()  # fail at startup if the TLS files are unusable
         tls = config.client_port_tls
         grpc = GrpcClients(isolate_namespaces=config.namespace_isolation_enable)
         settings, routing = SettingsOnly(), Routing()

@@ -1,8 +1,9 @@
 """The topics that are not plain (compacted, logical, with priorities or limits), by replica group.
 
 Leaders watch this table with a long poll and keep it in their logs, so that a send does not create such a topic as a
-plain one while its own replica group is down. A replica group's topics stay in the table while it is missing. One that
-was removed is listed without topics, which releases its names; one that is not listed is unknown to this name server.
+plain one while its own replica group is down. A missing replica group keeps its topics in the table. A removed replica
+group is listed without topics, which releases their names. A replica group that is not listed is unknown to this name
+server.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from trimq.wire.body.base import encode_body
 __all__ = ["KindsPoll", "TopicKindTable"]
 
 EMPTY_MAX = 1_024
-"""Replica groups without such topics that are remembered."""
+"""Maximum number of replica groups that are listed without topics."""
 
 Respond = Callable[[str, bytes], None]
 """Sends the response to a held request: a version, and the table as JSON."""

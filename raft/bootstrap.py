@@ -1,26 +1,27 @@
-"""Bootstrap: checks before consensus starts (store identity, membership, persisted vote), and help for empty replicas.
+"""Bootstrap: establishes store identity, membership and vote before consensus starts, and helps empty peers join.
 
-`Birth` keeps a replica without a core until these are settled:
+`Birth` keeps a replica without a core until these cases are resolved:
 
-- A fresh store draws its uuid; a known one must be this cluster's and group's (`WrongStore`).
-- *Unformed*: the log is empty. `Formation` decides who writes entry 1; all others adopt it. A store that had a core
-  before and comes with an empty log has lost what it acknowledged: it joins as *suspect*.
-- *Amnesiac*: there is a log, but the hard state is lost, so nobody knows what was voted. It is rebuilt when every other
-  voter has told its term since this start: a candidate is one of them, and had made its term durable before it asked
-  for a vote. Above the highest of these terms no vote of this replica exists. That misses a candidate whose promotion
-  nobody here knows of yet; therefore the replica is *suspect*, too, until a leader that was elected without it has made
-  its log good. Of such a leader's voters one knows that candidate, since any two majorities meet.
+- A fresh store generates its uuid. An existing store must belong to this cluster and group (`WrongStore`).
+- *Unformed*: the log is empty. `Formation` decides which replica writes entry 1, and all others adopt it. A store that
+  had a core before and now has an empty log has lost the entries that it acknowledged, so it joins as *suspect*.
+- *Lost hard state*: there is a log, but the replica's votes are unknown. The hard state is rebuilt once every other
+  voter has reported its term since this start. Any candidate is one of these voters, and made its term durable before
+  it requested votes, so this replica cannot have voted in a term above the highest one reported. That argument misses a
+  candidate whose promotion to voter is not known here yet. Therefore the replica is also *suspect* until it has caught
+  up with a leader that was elected without it. Any two majorities intersect, so one of that leader's voters is aware of
+  that candidate.
 
-`Welcome` is a formed member's side: it sends the beginning of the log, and today's membership, to peers that lack them.
+`Welcome` is the formed member's side. It sends the first entry and the current membership to peers that lack them:
 
-    [FORM, 1, membership]         body: entry 1    to an empty store that the membership lists: it may begin its log
-    [FORM, 2, index, membership]                   to a replica whose newest membership entry is older
+    [FORM, 1, membership]         body: entry 1    to an empty store that the membership lists, to start its log
+    [FORM, 2, index, membership]                   to a replica whose latest membership entry is older
 
-The second one keeps a replica that was away from being shut out: it may know none of today's members by address or
-store, and the leader, from which it would learn them, could be one of them. The message only says with whom to talk;
-who counts is said by the log alone. It also tells a replica that it was removed, which then does not campaign any more.
+The second message keeps a replica that was offline from being locked out. It may not recognise the address or store of
+any current member, including the leader from which it would learn them. The message determines only which peers to
+connect to; the log alone determines the quorum. It also informs a removed replica, which then stops campaigning.
 
-Only committed memberships are told, and entry 1's, which is committed by being written.
+Only committed memberships are sent. The membership in entry 1 counts as committed once it is written.
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ KNOW: Final = 2
 
 
 class WrongStore(Exception):
-    """The store under this path belongs to another cluster or group: the operator acts."""
+    """The store at this path belongs to another cluster or group. An operator must intervene."""
 
 
 class Birth:
-    """Settles store identity, membership and vote before the core starts. Only the group's loop awaits its methods."""
+    """Establishes store identity, membership and vote before the core starts. Only the group's loop awaits it."""
 
     def __init__(
         self,
@@ -83,10 +84,10 @@ class Birth:
         self._next_waiting_log = 0.0
         self._incarnation = incarnation
         self.first_starts = 0
-        """How often the store was started when this process opened it, this time included."""
+        """The store's start count when this process opened it, including that start."""
 
     async def identify(self) -> None:
-        """Whose store is this? Raises WrongStore, OSError."""
+        """Initialise or validate the store's identity. Raises WrongStore or OSError."""
         settings, state = self._settings, self._hard.state
         if self._hard.result is StateCondition.FRESH:
             uuid = f"{self._rng.getrandbits(128):032x}"
@@ -97,18 +98,21 @@ class Birth:
                 ("group", settings.group, state.group),
             ):
                 if local != remote:
-                    raise WrongStore(f"this store belongs to {field} {remote!r}, the configuration says {local!r}")
-            if self._storage.formed:  # counted before anybody hears of it
+                    raise WrongStore(
+                        f"this store belongs to {field} {remote!r}, but the configuration specifies {local!r}"
+                    )
+            if self._storage.formed:  # persist the start count before any hello reports it
                 await self._hard.save(replace(state, starts=state.starts + 1))
         self.first_starts = self._hard.state.starts
         if not self._storage.formed:
             self._formation = Formation(self.introduction(), settings.peers)
 
     def introduction(self) -> Introduction:
-        """What this replica says of itself."""
+        """Return the identity that this replica sends to its peers."""
         state, settings = self._hard.state, self._settings
         uuid = state.store_uuid
-        if self._hard.result is StateCondition.DAMAGED:  # the log is this replica's own, and says which store it was
+        # recover the uuid from the membership in this replica's own log
+        if self._hard.result is StateCondition.DAMAGED:
             own = self._members.own
             uuid = own.uuid if own is not None else ""
         return Introduction(
@@ -124,39 +128,39 @@ class Birth:
 
     @property
     def waiting_for(self) -> str:
-        """What keeps this replica from having a core; "" nothing."""
+        """The condition that the core is waiting for, or "" if there is none."""
         if self._formation is not None:
             return "all peers (the group is not formed yet)"
         if self._hard.result is StateCondition.DAMAGED:
-            return "all voters (the hard state is lost: votes given before must not be repeated)"
+            return "all voters (the hard state is lost, and the replica must not vote twice in a term)"
         return ""
 
-    # what peers say
+    # events from peers
 
     def hello(self, peer: Introduction) -> None:
-        """A member introduced itself."""
+        """Record a member's hello."""
         if self._formation is not None:
             self._formation.hello(peer)
 
     def lost(self, node: NodeId) -> None:
-        """The link to a member is down."""
+        """Record that the link to a member is down."""
         if self._formation is not None:
             self._formation.lost(node)
 
     def offered(self, sender: NodeId, fields: Sequence[Any], body: memoryview) -> None:
-        """A formed member hands over entry 1, and the present membership. Raises CodecError."""
+        """Queue a formed member's offer of entry 1 and the current membership. Raises CodecError."""
         if len(fields) != 3 or take_int(fields[1], 1) != BEGIN or not isinstance(fields[2], bytes):
-            raise CodecError("an offer of entry 1 is malformed")
+            raise CodecError("malformed offer of entry 1")
         entries = self._storage.parse(body)
         if len(entries) != 1 or entries[0].index != 1:
-            raise CodecError("an offer of entry 1 holds something else")
+            raise CodecError("an offer of entry 1 contains other entries")
         if self._formation is not None:
             self._offered.append((sender, entries, self._storage.unpack_membership(fields[2])))
 
     # steps
 
     async def step(self, *, ticked: bool) -> bool:
-        """Go on as far as possible. True: nothing keeps this replica from having a core any more. Raises OSError."""
+        """Make as much progress as possible, and return True if the core can start. Raises OSError."""
         if self._formation is not None:
             return await self._form(self._formation, ticked)
         if self._hard.result is StateCondition.DAMAGED:
@@ -182,9 +186,9 @@ class Birth:
         return False
 
     async def _become_formed(self, membership: Membership, first: Sequence[EntryLike] | None, *, founder: bool) -> None:
-        # The hard state first: a formed log must not meet one that could vote in term 1 again, or that trusts a log
-        # which this store has lost. Whoever joins later is suspect until it holds what is committed: by the log that it
-        # begins with it would be a voter, or nobody.
+        # Save the hard state first. A formed log must never be paired with a hard state that could vote in term 1
+        # again, or that trusts a log which this store has lost. A replica that joins later is suspect until it has all
+        # committed entries, because the start of the log lists it either as a voter or not at all.
         state = self._hard.state
         await self._hard.save(
             replace(
@@ -222,7 +226,7 @@ class Birth:
             StoredState(
                 term=term,
                 vote=SPENT_VOTE,
-                starts=term << 24,  # above any earlier life's: each such rebuilding raises the term
+                starts=term << 24,  # exceeds all earlier incarnations, because each rebuild raises the term
                 suspect=True,
                 store_uuid=own.uuid if own is not None else "",
                 cluster=self._settings.cluster,
@@ -247,42 +251,42 @@ class Birth:
 
 
 class Welcome:
-    """One per replica. Only the group's loop calls `hand_out`."""
+    """Sends entry 1 and the membership to peers that lack them. Only the group's loop calls `hand_out`."""
 
     def __init__(
         self, settings: RaftSettings, storage: LogStorage, members: PeerDirectory, commit: Callable[[], int]
     ) -> None:
         self._group = settings.group
         self._open = settings.joins
-        """Master-slave: whoever was let in may begin its log before it is listed."""
+        """Whether an admitted peer may start its log before it is listed as a member (master-slave)."""
         self._storage = storage
         self._members = members
         self._commit = commit
         self._newest: tuple[int, Membership] | None = None
         self._to_see: deque[NodeId] = deque()
         self._reported: dict[NodeId, int] = {}
-        """Index of the membership that a member was told last, in its present session."""
+        """Index of the last membership sent to each member in its current session."""
         self._named: set[tuple[NodeId, str]] = set()
         self._waiting = False
 
     def use(self, index: int, membership: Membership) -> None:
-        """This membership is in force."""
+        """Record the effective membership."""
         self._newest = (index, membership)
         self._waiting = True
 
     def hello(self, node: NodeId) -> None:
-        """A peer introduced itself."""
+        """Record that a peer has sent a hello."""
         self._reported.pop(node, None)
         self._to_see.append(node)
 
     def joinable(self) -> list[NodeId]:
-        """Members with an empty store that cannot begin with entry 1, because it is gone here: they need files."""
+        """Return the members with an empty store that need an installation, because entry 1 was deleted here."""
         if self._storage.first_index <= 1:
             return []
         return [node for node in sorted(self._members.introductions) if self._is_empty_member(node)]
 
     async def hand_out(self) -> None:
-        """Send each peer what it lacks."""
+        """Send entry 1 or the membership to each peer that lacks it."""
         if self._newest is None or not self._storage.formed:
             return
         index, membership = self._newest
@@ -304,7 +308,7 @@ class Welcome:
                 self._reported[node] = index
         elif self._open or self._is_empty_member(node):
             if self._storage.first_index > 1:
-                return  # the leader offers it an installation
+                return  # the leader will offer it an installation
             try:
                 entries = self._storage.cached(1, 1) or await self._storage.read(1, 1)
             except (OSError, StorageDamaged):
@@ -314,7 +318,7 @@ class Welcome:
         elif (node, peer.store_uuid) not in self._named:
             self._named.add((node, peer.store_uuid))
             log.warning(
-                "an empty replica waits to be added to the group (trimq broker add-replica)",
+                "an empty replica is waiting to be added to the group (trimq broker add-replica)",
                 extra={"group": self._group, "peer": node, "store": peer.store_uuid[:8]},
             )
 

@@ -1,19 +1,19 @@
-"""The codec of peer frames, and of the consensus messages that they carry.
+"""Encoding and decoding of peer frames, and of the Raft messages that they carry.
 
-    u32 length of everything after it
+    u32 length of the rest of the frame
     u32 (2 << 24 | header length)          2 = CBOR header, as in the remoting frame's serialize type
     header: canonical CBOR array
     body: raw bytes (log entries, forwarded client frames, file chunks)
 
-Promise: any bytes decode or raise `CodecError`; the size of a frame is refused before its body is buffered. The header
-is an array of plain values; the receiving part checks what it means, field by field.
+Any input either decodes or raises `CodecError`. An oversized frame is rejected before its body is buffered. The header
+is an array of plain values, which the receiving component validates field by field.
 
-A message of the core is a flat array of plain values, its code first; entries travel as the frame's body, byte for byte
-as they stand in the log. Sender and receiver are not in it: a session has told once who is who (`raft.transport`), so
-no replica can speak in another's name by accident.
+A core message is a flat array of plain values that starts with its code. Entries are sent as the frame's body, exactly
+as they are stored in the log. Sender and receiver are not encoded. They are established once per session
+(`raft.transport`), so a replica cannot accidentally send a message in another's name.
 
-Promise: any array decodes to a message whose fields have the right types and ranges, or raises `CodecError`. Whether
-the content makes sense is the core's business.
+Any array either decodes to a message whose fields have valid types and ranges, or raises `CodecError`. The core checks
+the semantics.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ __all__ = [
 
 
 FRAME_MAX_BYTES = 20 << 20
-"""An 8 MiB entry, or client frames of 16 MiB, with room for the header."""
+"""Large enough for an 8 MiB entry or 16 MiB of client frames, plus the header."""
 HEADER_MAX_BYTES = 1 << 20
 CBOR_HEADER = 2
 _WORDS = struct.Struct(">II")
@@ -69,31 +69,31 @@ HEARTBEAT: Final = 5
 HEARTBEAT_REPLY: Final = 6
 CAMPAIGN_NOW: Final = 7
 DRIVER_CODES: Final = 16
-"""Codes from here on belong to the driver (formation, installation, repair), not to the core."""
+"""The first message code that belongs to the driver (formation, installation, repair) instead of the core."""
 
 NUMBER_MAX: Final = (1 << 63) - 1
 _HEALTH = {int(health): health for health in Health}
 
 
 class CodecError(Exception):
-    """The peer's bytes are not what this protocol says."""
+    """Data from a peer violates the protocol."""
 
 
 def _refuse(*_: object) -> Never:
-    raise ValueError("plain values only: nothing is repeated by reference")
+    raise ValueError("CBOR references are not allowed")
 
 
 _REFERENCES: Final = dict.fromkeys((25, 28, 29, 256), _refuse)
-"""Tags by which a value stands for an earlier one: with them 200 bytes are a tree of billions of values."""
+"""CBOR tags that refer to an earlier value. With them, 200 bytes can expand to billions of values."""
 
 
 def encode_frame(header: Sequence[Any], body: Sequence[bytes | memoryview] = ()) -> bytes:
-    """One whole frame, length word included."""
+    """Return a complete frame, including the length prefix."""
     return b"".join(frame_parts(header, body))
 
 
 def frame_parts(header: Sequence[Any], body: Sequence[bytes | memoryview]) -> tuple[bytes | memoryview, ...]:
-    """The same in parts, without a copy of the body."""
+    """Return a frame as a sequence of buffers, without copying the body."""
     head = cbor2.dumps(header, canonical=True)
     assert len(head) <= HEADER_MAX_BYTES, "peer header too long"
     size = 4 + len(head) + sum(map(len, body))
@@ -102,19 +102,19 @@ def frame_parts(header: Sequence[Any], body: Sequence[bytes | memoryview]) -> tu
 
 
 def split_frame(frame: bytes | memoryview) -> tuple[list[Any], memoryview]:
-    """Header and body of a frame without its length word. Raises CodecError."""
+    """Split a frame without its length prefix into header and body. Raises CodecError."""
     view = memoryview(frame)
     if len(view) < 4:
-        raise CodecError(f"frame of {len(view)} bytes has no header word")
+        raise CodecError(f"frame of {len(view)} bytes is too short for a header")
     (word,) = _WORD.unpack_from(view)
     length = word & 0xFFFFFF
     if word >> 24 != CBOR_HEADER:
-        raise CodecError(f"header type {word >> 24} is not {CBOR_HEADER} (CBOR): not a replica's frame")
+        raise CodecError(f"header type {word >> 24} is not {CBOR_HEADER} (CBOR): not a peer protocol frame")
     if length > HEADER_MAX_BYTES or 4 + length > len(view):
-        raise CodecError(f"header length {length} does not fit a frame of {len(view)} bytes")
+        raise CodecError(f"header length {length} is invalid for a frame of {len(view)} bytes")
     try:
         header = cbor2.loads(view[4 : 4 + length], semantic_decoders=_REFERENCES)
-    except Exception as error:  # the decoder meets arbitrary bytes: whatever it raises, the bytes are at fault
+    except Exception as error:  # the input is untrusted, so any decoder exception means invalid data
         raise CodecError(f"header is not CBOR: {type(error).__name__}") from error
     if not isinstance(header, list) or not header:
         raise CodecError("header is not an array")
@@ -122,28 +122,28 @@ def split_frame(frame: bytes | memoryview) -> tuple[list[Any], memoryview]:
 
 
 class FrameReader:
-    """Cut a byte stream into frames (without their length words).
+    """Splits a byte stream into frames, without their length prefixes.
 
-    Frames are views of what was received: a large one is put together once, a small one not at all.
+    Frames are views of the received data. A frame that spans several reads is joined once, and others are not copied.
     """
 
     __slots__ = ("_needed", "_parts", "_size", "limit_bytes")
 
     def __init__(self, limit_bytes: int = FRAME_MAX_BYTES) -> None:
         self.limit_bytes = limit_bytes
-        """Largest frame taken; a connection that has not introduced itself gets less."""
+        """Maximum frame size. It is lower until the connection's handshake is complete."""
         self._parts: list[bytes] = []
         self._size = 0
         self._needed = 4
-        """Nothing can be complete before so many bytes are here."""
+        """Number of bytes that must be buffered before a frame can be complete."""
 
     @property
     def buffered(self) -> int:
-        """Bytes of a frame that has not arrived in full."""
+        """Number of buffered bytes of an incomplete frame."""
         return self._size
 
     def feed(self, data: bytes) -> list[memoryview]:
-        """Take what was received, return the frames that are complete now. Raises CodecError."""
+        """Add received data, and return the frames that are now complete. Raises CodecError."""
         whole = self._gather(data)
         if whole is None:
             return []
@@ -163,7 +163,7 @@ class FrameReader:
         return frames
 
     def feed_one(self, data: bytes) -> memoryview | None:
-        """Like `feed`, but takes out the first frame only; the rest comes with the next `feed`. Raises CodecError."""
+        """Like `feed`, but return only the first frame and keep the rest buffered. Raises CodecError."""
         whole = self._gather(data)
         if whole is None:
             return None
@@ -176,7 +176,7 @@ class FrameReader:
         return memoryview(whole)[4 : 4 + size]
 
     def _gather(self, data: bytes) -> bytes | None:
-        """Everything that is here, once there may be a whole frame in it."""
+        """Buffer `data`, and return the whole buffer if it may contain a complete frame."""
         if data:
             self._parts.append(data)
             self._size += len(data)
@@ -191,49 +191,49 @@ class FrameReader:
 
     def _check(self, size: int) -> None:
         if size > self.limit_bytes or size < 4:
-            raise CodecError(f"frame length {size} is outside 4..{self.limit_bytes}: not a replica's frame")
+            raise CodecError(f"frame length {size} is outside 4..{self.limit_bytes}: not a peer protocol frame")
 
 
-def take_int(value: Any, low: int = 0) -> int:  # Any: a peer's bytes
-    """A plain number from `low` to 2^63-1. Raises CodecError."""
+def take_int(value: Any, low: int = 0) -> int:  # Any: untrusted input
+    """Return `value` if it is an integer from `low` to 2^63-1. Raises CodecError otherwise."""
     if type(value) is not int or not low <= value <= NUMBER_MAX:
-        raise CodecError(f"{value!r:.40} is not a number from {low} to 2^63-1")
+        raise CodecError(f"{value!r:.40} is not an integer from {low} to 2^63-1")
     return value
 
 
-def take_ints(values: Sequence[Any]) -> Sequence[int]:  # Any: a peer's bytes
-    """`take_int` for several, from 0."""
+def take_ints(values: Sequence[Any]) -> Sequence[int]:  # Any: untrusted input
+    """Validate each value like `take_int`, with a minimum of 0."""
     for value in values:
         if type(value) is not int or not 0 <= value <= NUMBER_MAX:
             take_int(value)
     return values
 
 
-def _flag(value: Any) -> bool:  # Any: a peer's bytes
+def _flag(value: Any) -> bool:  # Any: untrusted input
     if type(value) is not bool:
-        raise CodecError(f"{value!r:.40} is not true or false")
+        raise CodecError(f"{value!r:.40} is not a boolean")
     return value
 
 
-def _health(value: Any) -> Health:  # Any: a peer's bytes
+def _health(value: Any) -> Health:  # Any: untrusted input
     health = _HEALTH.get(value) if type(value) is int else None
     if health is None:
-        raise CodecError(f"health {value!r:.40} is unknown")
+        raise CodecError(f"unknown health {value!r:.40}")
     return health
 
 
 def entry_id_fields(entry: EntryId) -> tuple[int, int, int, int]:
-    """An entry id, flat."""
+    """Return an entry id as four integers."""
     return entry.index, entry.term, entry.crc, entry.end
 
 
 def take_entry_id(fields: Sequence[Any], at: int) -> EntryId:
-    """Four numbers from `fields[at]` on. Raises CodecError."""
+    """Decode the entry id that starts at `fields[at]`. Raises CodecError."""
     return EntryId(*take_ints(fields[at : at + 4]))
 
 
 def encode_message(message: Message) -> list[Any]:
-    """The fields of a message; the entries of an append request are not among them (they are the body)."""
+    """Return the header fields of a message. The entries of an append request are sent separately, as the body."""
     match message:
         case AppendRequest() as m:
             return [APPEND_REQUEST, m.term, *entry_id_fields(m.prev), *entry_id_fields(m.last), m.commit, m.echo]
@@ -337,11 +337,11 @@ def decode_message(
     to: NodeId,
     parse_entries: Callable[[memoryview], Sequence[EntryLike]],
 ) -> Message:
-    """The message in a frame from `sender`. `parse_entries` checks the body and raises CodecError itself."""
+    """Decode the message in a frame from `sender`. Raises CodecError, as must `parse_entries` for an invalid body."""
     code = fields[0] if fields else None
     known = _DECODERS.get(code) if type(code) is int else None
     if known is None:
-        raise CodecError(f"message code {code!r:.40} is unknown")
+        raise CodecError(f"unknown message code {code!r:.40}")
     count, decode = known
     if len(fields) != count:
         raise CodecError(f"message {code} has {len(fields)} fields instead of {count}")
@@ -349,13 +349,13 @@ def decode_message(
     if type(message) is AppendRequest:
         entries = parse_entries(body) if len(body) else ()
         if (entries[-1].index if entries else message.prev.index) != message.last.index:
-            raise CodecError("an append request does not hold the entries that it announces")
+            raise CodecError("an append request does not contain the entries that it declares")
         try:
             check_chain(message.prev, entries)
         except InvariantBroken as error:
-            raise CodecError(f"an append request is not a run of the log: {error}") from None
+            raise CodecError(f"the entries of an append request do not form a chain: {error}") from None
         m = message
         return AppendRequest(m.term, m.sender, m.to, m.prev, m.last, m.commit, m.echo, entries)
     if len(body):
-        raise CodecError(f"message {code} has a body")
+        raise CodecError(f"message {code} has an unexpected body")
     return message

@@ -1,4 +1,4 @@
-"""The interface through which the peer transport talks to a group."""
+"""The interface between the peer transport and a group."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ __all__ = ["Endpoint", "Mismatch"]
 
 @dataclass(frozen=True, slots=True)
 class Mismatch:
-    """Why a group does not want to talk to a peer."""
+    """The reason why a group rejects a peer."""
 
     field: str
     detail: str
 
 
 class Endpoint(Protocol):
-    """A group, as the transport sees it. All calls are synchronous and must not raise (but CodecError in `receive`)."""
+    """A group, as seen by the transport. All methods are synchronous, and raise only the documented CodecError."""
 
     def hello(self) -> dict[str, Any]:
-        """What this replica says of itself."""
+        """Return the hello that identifies this replica."""
         ...
 
     def check_hello(self, addr: Address, hello: dict[str, Any]) -> Mismatch | None:
-        """Look at what the replica at `addr` says of itself. Raises CodecError when it is not even well formed."""
+        """Validate the hello of the replica at `addr`. Raises CodecError if it is malformed."""
         ...
 
     def link_up(self, addr: Address) -> None:
-        """A session agreed: messages sent from now on travel."""
+        """Called when the group is accepted on a session. Messages can be sent from now on."""
         ...
 
     def link_down(self, addr: Address) -> None:
-        """The session ended: whatever was under way is lost or not, nobody knows."""
+        """Called when the session ends. Messages in flight may or may not have been delivered."""
         ...
 
     def peer_gone(self, addr: Address) -> None:
-        """The session broke, and no process listens there any more."""
+        """Called when the session broke and no process listens at `addr` any more."""
         ...
 
     def receive(self, addr: Address, messages: Sequence[tuple[list[Any], memoryview]]) -> None:
-        """Messages of one read, in order: fields and body. Raises CodecError: the session ends."""
+        """Process the (fields, body) messages of one read, in order. A CodecError ends the session."""
         ...
 
     def receive_app(self, addr: Address, fields: list[Any], body: memoryview) -> None:
-        """A frame of the application channel."""
+        """Process a frame of the application channel."""
         ...

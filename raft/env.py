@@ -1,7 +1,7 @@
-"""Interfaces of this package to its host: streams, a network, files; and `Signal`, a wake-up for one waiting task.
+"""The interfaces that the host provides (streams, network, files), and `Signal`, which wakes one waiting task.
 
-The shapes are declared here once more (structural typing) so that the package imports nothing of its host. Waiting is
-Trio's: `trio.current_time()` and cancel scopes, which a test clock drives. Chance arrives as a `random.Random`.
+The interfaces are repeated here as protocols, so that this package imports nothing from its host. Time comes from
+`trio.current_time()` and cancel scopes, which a test clock can drive. Randomness is passed in as a `random.Random`.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ __all__ = [
 
 
 BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
-"""Everything a link may raise when it is gone."""
+"""The exceptions that a broken connection may raise."""
 
 
 class PeerStream(Protocol):
-    """A byte stream in both directions."""
+    """A bidirectional byte stream."""
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """At least one byte; `b""` at the end."""
+        """Return at least one byte, or `b""` at the end of the stream."""
         ...
 
     async def send_all(self, data: bytes) -> None: ...
@@ -41,12 +41,12 @@ class PeerStream(Protocol):
 
 @runtime_checkable
 class PromptPeerStream(Protocol):
-    """A stream that can also send from where nothing may wait."""
+    """A stream that can also send from synchronous code."""
 
     def send_now(self, data: bytes) -> int:
-        """Send what goes out at once; returns how many bytes that was, perhaps none. Never fails.
+        """Send as much as possible without blocking, and return the number of bytes sent, which may be 0.
 
-        Not while a `send_all` is under way.
+        Never raises. Must not be called while a `send_all` is in progress.
         """
         ...
 
@@ -55,33 +55,33 @@ StreamHandler = Callable[[PeerStream], Awaitable[None]]
 
 
 class PeerNetwork(Protocol):
-    """Where streams come from."""
+    """A factory of outgoing and incoming streams."""
 
     async def connect(self, host: str, port: int) -> PeerStream:
-        """Raises `OSError` (`ConnectionRefusedError` when the host answers that nobody listens)."""
+        """Open a connection. Raises `OSError`, which is `ConnectionRefusedError` if nothing listens on the port."""
         ...
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: Any) -> None:  # Any: TaskStatus
-        """Accept until cancelled; `started(bound port)`. Raises `OSError` when the address cannot be bound."""
+        """Accept connections until cancelled. Calls `started(bound port)`, or raises `OSError` if binding fails."""
         ...
 
 
 class RaftFile(Protocol):
-    """One open file; offsets and sizes in bytes."""
+    """An open file. Offsets and sizes are in bytes."""
 
     async def write(self, at: int, parts: Sequence[bytes], *, sync: bool) -> None:
-        """Write all parts and, if asked, force them to the disk; else `OSError`."""
+        """Write all parts, and fsync them if `sync` is set. Raises `OSError`."""
         ...
 
     async def pread(self, at: int, size: int) -> bytes:
-        """Shorter than `size` only at the end of the file."""
+        """Read `size` bytes, or fewer at the end of the file."""
         ...
 
     async def aclose(self) -> None: ...
 
 
 class RaftFileSystem(Protocol):
-    """A folder; paths are relative to it."""
+    """A directory. Paths are relative to it."""
 
     async def open(self, path: str, *, create: bool = False) -> RaftFile: ...
 
@@ -89,9 +89,9 @@ class RaftFileSystem(Protocol):
 
 
 class Signal:
-    """An event that re-arms itself. Many `set` before the owner runs are one wake-up.
+    """An auto-resetting event with a single waiter. Several `set` calls before the waiter runs cause one wake-up.
 
-    A group's tasks wait several times for a message that is sent alone, so there is no object for each wait.
+    A group's tasks wait several times for each unbatched message, so a wait allocates no object.
     """
 
     __slots__ = ("_set", "_waiter")
@@ -101,7 +101,7 @@ class Signal:
         self._waiter: trio.lowlevel.Task | None = None
 
     def set(self) -> None:
-        """Wake the owner, now or when it waits next."""
+        """Wake the waiter, now or at its next `wait`."""
         self._set = True
         if self._waiter is not None:
             waiter, self._waiter = self._waiter, None
@@ -109,15 +109,15 @@ class Signal:
 
     @property
     def is_set(self) -> bool:
-        """Would `wait` return at once?"""
+        """Whether `wait` would return immediately."""
         return self._set
 
     async def wait(self) -> None:
-        """Wait for a `set` since the last return. Cancelled: the wake-up is kept."""
+        """Wait until `set` has been called since the last return. Cancellation does not consume the wake-up."""
         if self._set:
             await trio.lowlevel.checkpoint()
         else:
-            assert self._waiter is None, "a signal has one owner"
+            assert self._waiter is None, "a signal has only one waiter"
             self._waiter = trio.lowlevel.current_task()
             await trio.lowlevel.wait_task_rescheduled(self._abort)
         self._set = False

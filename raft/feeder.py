@@ -1,9 +1,9 @@
-"""Fills a leader's append requests with entries and sends them: `Feeder` for one peer, `Feeders` for all.
+"""Fills in the entries of a leader's append requests and sends them: `Feeder` for one peer, `Feeders` for all.
 
-The core names a range. The bytes come from the core itself (entries that are not durable yet), from the log's cache, or
-from disk. The common case is synchronous. A request that needs a disk read goes to a task, and later requests to that
-peer queue behind it to keep their order; other peers are not delayed. The first and last entry read must be the ones
-that the core named. Otherwise leadership was lost in the meantime, and the request is dropped.
+The core names only a range. The bytes come from the core itself (entries that are not durable yet), from the log's
+cache, or from disk. The common case is synchronous. A request that needs a disk read is handed to a task, and later
+requests to that peer queue after it to preserve their order. Other peers are not delayed. The first and last entry read
+must be the ones that the core named. Otherwise leadership was lost in the meantime, and the request is dropped.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 class Feeder:
-    """The requests to one peer."""
+    """The queue of append requests for one peer."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class Feeder:
         self._wake = Signal()
 
     def push(self, request: AppendRequest) -> None:
-        """Send the request as soon as its entries are at hand; at once when they are in memory."""
+        """Send the request as soon as its entries are available, which is immediately if they are in memory."""
         if not self._reading:
             entries = self._at_hand(request.prev.index + 1, request.last.index)
             if entries is not None:
@@ -57,11 +57,11 @@ class Feeder:
         self._wake.set()
 
     def clear(self) -> None:
-        """Leadership ended or the link broke: what waits is void."""
+        """Drop the queued requests, because leadership ended or the link broke."""
         self._queue.clear()
 
     async def run(self) -> None:
-        """Read what is not in memory, until cancelled."""
+        """Serve the requests that need a disk read, until cancelled."""
         while True:
             await self._wake.wait()
             while self._queue:
@@ -72,7 +72,7 @@ class Feeder:
             self._reading = False
 
     def _at_hand(self, first: int, last: int) -> Sequence[EntryLike] | None:
-        """All entries of the range from memory, or None."""
+        """Return the entries of the range if all are in memory, or None."""
         if first > last:
             return ()
         pending = self._pending(first, last)
@@ -100,7 +100,7 @@ class Feeder:
                 self._damaged(error)
                 return None
             except OSError as error:
-                log.error("the log cannot be read", extra={"error": str(error), "index": at})
+                log.error("cannot read the log", extra={"error": str(error), "index": at})
                 await trio.sleep(1)
                 return None
             if not read:
@@ -123,7 +123,7 @@ class Feeder:
 
 
 class Feeders:
-    """Made on demand, one per peer; their tasks live in the group's nursery."""
+    """One `Feeder` per peer, created on demand. Their tasks run in the group's nursery."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class Feeders:
         self._of: dict[NodeId, Feeder] = {}
 
     def push(self, request: AppendRequest, nursery: trio.Nursery) -> None:
-        """Send a request as soon as its entries are at hand."""
+        """Send a request as soon as its entries are available."""
         feeder = self._of.get(request.to)
         if feeder is None:
             feeder = self._of[request.to] = Feeder(self._storage, self._pending, self._send, self._damaged)
@@ -149,13 +149,13 @@ class Feeders:
         feeder.push(request)
 
     def clear(self, node: NodeId) -> None:
-        """The link to a peer broke: what waits for it is void."""
+        """Drop the requests queued for a peer whose link broke."""
         feeder = self._of.get(node)
         if feeder is not None:
             feeder.clear()
 
     def clear_all(self) -> None:
-        """Leadership ended."""
+        """Drop all queued requests, because leadership ended."""
         for feeder in self._of.values():
             feeder.clear()
 

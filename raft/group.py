@@ -1,21 +1,21 @@
-"""One Raft group at work in this process: the loop that owns the core, and what carries out the core's decisions.
+"""The driver of one Raft group: the loop that owns the core and carries out its output.
 
-Only a *turn* and `propose` touch the core. A turn drains everything (finished writes, messages, requests of the host,
-a tick), takes `ready()` once and routes the results; there is no `await` in between, so nothing needs a lock. The loop
-takes a turn for every wake-up. What a producer waits for does not wait for the loop: the pass that read a peer's
-messages, or heard of a finished write, takes its turn itself (`turn_now`).
+Only a *turn* and `propose` touch the core. A turn drains all inputs (completed writes, messages, calls from the host, a
+tick), calls `ready()` once and routes the results. There is no `await` in between, so no locks are needed. The loop
+runs a turn on every wake-up. Events that a producer waits for bypass the loop: the scheduler pass that reads a peer's
+messages or completes a write runs the turn itself (`turn_now`).
 
     links ──► inbox ─┐                      ┌─► links (control before data; requests via a Feeder per peer)
     writer ─► done ──┤                      ├─► writer
     node ───► tick ──┼─► loop: core ────────┼─► host: role, commit, membership
     host ───► calls ─┘                      └─► waiters of barriers and transfers
 
-The host is the group's owner; `GroupHost` lists the callbacks by which the group tells it of events.
+The *host* is the group's owner. It receives events through the callbacks of `GroupHost`.
 
-Life of a replica: first no core, as long as `Birth` says why; then *running*; *mending* (no core) whenever the log
-turns out to be damaged, at the start or later, or is about to be replaced, and then running again with a new core. A
-broken invariant or a bug ends `run` with an exception: the group stops, the process and its other groups do not; the
-host, which started it, answers its waiters.
+A replica has no core until `Birth` has bootstrapped it, and is then *running*. Whenever the log is found damaged (at
+startup or later) or is about to be replaced, the replica is *repairing*, again without a core, and afterwards runs with
+a new core. A broken invariant or a bug ends `run` with an exception. That stops this group, but not the process or its
+other groups. The host must then complete its own pending requests.
 """
 
 from __future__ import annotations
@@ -65,70 +65,70 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-REPAIRING = "entries from its peers (damaged log)"
-INSTALLING = "the end of an installation"
+REPAIRING = "entries from its peers to repair its damaged log"
+INSTALLING = "an installation to finish"
 
 
 class GroupHost(Protocol):
-    """Callbacks from a Raft group to its owner, from within a turn of the loop: synchronous, short, must not raise."""
+    """Callbacks from a Raft group to its owner. They run within a turn, so they must be short and must not raise."""
 
     def core_started(self, core: RaftCore) -> None:
-        """The replica takes part from now on; `core.commit` is what recovery knows to be committed."""
+        """Called when the replica starts to participate. `core.commit` is the commit index that recovery found."""
         ...
 
     def role_changed(self, change: RoleChange) -> None: ...
 
     def respond(self, core: RaftCore) -> None:
-        """A leader's marks moved. Called before `advanced`, and before any peer or the disk can learn of it."""
+        """Called when a leader's indexes advance, before `advanced` and before a peer or the disk sees the change."""
         ...
 
     def advanced(self, core: RaftCore) -> None:
-        """At least one of the core's marks moved: `commit`, `acknowledged`, `durable`."""
+        """Called when at least one of `core.commit`, `core.acknowledged` and `core.durable` has advanced."""
         ...
 
     def rewind_needed(self, to: EntryId) -> None:
-        """The leader's log leaves ours after `to`, below what was dispatched here: take the store back."""
+        """Rewind the store to `to`, because entries that were dispatched after it conflict with the leader's log."""
         ...
 
     def parted(self, why: str) -> None:
-        """This log is of another history than the group's: what it holds must not be shown or given to anybody."""
+        """Called when this log has diverged from the group's history. It must not be served to clients or peers."""
         ...
 
     def members_changed(self, membership: Membership) -> None: ...
 
     def ticked(self) -> None:
-        """For sweeps; called on every tick."""
+        """Called on every tick, for periodic checks."""
         ...
 
     def link_changed(self, node: NodeId, *, up: bool) -> None: ...
 
     def app_frame(self, node: NodeId, fields: Sequence[Any], body: memoryview) -> None:
-        """A frame of the application channel. Raises CodecError."""
+        """Process a frame of the application channel. Raises CodecError."""
         ...
 
     def driver_message(self, node: NodeId, fields: Sequence[Any], body: memoryview) -> None:
-        """A driver message that is not the group's own business (installation, repair). Raises CodecError."""
+        """Process a driver message that the group does not handle itself (installation, repair). Raises CodecError."""
         ...
 
     def install_needed(self, need: InstallNeeded) -> None: ...
 
     def core_stopped(self) -> None:
-        """The log is damaged, or held for an installation: no core until `RaftGroup.resume`."""
+        """Called when the core stops until `RaftGroup.resume`, because the log is damaged or is being replaced."""
         ...
 
     def log_released(self) -> None:
-        """Nothing of the stopped core writes any more: the log may be mended."""
+        """Called when all writes of the stopped core have ended, so the log may be repaired."""
         ...
 
 
 def _trusted(recovered: Recovered) -> Recovered:
-    """In a group of one nobody has what a suspect log may lack, and no leader could make it good."""
+    """Clear the suspect state in a single-replica group, where no peer could supply the missing entries."""
     health = Health.OK if recovered.health is Health.SUSPECT else recovered.health
     return replace(recovered, health=health, hard=replace(recovered.hard, suspect=False))
 
 
 class RaftGroup:
-    """One group. `run` works until cancelled; everything else is synchronous unless it says otherwise."""
+    """The driver of one replica. Call `run` to start it."""
 
     def __init__(
         self,
@@ -142,12 +142,12 @@ class RaftGroup:
         incarnation: int,
         took: Callable[[float], None],
     ) -> None:
-        """`incarnation`: a random number for the time until this group ends. `took`: see `LogWriter`."""
+        """`incarnation` is a random number that identifies this run of the group. For `took`, see `LogWriter`."""
         self._took = took
         self.settings = settings
         self.node_id = settings.node_id
         self.core: RaftCore | None = None
-        """None while unformed or amnesiac."""
+        """None while the replica is unformed, rebuilding its hard state or repairing its log."""
         self.storage = storage
         self._node = node
         self._hard = hard
@@ -158,9 +158,9 @@ class RaftGroup:
         self._birth = Birth(settings, storage, hard, self._members, rng, incarnation)
         self._witness = Witness(hard)
         self._objection: Objection | None = None
-        """Not told the core yet."""
+        """Evidence of an old copy that has not been passed to the core yet."""
         self.old_copy = ""
-        """What a member remembers of this store that the store does not know; "" nothing, in this life."""
+        """The reason why this store was found to be an old copy in this incarnation, or ""."""
         self._welcome = Welcome(settings, storage, self._members, self._known_commit)
         self._recovered_commit = 0
         self._nursery: trio.Nursery | None = None
@@ -184,17 +184,18 @@ class RaftGroup:
         self._next_token = 1
         self._transfers: list[Callable[[TransferEnd], None]] = []
 
-    # what the host asks
+    # calls from the host
 
     @property
     def leads(self) -> bool:
-        """Leader (perhaps not ready, perhaps handing over)."""
+        """Whether this replica is the leader, even if it is not ready or is transferring leadership."""
         return self.core is not None and self.core.role is Role.LEADER
 
     def may_form(self, *, full: bool) -> bool:
-        """The gate of entry formation: an idle writer, or a full batch and fewer than two own entries unflushed.
+        """Return whether a new entry may be proposed now.
 
-        Without it a fast loop would form entries of one message each; so what arrives during a write goes together.
+        That requires an idle writer, or a `full` batch and fewer than two entries that are not durable yet. Requests
+        that arrive during a write are thus batched. Without this limit, a fast loop would create one entry per message.
         """
         core = self.core
         if core is None or core.role is not Role.LEADER or core.transferring:
@@ -205,14 +206,14 @@ class RaftGroup:
         return (unflushed == 0 and self._writer.idle) or (full and unflushed < 2)
 
     def propose(self, entries: Sequence[EntryLike]) -> None:
-        """Append entries, write and send them. Only where `may_form`; between turns, or from `GroupHost.advanced`."""
+        """Append, write and send entries. Call only if `may_form`, between turns or from `GroupHost.advanced`."""
         core = self.core
         assert core is not None, "only a leader proposes"
         core.propose(entries, self._node.now_ms())
         self._carry_out(core, written=False)
 
     def fail(self, error: Exception) -> None:
-        """End `run` with an error that was met in somebody else's task."""
+        """Make `run` raise an error that occurred in another task."""
         self._failure = error
         self._wake.set()
 
@@ -221,16 +222,18 @@ class RaftGroup:
         self._wake.set()
 
     def call(self, function: Callable[[RaftCore, int], None], dropped: Callable[[], None] | None = None) -> None:
-        """Run `function(core, now_ms)` in the next turn; `dropped` instead when there is no core, or none any more."""
+        """Run `function(core, now_ms)` in the next turn, or `dropped` if there is no core by then."""
         self._calls.append((function, dropped))
         self._wake.set()
         if self._nursery is None:
             self._drop_questions()
 
     async def request(self, question: Callable[[RaftCore, int], T]) -> T:
-        """`call` that returns what `question` returned. Raises its `RaftRefused`, and one when dropped."""
+        """Run `question` in the next turn and return its result. Raises RaftRefused if it does, or if it is dropped."""
         results: list[T] = []
-        refusal = RaftRefused(f"{self.node_id} stopped taking part meanwhile: look at its state, then ask again")
+        refusal = RaftRefused(
+            f"{self.node_id} stopped participating in its replica group: check its status, then retry"
+        )
         done = trio.Event()
 
         def put(core: RaftCore, now_ms: int) -> None:
@@ -249,9 +252,9 @@ class RaftGroup:
         return results[0]
 
     def barrier(self, done: Callable[[int | None], None], *, requested: Callable[[], None]) -> None:
-        """Ask for a read point; `done` gets the index to have dispatched, or None when leadership is lost.
+        """Request a read index. `done` receives the index that must be dispatched, or None if leadership is lost.
 
-        `requested` is called when the question leaves: later callers need a question of their own.
+        `requested` is called when the request is passed to the core. Later readers cannot share it and need their own.
         """
 
         def invoke(core: RaftCore, now_ms: int) -> None:
@@ -271,7 +274,7 @@ class RaftGroup:
         self.call(invoke, drop)
 
     async def transfer(self, target: NodeId | None) -> TransferEnd:
-        """Hand leadership over; returns how it ended. Raises what the core raises (NotLeader, TransferRefused)."""
+        """Transfer leadership and return the result. Raises NotLeader or TransferRefused."""
         ended = trio.Event()
         result: list[TransferEnd] = []
 
@@ -288,7 +291,7 @@ class RaftGroup:
         return result[0]
 
     def _drop_questions(self) -> None:
-        """There is no core to answer what was asked of it."""
+        """Fail all pending calls, barriers and transfers, because there is no core."""
         calls, self._calls = self._calls, deque()
         for _function, dropped in calls:
             if dropped is not None:
@@ -302,13 +305,16 @@ class RaftGroup:
 
     @property
     def fault(self) -> tuple[StorageFault | None, str]:
-        """What the disk does not do, and why."""
+        """The current storage fault, if any, and its reason."""
         return self._writer.fault, self._writer.reason
 
     # running
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled. Raises WrongStore before `started()`, later InvariantBroken and anything else."""
+        """Participate in the group until cancelled.
+
+        Raises WrongStore before `started()`. Afterwards, InvariantBroken and any unexpected error propagate.
+        """
         name = self.settings.group
         await self._birth.identify()
         self._members.uuid = self.store_uuid
@@ -320,7 +326,7 @@ class RaftGroup:
                 if self.storage.formed:
                     self._start_core()
                 elif self._members.alone:
-                    self._wake.set()  # it need not hear of anybody to be formed
+                    self._wake.set()  # a single replica forms its group without waiting for a hello
                 self._transport.register(name, self)
                 nursery.start_soon(self._loop)
                 task_status.started()
@@ -331,7 +337,7 @@ class RaftGroup:
             self._transport.unregister(name)
 
     def _start_core(self) -> None:
-        """From the log and the hard state to a running core; or wait for all voters when the hard state is lost."""
+        """Start a core from the log and the hard state, unless the hard state is lost or the log is damaged."""
         recovered = self.storage.recovered(self._hard.state)
         self._recovered_commit = recovered.commit
         if recovered.memberships:
@@ -339,7 +345,9 @@ class RaftGroup:
         if self._members.alone:
             recovered = _trusted(recovered)
         if self._birth.waiting_for:
-            log.error("hard state lost; waiting for every voter's term", extra={"group": self.settings.group})
+            log.error(
+                "hard state lost; waiting for all voters to report their terms", extra={"group": self.settings.group}
+            )
             return
         if self.storage.damage is not None:
             self._repairing_for = REPAIRING
@@ -371,7 +379,7 @@ class RaftGroup:
         self.tick() if self.core.alone else self._wake.set()
 
     def _start_writer(self) -> None:
-        assert self._nursery is not None, "writers write while the group runs"
+        assert self._nursery is not None, "a writer starts only while the group runs"
         self._writer = writer = LogWriter(self.storage, self._hard, self._written, self.turn_now, self._took)
         self._writer_scope = scope = trio.CancelScope()
         self._reported_seq = self._reported_hard_seq = 0
@@ -408,11 +416,11 @@ class RaftGroup:
         self._drop_questions()
         if await self._birth.step(ticked=ticked):
             self._start_core()
-            # Links first hear that this replica is formed, then what it wants from them.
+            # Peers must receive the hello that shows this replica as formed before any of its requests.
             self._members.reintroduce()
 
     async def _stop_core(self) -> None:
-        """The log is damaged or about to be replaced: this replica promises nothing until `resume`."""
+        """Stop the core until `resume`, because the log is damaged or about to be replaced."""
         self.core = None
         self._repairing_for = INSTALLING if self._held else REPAIRING
         self._inbox.clear()
@@ -427,37 +435,37 @@ class RaftGroup:
         self._host.log_released()
 
     def _stop_being_born(self) -> None:
-        """An empty log is about to be replaced by a member's: there is no core to stop."""
+        """Suspend bootstrapping, because the empty log is about to be replaced. There is no core to stop."""
         self._repairing_for = INSTALLING
         self._repairing = True
         self._stopped.set()
         self._stopped = trio.Event()
 
     async def hold(self) -> None:
-        """Stop the core (an installation is about to replace the log), until `resume`. Returns when nothing writes."""
+        """Stop the core until `resume`, so that an installation can replace the log. Returns after the last write."""
         self._held = True
         self._wake.set()
         while not self._repairing:
             await self._stopped.wait()
 
     def resume(self) -> None:
-        """The log is whole again: start a new core on it."""
+        """Start a new core after the log was repaired or replaced."""
         self._held = False
         self._resume = True
         self._wake.set()
 
     def tick(self) -> None:
-        """The node's tick: one, however late it comes."""
+        """Schedule a tick. However late it is, it counts as one."""
         self._tick_due = True
         self._wake.set()
 
     @property
     def _interrupted(self) -> bool:
-        """Is the core about to be stopped?"""
+        """Whether the core is about to be stopped."""
         return self._held or self._failure is not None or self.storage.damage is not None
 
     def turn_now(self) -> None:
-        """A turn in the present pass, unless the loop has something to do first. What it raises ends the loop."""
+        """Run a turn in the current scheduler pass, unless the loop must act first. An exception ends the loop."""
         core = self.core
         if core is None or self.turning or self._interrupted:
             self._wake.set()
@@ -476,7 +484,7 @@ class RaftGroup:
 
     def _take_turn(self, core: RaftCore) -> None:
         now_ms = self._node.now_ms()
-        if self._objection is not None:  # before anything that came after it
+        if self._objection is not None:  # must precede any message that arrived after it
             core.doubt(self._objection.starts, now_ms)
             self._objection = None
         writer = self._writer
@@ -515,7 +523,7 @@ class RaftGroup:
         self._notify(ready)
 
     def _written(self) -> None:
-        """The writer ended a write (or met a fault)."""
+        """Called when the writer completes a write or encounters a fault."""
         if self._writer.fault is not None:
             fault = self._writer.fault
             self.call(lambda core, now_ms: self._disk.notify(core, fault, now_ms))
@@ -524,15 +532,15 @@ class RaftGroup:
     def _route(self, ready: Ready) -> None:
         group = self.settings.group
         if ready.appends:
-            self._writer.put(ready.appends)  # first: the disk works while the rest is sent
+            self._writer.put(ready.appends)  # first, so that the disk works while messages are sent
         for message in ready.send:
             if type(message) is AppendRequest:
-                assert self._nursery is not None, "messages leave while the group runs"
+                assert self._nursery is not None, "messages are sent only while the group runs"
                 self._feeders.push(message, self._nursery)
             else:
                 link = self._members.link(message.to)
                 if link is not None:
-                    # An acknowledgement: somebody waits for it. The rest may share a frame with other groups'.
+                    # A producer is waiting for an append reply. Other messages can share a frame with other groups.
                     link.send_control(group, encode_message(message), prompt=type(message) is AppendReply)
         if ready.membership is not None:
             self._use_membership(*ready.membership)
@@ -557,7 +565,7 @@ class RaftGroup:
                 end(ready.transfer)
 
     def _found_damage(self, error: StorageDamaged) -> None:
-        self._wake.set()  # the loop looks at `storage.damage` first
+        self._wake.set()  # the loop checks `storage.damage` first
 
     def _pending(self, first: int, last: int) -> Sequence[EntryLike]:
         return self.core.pending(first, last) if self.core is not None else ()
@@ -571,12 +579,12 @@ class RaftGroup:
 
     @property
     def store_uuid(self) -> str:
-        """Which store this is: a replica whose disk was replaced comes with another one."""
+        """The identity of this store. It changes if the replica's disk is replaced."""
         return self._birth.introduction().store_uuid
 
     @property
     def waiting_for(self) -> str:
-        """Why there is no core, for status and logs; "" when there is one."""
+        """The reason why there is no core, for status and logs, or "" if there is one."""
         return self._repairing_for or self._birth.waiting_for
 
     def _use_membership(self, index: int, membership: Membership) -> None:
@@ -592,11 +600,11 @@ class RaftGroup:
         return self.core.commit if self.core is not None else self._recovered_commit
 
     def joinable(self) -> list[NodeId]:
-        """Members with an empty store that need an installation, because the log's beginning is gone here."""
+        """Return the members with an empty store that need an installation, because entry 1 was deleted here."""
         return self._welcome.joinable()
 
     def send_bulk(self, node: NodeId, fields: Sequence[Any], body: Sequence[bytes]) -> bool:
-        """Send a driver message of the host after everything urgent; False when there is no link."""
+        """Send one of the host's driver messages at the lowest priority. Return False if it was dropped."""
         link = self._members.link(node)
         return link is not None and link.send_bulk(self.settings.group, fields, body)
 
@@ -625,7 +633,7 @@ class RaftGroup:
             return
         self._objection, self.old_copy = objection, objection.reason
         log.error(
-            "this store is an old copy: the replica votes again when a leader has made it good",
+            "this store is an old copy; the replica will not vote until it has caught up with a leader",
             extra={
                 "group": self.settings.group,
                 "node": self.node_id,

@@ -1,27 +1,27 @@
-"""The hard state on disk: term and vote, which must survive every crash (Raft paper §5.2, figure 2).
+"""The hard state on disk: the term and vote, which must survive any crash (Raft paper §5.2, figure 2).
 
-One preallocated file with two slots that are written alternately; each slot holds two copies of the same record in
-different 4 KiB blocks:
+It is one preallocated file with two slots that are written alternately. Each slot holds two copies of the same record,
+in different 4 KiB blocks:
 
     block 0, 1: slot 0 (copy a, copy b)          block 2, 3: slot 1 (copy a, copy b)
 
 A record is `magic u32, version u32, sequence u64, payload length u32, payload (canonical CBOR), CRC32 u32`. The valid
-slot with the higher sequence counts.
+slot with the higher sequence number is current.
 
-Why two copies: with one, a rotten newest slot looks like a torn write, and falling back to the older slot would forget
-a vote. With two, rot in one of them changes nothing and is mended when the file is opened.
+With only one copy, corruption of the newest slot would look like a torn write, and falling back to the older slot would
+forget a vote. With two, corruption of one copy is harmless, and is repaired when the file is opened.
 
-Order of a save, and what a crash leaves:
+A save has two steps:
 
-1. both copies of the slot *not* in use are written and synced in one call. A crash in between leaves the other slot,
-   untouched: the old state, which is right, since nobody was told about the new one yet. Or one whole copy of the new
-   one, which is right as well.
-2. `save` returns, and only then may anything that follows from the new state leave this replica.
+1. Both copies of the slot that is *not* in use are written and synced in one call. A crash during this step leaves
+   either the old state in the other slot, which is correct because the new state has not been announced yet, or one
+   complete copy of the new state, which is also correct.
+2. `save` returns. Only then may this replica send anything that depends on the new state.
 
-What was read at the opening may stand in the page cache only, because a sync failed before. So the first save writes
-that slot again where it stands, one copy after the other, before it touches the slot that surely is on the disk.
+The record that is read at startup may exist only in the page cache, if an earlier fsync failed. So the first save
+rewrites that slot in place, one copy at a time, before it overwrites the slot that is certainly on disk.
 
-No rename, no directory sync after the creation, no free space needed: a full disk cannot stop a vote.
+After the file is created, a save needs no rename, directory fsync or free space, so a full disk cannot prevent a vote.
 """
 
 from __future__ import annotations
@@ -63,17 +63,17 @@ PAYLOAD_MAX_BYTES = BLOCK_BYTES - _HEAD.size - _CRC.size
 
 
 class StateCondition(enum.Enum):
-    """What was found when the file was opened."""
+    """The condition in which the file was found when it was opened."""
 
     FRESH = "fresh"
-    """Nothing was ever written (or only by a first save that never finished on an empty store)."""
+    """The store is empty and no save has ever completed."""
     FOUND = "found"
     DAMAGED = "damaged"
-    """The store is not empty, yet no record is valid: the votes given so far are forgotten."""
+    """The store is not empty, but no record is valid. Earlier votes are lost."""
 
 
 class HardStateDamaged(Exception):
-    """The file cannot be written any more: the open log is impaired for good."""
+    """An earlier write failed, so the file cannot be written until it is reopened."""
 
 
 class HardStateTooNew(Exception):
@@ -82,19 +82,19 @@ class HardStateTooNew(Exception):
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """What is kept. `term` never falls; `vote` belongs to `term` and is never cleared within it."""
+    """The persistent state. `term` never decreases, and `vote` is never cleared within a term."""
 
     term: int = 0
     vote: str = ""
-    """Node id voted for in `term`, "" for none, "-" when the vote is spent without a name."""
+    """The node id voted for in `term`, "" if none, or `SPENT_VOTE`."""
     starts: int = 0
-    """How often a core was started on this store: replies of an earlier life are told apart by it."""
+    """Number of times a core was started on this store. It identifies replies from earlier incarnations."""
     suspect: bool = False
-    """The log may have lost acknowledged bytes: no vote, no acknowledgement until caught up."""
+    """Whether the log may have lost acknowledged data. The replica neither votes nor counts until it catches up."""
     store_uuid: str = ""
-    """Drawn once for an empty store: tells a wiped replica from the one that was a member."""
+    """Generated once for an empty store. It distinguishes a wiped replica from the original member."""
     cluster: str = ""
-    """Cluster and group the store belongs to: a folder that was mixed up is refused instead of joined."""
+    """The cluster (and below, the group) that owns the store, so that a wrong directory is rejected."""
     group: str = ""
 
     def _fields(self) -> dict[str, Any]:
@@ -110,24 +110,24 @@ class StoredState:
 
 
 SPENT_VOTE = "-"
-"""A vote for no replica: set when the term is rebuilt from the peers and what was voted in it is unknown."""
+"""A vote for no replica. It is set when the vote in a term is unknown, as after a rebuild of the hard state."""
 
 
 Peers = Mapping[str, tuple[str, int, int]]
-"""What this replica remembers of the others' stores: uuid, starts, life (`raft.witness`)."""
+"""The last known (uuid, starts, incarnation) of each peer's store. See `raft.witness`."""
 
 
 def _encode(sequence: int, state: StoredState, peers: Peers = MappingProxyType({})) -> bytes:
     payload = cbor2.dumps(
         {**state._fields(), "peers": {n: list(incarnation) for n, incarnation in peers.items()}}, canonical=True
     )
-    assert len(payload) <= PAYLOAD_MAX_BYTES, "hard state does not fit its block"
+    assert len(payload) <= PAYLOAD_MAX_BYTES, "the hard state does not fit in its block"
     body = _HEAD.pack(MAGIC, VERSION, sequence, len(payload)) + payload
     return (body + _CRC.pack(zlib.crc32(body))).ljust(BLOCK_BYTES, b"\0")
 
 
 def _decode(block: bytes) -> tuple[int, StoredState, Peers] | None:
-    """The record in a block, or None when it is not valid. Raises HardStateTooNew."""
+    """Return the record in a block, or None if it is invalid. Raises HardStateTooNew."""
     if len(block) < _HEAD.size + _CRC.size:
         return None
     magic, version, sequence, length = _HEAD.unpack_from(block)
@@ -159,7 +159,7 @@ def _decode(block: bytes) -> tuple[int, StoredState, Peers] | None:
 
 
 class HardStateFile:
-    """The file, open. One task at a time may save (the group's writer)."""
+    """The open hard state file. Only one task (the group's writer) may save at a time."""
 
     def __init__(self, file: RaftFile, result: StateCondition, state: StoredState, sequence: int) -> None:
         self.result = result
@@ -170,15 +170,15 @@ class HardStateFile:
         self._file = file
         self._sequence = sequence
         self._doubted: tuple[int, ...] = ()
-        """Copies of the present slot that may not be on the disk; the one that was read last."""
+        """Copies in the current slot that may not be durable, in rewrite order: the copy that was read comes last."""
         self._failed = False
 
     @classmethod
     async def open(cls, fs: RaftFileSystem, path: str, *, store_empty: bool) -> HardStateFile:
-        """Open or create the file and mend what one good copy can mend.
+        """Open or create the file, and repair a corrupt copy from the valid one.
 
-        `store_empty` says whether the log beside it is empty: it decides whether "no valid record" is a beginning or
-        a loss. Raises OSError, HardStateTooNew.
+        `store_empty` states whether the log is empty. It determines whether a file without a valid record is FRESH or
+        DAMAGED. Raises OSError or HardStateTooNew.
         """
         file = await fs.open(path, create=True)
         try:
@@ -197,7 +197,7 @@ class HardStateFile:
             slot = sequence % 2
             opened._doubted = (1, 0) if blocks[2 * slot] == found else (0, 1)
             if blocks[2 * slot] != found or blocks[2 * slot + 1] != found:
-                log.warning("a copy of the hard state was damaged; mended from the other one", extra={"path": path})
+                log.warning("one copy of the hard state was corrupt; repaired from the other", extra={"path": path})
                 await opened._advance(state)
             return opened
         except BaseException:
@@ -205,22 +205,22 @@ class HardStateFile:
             raise
 
     async def save(self, state: StoredState) -> None:
-        """Make `state` durable. Raises OSError; after that the file refuses every further save.
+        """Make `state` durable. Raises OSError, after which every further save fails.
 
-        Shielded from cancellation: it waits for the disk only.
+        The write is shielded from cancellation, and waits only for the disk.
         """
         if self._failed:
             raise HardStateDamaged("an earlier write of the hard state failed")
-        assert state.term >= self.state.term, "the term never falls"
+        assert state.term >= self.state.term, "the term never decreases"
         same_term = state.term == self.state.term
         assert not same_term or self.state.vote in ("", state.vote), "a vote is never changed within its term"
         await self._advance(state)
 
     async def _advance(self, state: StoredState) -> None:
-        """Write the slot that is not in use. Also mends: never rewrite the slot that holds the only good copy."""
+        """Write the slot that is not in use. Repairs also use this, so that the only valid copy is not overwritten."""
         peers = self.peers
         self._failed = True
-        with trio.CancelScope(shield=True):  # waits for the disk only; else memory and disk would part
+        with trio.CancelScope(shield=True):  # waits only for the disk; keeps memory and disk consistent
             for copy in self._doubted:
                 at = self._sequence % 2 * SLOT_BYTES + copy * BLOCK_BYTES
                 await self._file.write(at, [_encode(self._sequence, self.state, self._stored_peers)], sync=True)
@@ -235,5 +235,5 @@ class HardStateFile:
         self.result = StateCondition.FOUND
 
     async def aclose(self) -> None:
-        """Close the file; nothing is written."""
+        """Close the file without writing."""
         await self._file.aclose()

@@ -1,21 +1,22 @@
-"""Installation: shipping whole segments to a replica that has fallen too far back for entries.
+"""Installation: copying whole segments to a replica that cannot catch up from entries (Raft's InstallSnapshot).
 
-The target pulls. It hears from the leader that its next entries are gone (`OFFER`, with the sources to try, the leader
-last), or finds by itself that its log is damaged beyond mending; then it asks one source after the other:
+The target pulls the files. It starts when the leader reports that its next entries were deleted (`OFFER`, with the
+sources to try, the leader last), or when it finds that its own log is damaged beyond repair. It then tries the sources
+in order:
 
     target                              source
-    [EXPORT, token]            ──►      pins its files for as long as the session lives
-                               ◄──      [PLAN, token, lineage, last entry (4), [[name, size], ...]]   (none: refused)
+    [EXPORT, token]            ──►      pins its files for the duration of the session
+                               ◄──      [PLAN, token, lineage, last entry (4), [[name, size], ...]]  (no files: refused)
     [READ, token, name, at]    ──►
-                               ◄──      [CHUNK, token, name, at]                                    body: bytes
-    [DONE, token]              ──►      forgets the session
+                               ◄──      [CHUNK, token, name, at]                                     body: bytes
+    [DONE, token]              ──►      ends the session
 
-One chunk is in flight and leaves after everything else on the link, so an installation slows nobody down. What is there
-already is not asked for again, as long as the source still has the very same export.
+Only one chunk is in flight, at the lowest priority of the link, so an installation does not delay other traffic. Data
+that is already staged is not requested again, provided that the source's export is unchanged.
 
-The target goes on voting with its old log until everything has arrived. Then its core stops, the host decides whether
-the replica must count as *suspect* (the new log could end before something it has acknowledged), the files are
-verified, and the manifest makes the switch. What follows is an ordinary opening of the store.
+The target continues to vote with its old log until all files have arrived. Then its core stops, the host decides
+whether the replica must become *suspect* (the new log could end before an entry that it acknowledged), the files are
+verified, and the manifest commits the switch. After that, the store is opened as usual.
 """
 
 from __future__ import annotations
@@ -48,21 +49,21 @@ INSTALL_CODES: Final = range(OFFER, DONE + 1)
 CHUNK_BYTES: Final = 512 << 10
 RESPONSE_TIMEOUT_S: Final = 10.0
 IDLE_S: Final = 30.0
-"""A session without a read for so long is over: its files are no longer pinned."""
+"""A session without a read for this long is closed, which unpins its files."""
 SOURCES_MAX: Final = 16
 FILES_MAX: Final = 100_000
 
 
 class ExportFailed(Exception):
-    """This replica has nothing to give (now)."""
+    """No usable export is available at the moment."""
 
 
 class ExportLike(Protocol):
-    """Files that do not change while the export is open."""
+    """A set of files that do not change while the export is open."""
 
     @property
     def files(self) -> Sequence[tuple[str, int]]:
-        """Name and size, in the order in which they are to be written."""
+        """(name, size) of each file, in the order in which they must be written."""
         ...
 
     @property
@@ -70,32 +71,35 @@ class ExportLike(Protocol):
 
     @property
     def last(self) -> EntryId:
-        """The entry with which the exported log ends."""
+        """The last entry of the exported log."""
         ...
 
     async def read(self, name: str, at: int, size: int) -> bytes:
-        """Raises LookupError for a name that is not part of it, OSError."""
+        """Read part of a file. Raises LookupError if it is not in the export, or OSError."""
         ...
 
 
 class StagingLike(Protocol):
-    """Where the target gathers them."""
+    """The area in which the target collects the files."""
 
     async def begin(self, files: Sequence[tuple[str, int]], lineage: int, last: EntryId) -> Mapping[str, int]:
-        """Bytes that are there already, by name. Raises ExportFailed when the plan makes no sense, OSError."""
+        """Start staging, and return the number of bytes already staged for each file.
+
+        Raises ExportFailed if the plan is invalid, or OSError.
+        """
         ...
 
     async def write(self, name: str, at: int, data: bytes) -> None: ...
 
     async def finish(self) -> None:
-        """Verify and make the switch. Raises ExportFailed: nothing is switched, what was staged is dropped."""
+        """Verify the files and switch to them. On ExportFailed, nothing is switched and the files are discarded."""
         ...
 
     async def aclose(self) -> None: ...
 
 
 def offer_fields(sources: Sequence[NodeId]) -> list[Any]:
-    """The leader's message to a replica that needs an installation."""
+    """Return the leader's OFFER message for a replica that needs an installation."""
     return [OFFER, list(sources)]
 
 
@@ -107,7 +111,7 @@ class _Session:
 
 
 class InstallSource:
-    """Serves one target at a time."""
+    """The source's side of an installation. It serves one target at a time."""
 
     def __init__(self, export: Callable[[], AbstractAsyncContextManager[ExportLike]], send: Send) -> None:
         self._export = export
@@ -122,19 +126,19 @@ class InstallSource:
             await trio.sleep_forever()
 
     def lost(self, node: NodeId) -> None:
-        """The link to a member broke: whatever it was reading is over."""
+        """End the session of a member whose link broke."""
         if self._session is not None and self._session.node == node:
             self._session.questions.close()
 
     def receive(self, node: NodeId, fields: Sequence[Any]) -> None:
-        """A target's message. Raises CodecError."""
+        """Process a message from a target. Raises CodecError."""
         code, session = fields[0], self._session
         if len(fields) != (4 if code == READ else 2):
-            raise CodecError("an installation message is malformed")
+            raise CodecError("malformed installation message")
         token = take_int(fields[1])
         mine = session is not None and (session.node, session.token) == (node, token)
         if code == EXPORT and self._nursery is not None:
-            if session is not None:  # one at a time; a target that began anew comes again when its old one is over
+            if session is not None:  # one session at a time; a target that restarted retries after its old session ends
                 self.lost(node)
                 self._send(node, [PLAN, token, 0, 0, 0, 0, 0, []], ())
                 return
@@ -144,11 +148,11 @@ class InstallSource:
         elif code == READ and mine and session is not None:
             name, at = fields[2], take_int(fields[3])
             if not isinstance(name, str):
-                raise CodecError("an installation message names no file")
+                raise CodecError("an installation message has no file name")
             try:
                 session.questions.send_nowait((name, at))
             except trio.WouldBlock:
-                log.warning("too many questions of an installation; one is dropped", extra={"peer": node})
+                log.warning("too many installation requests; request dropped", extra={"peer": node})
         elif code == DONE and mine and session is not None:
             session.questions.close()
 
@@ -158,19 +162,19 @@ class InstallSource:
             async with self._export() as export:
                 files = [list(file) for file in export.files]
                 self._send(node, [PLAN, token, export.lineage, *entry_id_fields(export.last), files], ())
-                log.info("installation begins", extra={"target": node, "files": len(files)})
+                log.info("installation started", extra={"target": node, "files": len(files)})
                 while True:
                     with trio.fail_after(IDLE_S):
                         name, at = await questions.receive()
                     data = await export.read(name, at, CHUNK_BYTES)
                     self._send(node, [CHUNK, token, name, at], [data])
         except (ExportFailed, LookupError) as error:
-            log.info("no installation from here", extra={"target": node, "reason": str(error)})
+            log.info("cannot serve an installation", extra={"target": node, "reason": str(error)})
             self._send(node, [PLAN, token, 0, 0, 0, 0, 0, []], ())
         except (trio.EndOfChannel, trio.TooSlowError):
-            log.info("installation ends", extra={"target": node})
+            log.info("installation ended", extra={"target": node})
         except BROKEN as error:
-            log.error("an installation's files cannot be read", extra={"target": node, "error": str(error)})
+            log.error("cannot read the files for an installation", extra={"target": node, "error": str(error)})
         finally:
             session.questions.close()
             self._session = None
@@ -185,7 +189,7 @@ class _Question:
 
 
 class Installer:
-    """The target's side. `install` is called by one task at a time."""
+    """The target's side of an installation. Only one task at a time may call `install`."""
 
     def __init__(
         self,
@@ -195,9 +199,9 @@ class Installer:
         prepare_switch: Callable[[EntryId], Awaitable[None]],
         token: int,
     ) -> None:
-        """`wanted`: whether a log that ends there is of use here. `token` must differ from those of earlier lives."""
+        """`wanted` returns whether a log ending at that entry is useful. `token` must differ between incarnations."""
         self.offered = trio.Event()
-        """A leader offered an installation."""
+        """Set when a leader has offered an installation."""
         self.sources: Sequence[NodeId] = ()
         self.received_bytes = 0
         self._staging = staging
@@ -208,13 +212,13 @@ class Installer:
         self._open = _Question(0, "", 0)
 
     def receive(self, node: NodeId, fields: Sequence[Any], body: memoryview) -> None:
-        """A source's message. Raises CodecError."""
+        """Process a message from a source. Raises CodecError."""
         code = fields[0]
         if code == OFFER:
             if len(fields) != 2 or not isinstance(fields[1], list) or len(fields[1]) > SOURCES_MAX:
-                raise CodecError("an offer to install is malformed")
+                raise CodecError("malformed installation offer")
             if not all(isinstance(source, str) for source in fields[1]):
-                raise CodecError("an offer to install names no sources")
+                raise CodecError("an installation offer has an invalid source")
             self.sources = fields[1]
             self.offered.set()
             return
@@ -226,13 +230,13 @@ class Installer:
                 question.responded.set()
         else:
             if len(fields) != 4 or not isinstance(fields[2], str):
-                raise CodecError("a chunk is malformed")
+                raise CodecError("malformed installation chunk")
             if (take_int(fields[1]), fields[2], take_int(fields[3])) == (question.token, question.name, question.at):
                 question.chunk = bytes(body)
                 question.responded.set()
 
     async def install(self, sources: Sequence[NodeId]) -> bool:
-        """Try the sources in order. True: the switch is made, the store is to be opened anew. Raises OSError."""
+        """Try the sources in order. Return True if the log was replaced, so the store must reopen. Raises OSError."""
         for node in sources:
             try:
                 if await self._install_from(node):
@@ -241,7 +245,7 @@ class Installer:
                 log.error("installation refused", extra={"source": node, "reason": str(error)})
             finally:
                 self._send(node, [DONE, self._token], ())
-                with trio.CancelScope(shield=True):  # closes files only
+                with trio.CancelScope(shield=True):  # only closes files
                     await self._staging.aclose()
         return False
 
@@ -252,7 +256,7 @@ class Installer:
             return False
         lineage, last, files = plan
         if not self._wanted(last):
-            log.info("no installation is needed any more", extra={"source": node, "last": last.index})
+            log.info("installation is no longer needed", extra={"source": node, "last": last.index})
             return False
         have = await self._staging.begin(files, lineage, last)
         log.warning(
@@ -271,7 +275,7 @@ class Installer:
                     await self._write_last(node, name, at, chunk)
                 at += len(chunk)
                 self.received_bytes += len(chunk)
-        if not self._wanted(last):  # entries were faster
+        if not self._wanted(last):  # normal replication caught up first
             return False
         await self._prepare_switch(last)
         await self._staging.finish()
@@ -279,7 +283,7 @@ class Installer:
         return True
 
     async def _write_last(self, node: NodeId, name: str, at: int, chunk: bytes) -> None:
-        """Putting a whole file away may take long: questions for what lies after its end keep the session open."""
+        """Write a file's last chunk. Finalising a file can be slow, so reads past its end keep the session alive."""
 
         async def remind() -> None:
             while True:
@@ -303,13 +307,13 @@ class Installer:
 
 
 def _take_plan(fields: Sequence[Any]) -> tuple[int, EntryId, list[tuple[str, int]]] | None:
-    """The content of a PLAN; None when the source has nothing to give. Raises CodecError."""
+    """Decode a PLAN message, or return None if the source refused. Raises CodecError."""
     if len(fields) != 8 or not isinstance(fields[7], list) or len(fields[7]) > FILES_MAX:
-        raise CodecError("a plan is malformed")
+        raise CodecError("malformed installation plan")
     files: list[tuple[str, int]] = []
     for item in fields[7]:
         if not isinstance(item, list) or len(item) != 2 or not isinstance(item[0], str):
-            raise CodecError("a plan's file is malformed")
+            raise CodecError("malformed file in an installation plan")
         files.append((item[0], take_int(item[1])))
     if not files:
         return None

@@ -1,13 +1,13 @@
-"""The link to one peer address, and a session: one connection of that link, with its send and receive loops.
+"""The link to one peer address, and its session: one connection, with its send and receive loops.
 
-**Sending** never blocks. A link has three queues with strict priority: *control* (everything queued goes out as one
+**Sending** never blocks. A link has three queues with strict priority: *control* (all queued messages are sent as one
 frame), *data* and *bulk*. Each wake-up makes one `send_all` with at most `PASS_BYTES` of data and bulk, so a heartbeat
-never waits for more than that. Frames that a producer waits for (entries, and their acknowledgements) are sent
-*promptly*: from the scheduler pass that made them, as far as the connection accepts them, which saves two passes on
-each hop. Without a connection everything is dropped. Raft retransmits what matters, and a caller that cannot afford to
+never waits for more than that. Frames that a producer waits for (entries and their acknowledgements) are sent
+*promptly*: in the scheduler pass that created them, as far as the connection accepts them, which saves two passes per
+hop. Without a connection, all messages are dropped. Raft retransmits what it needs, and a caller that cannot afford to
 lose a message checks the return value.
 
-**Receiving** hands over all frames of one read in one call.
+**Receiving** delivers all frames of one read in one call.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ DATA_QUEUE_MAX_BYTES = 64 << 20
 
 
 class Address(Struct, frozen=True, order=True):
-    """Where a node listens for its peers."""
+    """The address at which a node listens for its peers."""
 
     host: str
     port: int
@@ -67,7 +67,7 @@ class Address(Struct, frozen=True, order=True):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """`host:port`. Raises ValueError."""
+        """Parse `host:port`. Raises ValueError."""
         host, colon, port = text.rpartition(":")
         if not colon or not host or not port.isdigit():
             raise ValueError(f"{text!r} is not host:port")
@@ -75,36 +75,37 @@ class Address(Struct, frozen=True, order=True):
 
 
 NOWHERE = Address("", 0)
-"""Of a node that listens for nobody: its groups have one replica each."""
+"""The address of a node without a peer listener, whose groups each have a single replica."""
 
 
 class PeerLink:
-    """The way to one peer address. Sending never blocks; False means dropped."""
+    """The link to one peer address. The send methods never block, and return False if the message was dropped."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
-        self.groups: set[str] = set()  # groups in agreement in the present session; membership only, never iterated
+        self.groups: set[str] = set()  # groups accepted in the current session; never iterated
         self.session: PeerSession | None = None
         self.wanted_by: dict[str, None] = {}
         self.sent_frames = 0
         self.received_frames = 0
         self.dropped = 0
         self.reviewed = trio.Event()
-        """Set when a group's members change: who was refused may be welcome now, who was away may have come."""
+        """Set when a group's members change, to redial early: a rejected or offline peer may now connect."""
 
     def review(self) -> None:
-        """A group has other members than before, or has lost one."""
+        """Wake the dialler, because a group's members have changed or it has lost a peer."""
         self.reviewed.set()
         self.reviewed = trio.Event()
 
     def agreed(self, group: str) -> bool:
-        """Is there a session in which both sides accepted the group?"""
+        """Return whether there is a session in which both sides accepted the group."""
         return self.session is not None and group in self.groups
 
     def send_control(self, group: str, fields: Sequence[Any], *, prompt: bool = False) -> bool:
-        """Queue a small message without a body; everything queued goes as one frame, before all data.
+        """Queue a small message without a body. All queued control messages are sent as one frame, ahead of data.
 
-        `prompt`: now, if possible. Otherwise it leaves together with what others queue in this pass.
+        With `prompt`, send it immediately if possible. Otherwise it is sent with the other messages of this scheduler
+        pass.
         """
         session = self.session
         if session is None or group not in self.groups or len(session.control) >= CONTROL_QUEUE_MAX:
@@ -126,7 +127,7 @@ class PeerLink:
         app: bool = False,
         prompt: bool = False,
     ) -> bool:
-        """Queue a message with a body, after all control messages. `prompt`: now, if possible."""
+        """Queue a message with a body, after all control messages. With `prompt`, send it immediately if possible."""
         session = self.session
         if session is None or group not in self.groups or session.data_bytes >= DATA_QUEUE_MAX_BYTES:
             self.dropped += 1
@@ -144,7 +145,7 @@ class PeerLink:
         return True
 
     def send_bulk(self, group: str, fields: Sequence[Any], body: Sequence[bytes | memoryview]) -> bool:
-        """Queue a message that may wait for everything else (installation, repair)."""
+        """Queue a message at the lowest priority (installation, repair)."""
         session = self.session
         if session is None or group not in self.groups or session.data_bytes >= DATA_QUEUE_MAX_BYTES:
             self.dropped += 1
@@ -157,7 +158,7 @@ class PeerLink:
 
 
 class PeerSession:
-    """One connection of a link, after both hellos."""
+    """One connection of a link, after the hellos were exchanged."""
 
     def __init__(
         self,
@@ -167,7 +168,7 @@ class PeerSession:
         now: Callable[[], float],
         deliver: Callable[[PeerSession, Sequence[memoryview]], None],
     ) -> None:
-        """`now` is the links' own time; `deliver` gets all frames of a read and may raise CodecError."""
+        """`now` is the transport's clock. `deliver` receives all frames of one read and may raise CodecError."""
         self.control: deque[list[Any]] = deque()
         self.data: deque[bytes] = deque()
         self.bulk: deque[bytes] = deque()
@@ -179,10 +180,10 @@ class PeerSession:
         self.broken = False
         self.all_refused = False
         self.peer_stops = False
-        """Its last refusal was that of a group that ended, and may be back in a moment."""
+        """Whether the peer's last refusal came from a group that stopped, and may restart shortly."""
         self.closing = False
-        self.hellos: dict[str, dict[str, Any]] = {}  # what the peer's groups said, also of groups we do not have yet
-        self.refused_groups: set[str] = set()  # membership only
+        self.hellos: dict[str, dict[str, Any]] = {}  # the peer's hellos, including groups not registered here yet
+        self.refused_groups: set[str] = set()  # never iterated
         self._now = now
         self._deliver = deliver
         self._link = link
@@ -191,9 +192,9 @@ class PeerSession:
         self._gather: Callable[[Sequence[bytes | memoryview]], int] | None = getattr(stream, "send_parts_now", None)
         self._reader = reader
         self._sending = False
-        """The sender is at it."""
+        """Whether the send loop is in `send_all`."""
         self._rest = b""
-        """What did not go out promptly: first in line."""
+        """The unsent remainder of a prompt send, which must be sent first."""
 
     async def run(self) -> None:
         with self.scope:
@@ -203,7 +204,7 @@ class PeerSession:
                 nursery.cancel_scope.cancel()
 
     def next_parts(self) -> list[bytes]:
-        """What goes out in one `send_all`: urgent, control, then data, then bulk, up to PASS_BYTES of the latter."""
+        """Dequeue the frames for one `send_all`: urgent, control, then data and bulk up to PASS_BYTES."""
         parts: list[bytes] = []
         if self.urgent:
             parts.extend(self.urgent)
@@ -224,12 +225,12 @@ class PeerSession:
         return parts
 
     def send_now(self) -> None:
-        """Send what is queued, as far as it goes without waiting; the sender does the rest."""
+        """Send as much of the queue as possible without blocking, and leave the rest to the send loop."""
         if self._sending or not self._sent_now():
             self.wake.set()
 
     def send_parts_now(self, parts: Sequence[bytes | memoryview]) -> bool:
-        """Send a frame without joining its parts, if nothing is ahead of it. False: it has to be queued."""
+        """Send a frame without joining its parts, if nothing is ahead of it. Return False if it must be queued."""
         if self._gather is None or self._sending or self._rest or self.urgent or self.control or self.data:
             return False
         self._link.sent_frames += 1
@@ -241,7 +242,7 @@ class PeerSession:
         return True
 
     def _sent_now(self) -> bool:
-        """Send without waiting, once; False when there is more to do."""
+        """Make one non-blocking send, and return False if data remains."""
         if self._prompt is None or self._rest:
             return False
         piece = self._next_chunk()
@@ -249,7 +250,7 @@ class PeerSession:
         return not (self._rest or self.data or self.bulk)
 
     def _next_chunk(self) -> bytes:
-        """What goes out in one call; empty when nothing is queued."""
+        """Return the bytes for the next send call, which are empty if nothing is queued."""
         if self._rest:
             piece, self._rest = self._rest, b""
             return piece
@@ -277,7 +278,7 @@ class PeerSession:
 
     async def _receive(self) -> None:
         try:
-            # Frames that came together with the hello.
+            # Deliver the frames that arrived together with the hello.
             self._deliver(self, self._reader.feed(b""))
             while True:
                 data = await self._stream.receive_some(RECEIVE_BYTES)
@@ -290,5 +291,6 @@ class PeerSession:
             self.broken = True
         except CodecError as error:
             log.warning(
-                "peer sent garbage; connection closed", extra={"peer": str(self._link.address), "reason": str(error)}
+                "peer sent invalid data; connection closed",
+                extra={"peer": str(self._link.address), "reason": str(error)},
             )

@@ -1,16 +1,16 @@
-"""The log writer of a group: carries out the core's storage writes in order, many in one sync, and reports disk faults.
+"""A group's log writer, which performs the core's storage writes in order and reports disk faults.
 
-Everything queued when the disk becomes free goes into one write, up to `WRITE_MAX_BYTES`: that is group commit, and it
-needs no timer. A batch with a hard state or a truncation begins a new write, because each of the two must be durable
-before what follows it.
+Everything that is queued when the disk becomes idle goes into one write and fsync, up to `WRITE_MAX_BYTES`. This is
+group commit without a timer. A batch with a hard state or a truncation starts a new write, because each of these must
+be durable before what follows it.
 
-When no earlier write is pending, the caller that queues plain entries begins their write, and the pass in which the
-disk's answer arrives reports its end: `run`, the writer's task, sees only what has to wait for something.
+If no earlier write is pending, the caller that queues plain entries starts their write directly, and the scheduler pass
+in which the write completes reports it. The writer's task, `run`, handles only the writes that must wait for something.
 
-**Disk faults**, as the core hears them: no space (the log is intact; the same write is tried again until it succeeds,
-and of later writes only hard states are reported meanwhile: their file needs no space, so a full replica goes on
-voting), and failed (final: this writer never writes again). `DiskWatch` reports slowness: slow (2 election timeouts),
-hung (3), stalled (5 s), and the end of any fault.
+The writer reports two **disk faults** to the core. With FULL the log is intact, and the same write is retried until it
+succeeds. Meanwhile only the hard states of later batches are written: their file needs no new space, so a full replica
+can still vote. FAILED is permanent, and this writer never writes again. `DiskWatch` reports SLOW (2 election timeouts),
+HUNG (3 election timeouts), STALLED (5 s), and recovery from a fault.
 """
 
 from __future__ import annotations
@@ -37,17 +37,18 @@ __all__ = ["STALLED_S", "WRITE_MAX_BYTES", "DiskWatch", "LogWriter"]
 log = logging.getLogger(__name__)
 
 WRITE_MAX_BYTES = 8 << 20
-"""One write and sync; recovery's proof rule counts on it."""
+"""Maximum size of one write and fsync. Recovery relies on this limit."""
 SPACE_RETRY_S = 0.5
 
 STALLED_S = 5.0
 
 
 class LogWriter:
-    """Queue in, finished sequence numbers out.
+    """Writes queued batches, and reports the sequence numbers of the completed ones.
 
-    `progress` is called after each write of the task and each change of `fault`, from where not much may be done;
-    `landed` after each other write, from the loop itself; `took` with the seconds of each write of entries.
+    `progress` is called after each write by the task and each change of `fault`, and should do little work. `landed` is
+    called after every other write, directly from the event loop. `took` is called with the duration of each write of
+    entries, in seconds.
     """
 
     def __init__(
@@ -59,14 +60,14 @@ class LogWriter:
         took: Callable[[float], None] = lambda _: None,
     ) -> None:
         self.done_seq = 0
-        """All batches up to here are durable and visible in the storage's view."""
+        """All batches up to this one are durable and visible in the storage's view."""
         self.hard_seq = 0
-        """The hard states up to this batch are durable, although entries before it may have found no room yet."""
+        """The hard states up to this batch are durable, although earlier entries may still be waiting for space."""
         self.fault: StorageFault | None = None
-        """FULL or FAILED; slowness is judged by `busy_for_s`."""
+        """FULL, FAILED or None. Slow writes are detected with `busy_for_s`."""
         self.reason = ""
         self.sync = True
-        """False: entries count as soon as they are written, and the host syncs the log now and then."""
+        """If False, entries count as soon as they are written, and the host syncs the log periodically."""
         self._took = took
         self._storage = storage
         self._hard = hard
@@ -75,24 +76,24 @@ class LogWriter:
         self._queue: deque[AppendBatch] = deque()
         self._busy_since: float | None = None
         self._begun = False
-        """The present write is on its way without the task."""
+        """Whether the current write was started directly, without the task."""
         self._leaving = False
-        """The task is over, or waits for a write that has begun."""
+        """Whether the task has ended, or is waiting for a direct write before it ends."""
         self._wake = Signal()
         self.ended = trio.Event()
-        """Set when `run` is over: nothing of this writer reaches the disk any more."""
+        """Set when `run` has ended, after which this writer no longer touches the disk."""
 
     @property
     def idle(self) -> bool:
-        """Nothing queued and nothing under way."""
+        """Whether no write is queued or in progress."""
         return not self._queue and self._busy_since is None
 
     def busy_for_s(self, now: float) -> float:
-        """How long the present write has been under way."""
+        """Return how long the current write has been in progress."""
         return 0.0 if self._busy_since is None else now - self._busy_since
 
     def put(self, batches: Sequence[AppendBatch]) -> None:
-        """Queue batches after everything that was queued before."""
+        """Append batches to the queue."""
         self._queue.extend(batches)
         if self._busy_since is None:
             self._begin()
@@ -100,7 +101,7 @@ class LogWriter:
             self._wake.set()
 
     async def run(self) -> None:
-        """Write until cancelled, or until the disk failed for good or the log is damaged."""
+        """Write until cancelled, or until the disk fails permanently or the log is found damaged."""
         try:
             while self.fault is not StorageFault.FAILED:
                 await self._wake.wait()
@@ -109,13 +110,13 @@ class LogWriter:
                         return
         finally:
             self._leaving = True
-            with trio.CancelScope(shield=True):  # waits for the disk only
+            with trio.CancelScope(shield=True):  # waits only for the disk
                 while self._begun:
                     await self._wake.wait()
             self.ended.set()
 
     def _begin(self) -> None:
-        """Begin the next write from here, or leave it to the task."""
+        """Start the next write directly if possible, and otherwise wake the task."""
         while self._queue:
             first = self._queue[0]
             if self.fault is not None or self._leaving or first.hard_state is not None or first.truncate_to is not None:
@@ -153,10 +154,10 @@ class LogWriter:
         self.fault = StorageFault.FAILED
         self.reason = str(error)
         self._queue.clear()
-        log.error("the log cannot be written any more", extra={"error": str(error)})
+        log.error("cannot write the log; no further writes will be attempted", extra={"error": str(error)})
 
     def _next(self) -> tuple[AppendBatch, list[EntryLike], int]:
-        """The first batch, all entries that go with it in one write, and the sequence number that is then done."""
+        """Dequeue one write. Return its first batch, all its entries, and the sequence number of its last batch."""
         first = self._queue.popleft()
         entries = first.entries
         seq = first.seq
@@ -177,7 +178,7 @@ class LogWriter:
         return first, entries, seq
 
     async def _write_next(self) -> bool:
-        """False when the disk failed for good."""
+        """Perform the next write. Return False if the disk failed permanently or the log is damaged."""
         first, entries, seq = self._next()
         self._busy_since = trio.current_time()
         try:
@@ -192,7 +193,7 @@ class LogWriter:
             self._fail(error)
             return False
         except StorageDamaged as error:
-            # Not the disk's refusal: the group stops this core and mends the log first.
+            # This is not a disk fault. The group stops this core and repairs the log.
             self.reason = str(error)
             self._queue.clear()
             return False
@@ -210,14 +211,14 @@ class LogWriter:
             await self._storage.clear_suspect()
 
     async def _save_ahead(self) -> None:
-        """Entries wait for room: the hard states after them do not. Term and vote only ever move on."""
+        """Save later hard states while entries wait for space. This is safe because term and vote only move forward."""
         if not self._queue or self._queue[-1].seq <= self.hard_seq:
             return
         newest = self._queue[-1].seq
         waiting = [b for b in self._queue if b.hard_state is not None and b.seq > self.hard_seq]
         if waiting:
             state = waiting[-1].hard_state
-            assert state is not None, "chosen for it"
+            assert state is not None, "selected by this condition"
             await self._save(state)
         self.hard_seq = newest
         self._progress()
@@ -243,12 +244,12 @@ class LogWriter:
             else:
                 if self.fault is StorageFault.FULL:
                     self.fault, self.reason = None, ""
-                    log.info("disk has space again")
+                    log.info("disk has free space again")
                 return
 
 
 class DiskWatch:
-    """One per life of a core; each change is told once, and nothing ends `FAILED`."""
+    """Reports each change of the disk's condition to one core, once. `FAILED` is never cleared."""
 
     def __init__(self, election_ms: int) -> None:
         self._slow_s = 2 * election_ms / 1000
@@ -256,7 +257,7 @@ class DiskWatch:
         self._reported: StorageFault | None = None
 
     def check(self, core: RaftCore, writer: LogWriter, now: float, now_ms: int) -> None:
-        """Now and then: how long has the present write been under way?"""
+        """Check the writer's fault and the duration of its current write. Called periodically."""
         fault = writer.fault
         if fault is None:
             busy = writer.busy_for_s(now)
@@ -269,7 +270,7 @@ class DiskWatch:
         self.notify(core, fault, now_ms)
 
     def notify(self, core: RaftCore, fault: StorageFault | None, now_ms: int) -> None:
-        """What is the case now; None: all is well."""
+        """Report `fault` to the core if it has changed. None means that the disk is healthy."""
         if fault is self._reported or self._reported is StorageFault.FAILED:
             return
         self._reported = fault

@@ -1,9 +1,9 @@
-"""The part of Raft that all groups of a process share: one clock tick, one set of listeners and links.
+"""The part of Raft that all groups of a process share: the tick, the listeners and the links.
 
-`RaftNode` owns what is per process; `RaftGroup` (raft/group.py) is one group at work. Ticks come from one task for all
-groups, so the heartbeats of all groups to one node leave in one frame. Before each tick the tasks that have something
-to read get their turn: after a stall the news in the sockets count before the time that has passed, and a late tick
-counts as one, so that a stalled replica neither deposes a live leader nor closes healthy links.
+`RaftNode` owns the per-process state, and `RaftGroup` (raft/group.py) drives one group. One task ticks all groups, so
+their heartbeats to one node are sent in one frame. Before each tick, tasks with readable sockets run first. After a
+stall, received messages are therefore processed before timers, and a late tick counts as one, so a stalled replica
+neither deposes a live leader nor closes healthy links.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _CORE = RaftConfig(node_id="")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """Timing of all groups of the process, in milliseconds, and what its peers have to know."""
+    """Settings of all groups in the process: timing in milliseconds, the transport, and the cluster key."""
 
     tick_ms: int = _CORE.tick_ms
     beat_ms: int = _CORE.beat_ms
@@ -38,13 +38,13 @@ class NodeConfig:
 
 
 class Ticked(Protocol):
-    """What the tick task calls."""
+    """An object that the tick task drives."""
 
     def tick(self) -> None: ...
 
 
 class RaftNode:
-    """One per process. `run` first, then start groups; stop the groups before it."""
+    """The per-process Raft runtime. Start `run` before any group, and stop the groups before it."""
 
     def __init__(self, network: PeerNetwork, rng: random.Random, config: NodeConfig | None = None) -> None:
         self.config = config or NodeConfig()
@@ -55,19 +55,19 @@ class RaftNode:
         self._nursery: trio.Nursery | None = None
         self._starting = trio.Lock()
         self.on_late: list[Callable[[float], None]] = []
-        """Told with each tick how late it comes, in seconds: so long nobody else had a turn either."""
+        """Called on each tick with its delay in seconds, which is how long the event loop was blocked."""
 
     @staticmethod
     def now_ms() -> int:
-        """Trio's clock in whole milliseconds: monotonic, and a test clock drives it."""
+        """Return Trio's clock in whole milliseconds. It is monotonic, and a test clock can drive it."""
         return int(trio.current_time() * 1000)
 
     async def transport(self, address: Address, listen_host: str | None = None) -> PeerTransport:
-        """The transport that listens on `address`, started when it is first asked for.
+        """Return the transport that listens on `address`, starting it on first use.
 
-        Raises OSError when the address cannot be bound.
+        Raises OSError if the address cannot be bound.
         """
-        assert self._nursery is not None, "the node runs before its groups do"
+        assert self._nursery is not None, "the node must run before its groups"
         async with self._starting:
             known = self._transports.get(address)
             if known is not None:
@@ -81,8 +81,8 @@ class RaftNode:
             return transport
 
     def add(self, group: str, ticked: Ticked) -> Callable[[], None]:
-        """Let a group be ticked; returns what ends that."""
-        assert group not in self._groups, f"group {group} runs twice in this process"
+        """Start ticking a group, and return a function that stops it."""
+        assert group not in self._groups, f"group {group} is already running in this process"
         self._groups[group] = ticked
 
         def remove() -> None:
@@ -91,7 +91,7 @@ class RaftNode:
         return remove
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Tick until cancelled; `started()` at once."""
+        """Tick until cancelled. Calls `started()` immediately."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._tick)
@@ -110,7 +110,7 @@ class RaftNode:
             late = trio.current_time() - due
             for callback in self.on_late:
                 callback(late)
-            # Whoever was woken together with this task reads its socket first; after a stall, twice.
+            # Let tasks that woke together with this one read their sockets first. After a stall, yield twice.
             await trio.lowlevel.checkpoint()
             if late > interval:
                 await trio.lowlevel.checkpoint()

@@ -22,51 +22,51 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSettings:
-    """What a replica has to know to take part."""
+    """The configuration of one replica."""
 
     cluster: str
     group: str
     node_id: NodeId
     peers: tuple[Member, ...]
-    """All configured replicas, this one included: id, rank and peer address. Used until a membership is known."""
+    """Id, rank and peer address of all configured replicas, including this one. Used until a membership is known."""
     client_address: str = ""
     listen_host: str | None = None
-    """Where to bind; the host of this replica's peer address by default."""
+    """The host to bind. Defaults to the host of this replica's peer address."""
     rules: Rules = RAFT_RULES
-    """How the group decides."""
+    """The group's quorum rules."""
     founds: Callable[[], bool] = lambda: True
-    """May this empty replica form the group now, once all peers are here?"""
+    """Returns whether this empty replica may form the group now, provided that all peers are connected."""
     joins: bool = False
-    """An empty replica takes entry 1 from any member that knows it, although the entry does not list this store."""
+    """Whether an empty replica accepts entry 1 from any member that admits it, even if its store is not listed."""
 
     @property
     def own_address(self) -> Address:
-        """Where this replica listens for its peers."""
+        """The address at which this replica listens for its peers."""
         return Address.parse(self.own.address) if self.own.address else NOWHERE
 
     @property
     def own(self) -> Member:
-        """This replica, as configured. Without an address it can have no peers."""
+        """This replica, as configured. Without an address it cannot have peers."""
         return next(member for member in self.peers if member.id == self.node_id)
 
 
 class PeerDirectory:
-    """The newest membership, else the configured peers. Names and addresses are looked up, never guessed."""
+    """Maps node ids to addresses and links, using the latest membership and the configured peers."""
 
     def __init__(self, settings: RaftSettings, transport: PeerTransport) -> None:
         self._newest = Membership(settings.peers)
-        """What the log says; the configured peers before `use` was called."""
+        """The membership in the log, or the configured peers until `use` is called."""
         self.index = 0
-        """Index of the membership entry that says so; 0: none does."""
+        """Index of that membership's entry, or 0 if there is none."""
         self.uuid = ""
-        """This replica's store, once that is known."""
+        """The uuid of this replica's store, once it is known."""
         self.removed = False
-        """The newest membership known, from the log or from a peer, does not list this store."""
+        """Whether the latest known membership, from the log or from a peer, excludes this store."""
         self._was_listed = False
         self._hint: tuple[int, Membership] | None = None
-        """A later membership than the log holds: it says which replicas to talk to."""
+        """A later membership than the log has. It determines only which replicas to connect to."""
         self.introductions: dict[NodeId, Introduction] = {}
-        """What members with a working link said of themselves."""
+        """The introductions of the members whose link is up."""
         self._settings = settings
         self._transport = transport
         self._ids: dict[Address, NodeId] = {}
@@ -74,13 +74,13 @@ class PeerDirectory:
         self._invited: dict[NodeId, Member] = {}
 
     def invite(self, member: Member) -> None:
-        """Keep a link to this one too, whether or not it is listed (yet)."""
+        """Keep a link to `member`, even if it is not in the membership."""
         if self._invited.get(member.id) != member:
             self._invited[member.id] = member
             self._look_up()
 
     def use(self, membership: Membership, index: int = 0) -> None:
-        """These are the members now; links to them are wanted, and to configured peers that may join yet."""
+        """Set the membership, and keep links to its members and to configured peers that may still join."""
         self._newest = membership
         self.index = index
         if self._hint is not None and self._hint[0] <= index:
@@ -88,18 +88,18 @@ class PeerDirectory:
         if index and self._hint is None:
             own = self.own
             listed = own is not None and own.uuid == self.uuid
-            # An empty replica that joined reads of a time before it: it is not removed by what does not list it yet.
+            # A new replica replays memberships from before it joined. These do not mean that it was removed.
             self._note_removed(self._was_listed and not listed, index)
             self._was_listed |= listed
         self._look_up()
 
     def hear(self, index: int, membership: Membership) -> None:
-        """A peer knows a later membership."""
+        """Record a later membership that a peer has sent."""
         if index <= max(self.index, self._hint[0] if self._hint is not None else 0):
             return
         self._hint = (index, membership)
         own = membership.member(self._settings.node_id)
-        if self.uuid:  # else the hard state is lost, and with it who this is
+        if self.uuid:  # otherwise the hard state is lost, and with it the store's identity
             self._note_removed(own is None or own.uuid != self.uuid, index)
         self._look_up()
 
@@ -107,7 +107,7 @@ class PeerDirectory:
         if removed != self.removed:
             self.removed = removed
             log.warning(
-                "this replica was removed from the group" if removed else "this replica belongs to the group again",
+                "this replica was removed from the group" if removed else "this replica is a member of the group again",
                 extra={"group": self._settings.group, "node": self._settings.node_id, "index": index},
             )
 
@@ -121,24 +121,25 @@ class PeerDirectory:
         self._ids = addresses
         own = self._settings.node_id
         self._links = {node: self._transport.link(address) for address, node in addresses.items() if node != own}
-        # The log may list this replica where it listened before: others may be there now.
+        # Exclude this replica by id, because the log may list an old address of it that another node now uses.
         self._transport.set_peers(self._settings.group, [at for at, node in addresses.items() if node != own])
 
     def reintroduce(self) -> None:
-        """What this replica says of itself has changed: say it again on every link."""
+        """Resend this replica's hello on every link, because it has changed."""
         self._transport.reintroduce(self._settings.group)
 
     @property
     def alone(self) -> bool:
-        """Is this a group of one: no other replica is known or configured?
+        """Whether this is a single-replica group, with no other replica known or configured.
 
-        Known once the log's members are in use. Never under master-slave: only the name server may know of the slaves.
+        Valid once the log's membership is in use. Always false under master-slave, where slaves may be known only to
+        the name server.
         """
         return not (self._links or self._settings.joins)
 
     @property
     def own(self) -> Member | None:
-        """This replica, as it is listed."""
+        """This replica's record in the membership, if any."""
         return self.member(self._settings.node_id)
 
     @property
@@ -148,34 +149,34 @@ class PeerDirectory:
 
     @property
     def other_voters(self) -> tuple[NodeId, ...]:
-        """All voters but this replica, by the newest membership that the log or a peer knows."""
+        """All voters except this replica, according to the latest membership from the log or from a peer."""
         newest = self._hint[1] if self._hint is not None else self._newest
         return tuple(node for node in newest.voter_ids if node != self._settings.node_id)
 
     def member(self, node: NodeId) -> Member | None:
-        """A member by its id."""
+        """Return the member with this id, or None."""
         return self._newest.member(node)
 
     def id_of(self, address: Address) -> NodeId | None:
-        """The member that listens at an address; None for a stranger."""
+        """Return the id of the member that listens at `address`, or None if the address is unknown."""
         return self._ids.get(address)
 
     def link(self, node: NodeId) -> PeerLink | None:
-        """The link to a member; None for strangers and for this replica itself."""
+        """Return the link to a member, or None for an unknown node or this replica itself."""
         return self._links.get(node)
 
     def connected(self, node: NodeId) -> bool:
-        """Is there a session with the member in which both sides accepted this group?"""
+        """Return whether there is a session with the member in which both sides accepted this group."""
         link = self._links.get(node)
         return link is not None and link.agreed(self._settings.group)
 
     @property
     def connected_ids(self) -> tuple[NodeId, ...]:
-        """Members with a working link, sorted."""
+        """The members whose link is up, sorted."""
         return tuple(node for node in sorted(self._links) if self.connected(node))
 
     def client_address(self, node: NodeId) -> str:
-        """Where clients reach a member; "" when unknown. What it said last counts more than what is listed."""
+        """Return a member's client address, or "" if unknown. Its latest hello takes precedence over the membership."""
         if node == self._settings.node_id:
             return self._settings.client_address
         reported = self.introductions.get(node)
@@ -185,11 +186,11 @@ class PeerDirectory:
         return listed.client_address if listed is not None else ""
 
     def meet(self, address: Address, hello: dict[str, Any], me: Introduction) -> Mismatch | Introduction:
-        """A peer's hello: note it, or say what is wrong with it. Raises CodecError."""
+        """Validate and record a peer's hello. Return its introduction or the mismatch. Raises CodecError."""
         cluster, group, peer = read_hello(hello)
         expected = self._ids.get(address)
         if expected is None:
-            return Mismatch("peer address", f"{address} is no member of the group")
+            return Mismatch("peer address", f"{address} is not a member of the group")
         mismatch = check_identity(
             cluster=self._settings.cluster,
             group=self._settings.group,
@@ -206,7 +207,7 @@ class PeerDirectory:
         return peer
 
     def lost(self, address: Address) -> NodeId | None:
-        """The link is down: what its member said may be outdated. Returns who it was."""
+        """Discard the introduction of a peer whose link is down, since it may be outdated. Return the peer's id."""
         node = self._ids.get(address)
         if node is not None:
             self.introductions.pop(node, None)

@@ -1,16 +1,16 @@
-"""Repair of a damaged log: fetching the missing entries from peers.
+"""Repairs a damaged log by fetching the missing entries from peers.
 
-A damaged replica has no core: it neither votes nor acknowledges. It asks its peers, one after the other, for the
-entries of the hole. What they send is believed only because of the chain: each header covers the header CRC of the
-entry before, so entries that join the good one before the hole *and* the good one after it are the ones that were
-lost. When nothing good is known after the hole, only entries that the peer knows to be committed are taken.
+A damaged replica has no core, so it neither votes nor acknowledges. It requests the entries of the hole from one peer
+after another, and verifies them with the CRC chain. Each header covers the previous header's CRC, so entries that link
+to the intact entry before the hole *and* the intact entry after it are the ones that were lost. If no intact entry is
+known after the hole, only entries that the peer knows to be committed are accepted.
 
-    [ASK, id, first index, index, term, crc, end of the entry before, next index or 0]
-    [TOLD, id, 1: entries follow, 0: none now, 2: removed]           body: entries, about 1 MiB at most
+    [REPAIR_REQUEST, id, first index, (index, term, crc, end) of the previous entry, next index or 0]
+    [REPAIR_RESPONSE, id, 1: entries follow, 0: none now, 2: removed]      body: entries, up to about 1 MiB
 
-Nothing is cut and nothing is served meanwhile; a peer that lacks the range or does not answer is left out for a while.
-A peer whose retention has *removed* the range will never have it again: when nobody else gives it, only an installation
-helps.
+Nothing is truncated or served during a repair. A peer that lacks the range or does not respond is skipped until the
+next round. A peer that has *removed* the range by retention will never have it again, so if no other peer supplies it,
+an installation is required.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ REMOVED: Final = 2
 
 CHUNK_BYTES: Final = 1 << 20
 STEP_BYTES: Final = 16 << 20
-"""Mended at once while the end of the hole is not known."""
+"""Number of bytes to repair in one step while the end of the hole is unknown."""
 RESPONSE_TIMEOUT_S: Final = 2.0
 PAUSE_S: Final = 0.5
-"""After a round in which no peer could help."""
+"""Delay after a round in which no peer could supply the entries."""
 
 Send = Callable[[NodeId, Sequence[Any], Sequence[bytes]], bool]
-"""Send a driver message with a body, after everything urgent; False when there is no link."""
+"""Sends a driver message with a body at the lowest priority. Returns False if it was dropped."""
 
 
 class RepairServer:
-    """Answers other replicas' questions, one at a time."""
+    """Serves the repair requests of other replicas, one at a time."""
 
     def __init__(self, storage: LogStorage, commit: Callable[[], int], send: Send) -> None:
         self._storage = storage
@@ -58,24 +58,24 @@ class RepairServer:
         self._questions_in, self._questions = trio.open_memory_channel[tuple[NodeId, int, int, EntryId, int]](16)
 
     def request(self, node: NodeId, fields: Sequence[Any]) -> None:
-        """A peer asks. Raises CodecError. More than 16 open questions: dropped, they are asked again."""
+        """Queue a peer's request. If 16 are pending it is dropped, and the peer retries. Raises CodecError."""
         if len(fields) != 8:
-            raise CodecError("a repair question is malformed")
+            raise CodecError("malformed repair request")
         number, first, next_index = take_int(fields[1]), take_int(fields[2], 1), take_int(fields[7])
         try:
             self._questions_in.send_nowait((node, number, first, take_entry_id(fields, 3), next_index))
         except trio.WouldBlock:
-            log.warning("too many repair questions; one is dropped", extra={"peer": node})
+            log.warning("too many repair requests; request dropped", extra={"peer": node})
 
     async def run(self) -> None:
-        """Answer until cancelled."""
+        """Serve requests until cancelled."""
         async for node, number, first, prev, next_index in self._questions:
             entries = await self._look_up(first, prev, next_index)
             how = FOLLOW if entries else REMOVED if self._has_removed(first) else NONE_NOW
             self._send(node, [REPAIR_RESPONSE, number, how], [entry.data for entry in entries])
 
     def _has_removed(self, first: int) -> bool:
-        """What was removed had been committed, so this says something only of a whole log."""
+        """Return whether retention has removed the (committed) entry `first`. Only an undamaged log can show that."""
         return self._storage.damage is None and first < self._storage.first_index
 
     async def _look_up(self, first: int, prev: EntryId, next_index: int) -> Sequence[EntryLike]:
@@ -83,7 +83,7 @@ class RepairServer:
         own = storage.entry_id(first - 1)
         if own is None or (own.term, own.crc) != (prev.term, prev.crc):
             return ()
-        # Behind a hole whose end is known the chain decides; else only what is committed may be taken.
+        # If the hole's end is known, the requester verifies the chain. Otherwise send only committed entries.
         last = min(next_index - 1, storage.last.index) if next_index else min(self._commit(), storage.last.index)
         if last < first:
             return ()
@@ -108,7 +108,7 @@ class _Question:
 
 
 class Repairer:
-    """Mends this replica's log. One `run` at a time."""
+    """Repairs this replica's log. Only one `run` may be active at a time."""
 
     def __init__(self, storage: LogStorage, peers: Callable[[], Sequence[NodeId]], send: Send) -> None:
         self._storage = storage
@@ -116,12 +116,12 @@ class Repairer:
         self._send = send
         self._open = _Question(0)
         self.all_known = True
-        """In the last `run`: after every hole there was a good entry that what was fetched had to join."""
+        """Whether, in the last `run`, every hole was followed by an intact entry that verified the fetched entries."""
 
     def reported(self, fields: Sequence[Any], body: memoryview) -> None:
-        """A peer answers. Raises CodecError."""
+        """Process a peer's response. Raises CodecError."""
         if len(fields) != 3:
-            raise CodecError("a repair answer is malformed")
+            raise CodecError("malformed repair response")
         how = take_int(fields[2])
         entries = self._storage.parse(body) if len(body) else ()
         if take_int(fields[1]) == self._open.number and not self._open.responded.is_set():
@@ -130,7 +130,7 @@ class Repairer:
             self._open.responded.set()
 
     async def run(self) -> bool:
-        """Mend until the log is whole. False: only an installation helps. Raises OSError when the disk does not."""
+        """Repair until the log is intact. Return False if an installation is required. Raises OSError."""
         self.all_known = True
         ranges, count, detail = 0, 0, ""
         while True:
@@ -152,15 +152,15 @@ class Repairer:
             try:
                 await self._storage.repair(entries)
             except CodecError as error:
-                log.error("a peer's entries do not mend the log", extra={"reason": str(error)})
+                log.error("cannot repair the log with a peer's entries", extra={"reason": str(error)})
                 await trio.sleep(PAUSE_S)
             else:
                 ranges, count, detail = ranges + 1, count + len(entries), detail or damage.detail
 
     async def _fetch(self, damage: DamagedRange) -> tuple[Sequence[EntryLike], bool]:
-        """The entries of the hole, complete when its end is known; empty when nobody can help now.
+        """Fetch the entries of the hole. Return them, and whether a peer reported missing ones as removed.
 
-        Besides, whether a peer has removed some that nobody gave.
+        If the end of the hole is known, the entries fill it completely. They are empty if no peer can supply them now.
         """
         entries: list[EntryLike] = []
         removed = False
@@ -182,7 +182,7 @@ class Repairer:
                 prev = piece[-1]
                 size += sum(len(entry.data) for entry in piece)
                 if not damage.next_index and size >= STEP_BYTES:
-                    return entries, False  # mend in steps: nobody knows how long the hole is
+                    return entries, False  # repair in steps, because the length of the hole is unknown
         if damage.next_index and prev.index + 1 < damage.next_index:
             return (), removed
         return entries, removed

@@ -1,7 +1,7 @@
-"""The interface of a group's log: the core's synchronous view of it, and the disk work that the driver asks for.
+"""The interface of a group's log: the core's synchronous view, and the disk operations that the driver needs.
 
-The log is the host's own (the CommitLog); this package only says what it needs. One writer task per group calls the
-writing methods, never two at once; reads run beside them.
+The host owns the log (the CommitLog), and this package only defines the interface. One writer task per group calls the
+methods that write, never two at once. Reads run concurrently with them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ["DamagedRange", "LogStorage", "StorageDamaged"]
 
 
 class StorageDamaged(Exception):
-    """Bytes of the log are not what was written; they start in the entry with this index (0: not known)."""
+    """The log is corrupt, starting in the entry at `index` (0 if unknown)."""
 
     def __init__(self, detail: str, index: int = 0) -> None:
         super().__init__(detail)
@@ -26,15 +26,15 @@ class StorageDamaged(Exception):
 
 @dataclass(frozen=True, slots=True)
 class DamagedRange:
-    """A hole in the log: the entries from `first_index` on are not what was written."""
+    """A hole in the log: a range of corrupt entries that starts at `first_index`."""
 
     first_index: int
     prev: EntryId
-    """The good entry before the hole."""
+    """The intact entry before the hole."""
     next_index: int
-    """The first good entry after it; 0 when none is known: then nobody can tell how much is missing."""
+    """The first intact entry after the hole, or 0 if none is known and the extent of the loss is unknown."""
     needs_install: bool
-    """More is gone than entries can mend."""
+    """Whether the damage is too extensive to repair with entries."""
     detail: str
 
 
@@ -43,95 +43,97 @@ class LogStorage(LogView, Protocol):
 
     @property
     def maker(self) -> EntryMaker:
-        """Makes the entries that the core appends itself."""
+        """The encoder of the entries that the core appends itself."""
         ...
 
     @property
     def formed(self) -> bool:
-        """Does the log belong to a group already (it has a lineage)?"""
+        """Whether the log already belongs to a group, which means that it has a lineage."""
         ...
 
     @property
     def lineage(self) -> int:
-        """Tag of the group's lineage, above 0; 0 while unformed."""
+        """The positive tag of the group's lineage, or 0 while the log is unformed."""
         ...
 
     @property
     def suspect(self) -> bool:
-        """The log's own note that a tail may be missing which was acknowledged."""
+        """The log's own record that an acknowledged tail may be missing."""
         ...
 
     async def note_suspect(self) -> None:
-        """Remember durably that acknowledged entries may be missing, until `clear_suspect`. Raises OSError."""
+        """Durably record that acknowledged entries may be missing, until `clear_suspect`. Raises OSError."""
         ...
 
     @property
     def tail_truncated(self) -> bool:
-        """When the log was read last (at its opening, or after a mending), bytes at its end were cut off."""
+        """Whether the last scan of the log (on opening or after a repair) truncated its tail."""
         ...
 
     async def clear_suspect(self) -> None:
-        """The core trusts the log again, and its hard state says so. Raises OSError."""
+        """Clear the suspect mark, after the core has cleared it in the hard state. Raises OSError."""
         ...
 
     def recovered(self, state: StoredState) -> Recovered:
-        """What recovery found, for the core. Called once, when the core starts."""
+        """Return the recovered state for the core. Called once, when the core starts."""
         ...
 
     async def form(self, lineage: int, membership: Membership, first: Sequence[EntryLike] | None) -> None:
-        """Make the empty log a group's: write entry 1: `first`, or one made from `lineage` (64 bits) and `membership`.
+        """Durably write entry 1 to the empty log: `first`, or an entry built from `lineage` (64 bits) and `membership`.
 
-        Durable when it returns. Raises OSError; a crash in between leaves an unformed or a formed log.
+        A crash leaves the log either unformed or formed. Raises OSError.
         """
         ...
 
     @property
     def damage(self) -> DamagedRange | None:
-        """What has to be mended before the log can be counted on."""
+        """The range that must be repaired before the log can be relied on, if any."""
         ...
 
     async def repair(self, entries: Sequence[EntryLike]) -> None:
-        """Put verified entries in the place of damage; `damage` then says what is still missing.
+        """Replace damaged entries with verified ones. Afterwards, `damage` shows what is still missing.
 
-        Raises `raft.codec.CodecError` when they do not fit the hole, OSError.
+        Raises `raft.codec.CodecError` if they do not fit the hole, or OSError.
         """
         ...
 
     def parse(self, body: memoryview) -> Sequence[EntryLike]:
-        """Entries as they travel, each checked. Raises `raft.codec.CodecError`."""
+        """Parse and validate entries received from a peer. Raises `raft.codec.CodecError`."""
         ...
 
     def pack_membership(self, membership: Membership) -> bytes:
-        """A membership as members tell it each other: the payload of its entry."""
+        """Encode a membership for sending to peers, as the payload of its entry."""
         ...
 
     def unpack_membership(self, payload: bytes) -> Membership:
-        """Raises `raft.codec.CodecError`."""
+        """Decode the result of `pack_membership`. Raises `raft.codec.CodecError`."""
         ...
 
     async def write(self, entries: Sequence[EntryLike], *, sync: bool) -> None:
-        """Append. Raises OSError: ENOSPC when nothing was written and the log stays usable, else final.
+        """Append entries.
 
-        StorageDamaged: the log turned out to be damaged; nothing more can be written until it is mended.
+        Raises OSError. With ENOSPC nothing was written and the log remains usable; any other error is permanent. Raises
+        StorageDamaged if the log is found corrupt, after which nothing can be written until it is repaired.
         """
         ...
 
     def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None], *, sync: bool) -> bool:
-        """Begin to append, if nothing has to be waited for before that; else False, and `write` does it.
+        """Start an append if that requires no waiting. Otherwise return False, and the caller must use `write`.
 
-        `done` is called once, in a later pass and in no task of the caller's: with an error it is final, and how much
-        was written is not known. Nothing else may be written before. Not for membership entries.
+        `done` is called once, in a later scheduler pass and outside the caller's tasks. An error is permanent, and it
+        is unknown how much was written. No other write may start before `done`. Must not be used for membership
+        entries.
         """
         ...
 
     async def truncate(self, to: EntryId) -> None:
-        """Cut everything after `to`, durably. Raises OSError."""
+        """Durably truncate the log after `to`. Raises OSError."""
         ...
 
     def cached(self, first: int, last: int) -> Sequence[EntryLike] | None:
-        """The entries [first, last] when all of them are in memory."""
+        """Return the entries [first, last] if all of them are in memory, or None."""
         ...
 
     async def read(self, first: int, last: int) -> Sequence[EntryLike]:
-        """The entries [first, last], checked. May end early. Raises OSError, StorageDamaged."""
+        """Read and validate the entries [first, last], or a prefix of them. Raises OSError or StorageDamaged."""
         ...

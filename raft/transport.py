@@ -1,19 +1,19 @@
-"""The peer transport: one listener and one link per pair of nodes, shared by all groups of this process.
+"""The peer transport: one listener, and one link per pair of nodes, shared by all groups of this process.
 
-A *link* is the way to one peer address; a *session* is one connection of it (`raft.link`). The node with the smaller
-address dials, the other one accepts, so two nodes never hold two connections. A session starts with a hello from both
-sides: format version, both addresses, and per group what the group says of itself (its part is checked by the group:
-cluster, lineage, node id, store uuid, ...). What does not agree ends the session for that group, with one log line that
-names the field; a session without any group left in agreement is closed and retried slowly.
+A *link* represents one peer address, and a *session* is one connection of a link (`raft.link`). The node with the
+smaller address dials and the other accepts, so two nodes never have two connections. A session starts with a hello from
+each side, which contains the protocol version, both addresses, and one hello per group. Each group validates its own
+part (cluster, lineage, node id, store uuid, ...). A mismatch excludes that group from the session, and is logged once
+with the name of the field. A session with no accepted group is closed, and retried after a longer delay.
 
-Nodes that share a key (`raft.login`) prove it between the hellos and the session. Where it is required, hellos name no
-group: those are introduced to nodes that have proved it.
+Nodes that share a key (`raft.login`) authenticate after the hellos and before the session starts. If the key is
+required, the hellos contain no groups, which are introduced only after authentication.
 
-**Receiving**: all frames of one read are decoded and handed over per group in one call. Garbage ends that connection
-only.
+**Receiving**: all frames of one read are decoded, and delivered in one call per group. Invalid data closes only that
+connection.
 
-A session that breaks while the peer's address then *refuses* connections means that the process there has died: the
-groups hear `peer_gone` and may shorten their election timeout. A peer that is only silent is not gone.
+If a session breaks and the peer's address then *refuses* connections, the peer's process has died. The groups receive
+`peer_gone` and may shorten their election timeout. A peer that is merely unresponsive is not considered gone.
 """
 
 from __future__ import annotations
@@ -58,45 +58,45 @@ FEATURE_LEVEL = 1
 
 HELLO_MAX_BYTES = 1 << 20
 UNAUTHENTICATED_MAX = 64
-"""Connections that have not introduced themselves yet, or not proved that they may."""
+"""Maximum number of connections that have not completed the handshake."""
 COMPLAINT_EVERY_S = 60.0
-"""Of one kind, about connections that are no peer's."""
+"""Minimum interval between log messages of one kind about connections that are not from a peer."""
 
 GONE_WITHIN_S = 1.0
-"""A connect refused so soon after the link broke means that the peer's process is gone."""
+"""A connection that is refused within this time after the link broke means that the peer's process is gone."""
 PROBE_PAUSES_S = (0.005, 0.01, 0.02, 0.05, 0.1)
-"""Before each look of a node that does not dial the peer itself."""
+"""Delay before each liveness probe by the node that does not dial."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransportConfig:
-    """Times in seconds."""
+    """Timeouts of the transport, in seconds."""
 
     connect_timeout_s: float = 1.0
     hello_timeout_s: float = 2.0
     backoff_min_s: float = 0.02
     backoff_max_s: float = 0.5
     refused_backoff_s: float = 2.0
-    """Pause after a session that ended because nothing agreed."""
+    """Delay before redialling after a session in which every group was refused."""
     ping_after_s: float = 0.5
-    """A link that sent nothing for so long sends an empty frame."""
+    """A link that has sent nothing for this long sends an empty frame."""
     silent_after_s: float = 2.0
-    """A link that received nothing for so long is closed: the connection may be half open."""
+    """A link that has received nothing for this long is closed, because the connection may be half open."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Hello:
-    """What a peer says first."""
+    """The first frame from a peer."""
 
     sender: Address
-    groups: dict[str, Any]  # Any: peer's bytes
+    groups: dict[str, Any]  # Any: untrusted input
     keyed: bool
-    """The peer has a key, and exchanges proofs."""
+    """Whether the peer has a key and will exchange proofs."""
     frame: memoryview
 
 
 class _Ended(enum.Enum):
-    """How an attempt to talk to a peer went."""
+    """The outcome of one connection to a peer."""
 
     NO_HELLO = "no hello"
     REFUSED = "refused"
@@ -105,7 +105,7 @@ class _Ended(enum.Enum):
 
 
 class PeerTransport:
-    """All links of one listening address. `run` serves until cancelled."""
+    """The listener and all links of one local address. `run` serves until cancelled."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class PeerTransport:
     ) -> None:
         self.address = address
         self.now = 0.0
-        """Time as the links see it: a reading of the clock that a late loop does not let jump (`tick`)."""
+        """The clock for link timeouts. `tick` advances it, so it does not jump when the event loop stalls."""
         self._network = network
         self._rng = rng
         self._config = config or TransportConfig()
@@ -130,21 +130,21 @@ class PeerTransport:
         self._nursery: trio.Nursery | None = None
         self._dialing: dict[Address, trio.CancelScope] = {}
         self._complained: dict[tuple[Address, str], list[Mismatch]] = {}
-        self._unauthenticated: set[PeerStream] = set()  # membership only
+        self._unauthenticated: set[PeerStream] = set()  # never iterated
         self._unauthenticated_logged: dict[str, tuple[float, int]] = {}
-        """When each was written last, and how many were left out since."""
+        """For each message, when it was last logged and how many repeats were suppressed since."""
 
     # groups
 
     def register(self, group: str, endpoint: Endpoint) -> None:
-        """Let a group take part; it introduces itself on every session, present ones included."""
-        assert group not in self._endpoints, f"group {group} is registered twice"
+        """Add a group, and send its hello on all current and future sessions."""
+        assert group not in self._endpoints, f"group {group} is already registered"
         self._endpoints[group] = endpoint
         self.reintroduce(group)
         self._revisit(group)
 
     def unregister(self, group: str) -> None:
-        """The group is gone (stopped or failed); the other groups' links stay."""
+        """Remove a group that has stopped or failed. Links that other groups use stay open."""
         self._endpoints.pop(group, None)
         for link in list(self._links.values()):
             if link.agreed(group):
@@ -153,7 +153,7 @@ class PeerTransport:
             self._unwant(link, group)
 
     def set_peers(self, group: str, addresses: Sequence[Address]) -> None:
-        """Which peers the group wants links to (its own address is left out)."""
+        """Set the addresses to which the group needs links. The local address is ignored."""
         wanted = dict.fromkeys(address for address in addresses if address != self.address)
         for address in wanted:
             link = self.link(address)
@@ -167,14 +167,14 @@ class PeerTransport:
         self._revisit(group)
 
     def link(self, address: Address) -> PeerLink:
-        """The link to an address; made when it is first asked for, connected only when a group wants it."""
+        """Return the link to an address, creating it on first use. It connects only while a group needs it."""
         link = self._links.get(address)
         if link is None:
             link = self._links[address] = PeerLink(address)
         return link
 
     def reintroduce(self, group: str) -> None:
-        """What the group says of itself has changed: say it again on every session."""
+        """Resend the group's hello on every session, because it has changed."""
         endpoint = self._endpoints.get(group)
         if endpoint is None:
             return
@@ -183,21 +183,21 @@ class PeerTransport:
                 self._urgent(link, [GROUP, group, endpoint.hello()])
 
     def _revisit(self, group: str) -> None:
-        """Peers may have introduced the group before it was known here."""
+        """Process hellos for this group that arrived before it was registered here."""
         for link in list(self._links.values()):
             session = link.session
             if session is not None and group in session.hellos:
                 self._introduce(link, session, group, session.hellos[group])
 
     def tick(self, now: float) -> None:
-        """Pings and silent links; called by the node's one tick task with its own, stall-proof time."""
+        """Send pings and close idle links. `now` is the node's tick time, which does not jump after a stall."""
         self.now = now
         for link in self._links.values():
             session = link.session
             if session is None:
                 continue
             if now - session.last_received > self._config.silent_after_s:
-                log.info("peer is silent; connection closed", extra={"peer": str(link.address)})
+                log.info("peer timed out; connection closed", extra={"peer": str(link.address)})
                 session.scope.cancel()
             elif now - session.last_sent > self._config.ping_after_s and not session.wake.is_set:
                 session.last_sent = now
@@ -206,7 +206,7 @@ class PeerTransport:
     # connections
 
     async def run(self, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED) -> None:
-        """Listen and keep links up; `started(port)`. Raises OSError when the address cannot be bound."""
+        """Listen and maintain the links. Calls `started(port)`, or raises OSError if the address cannot be bound."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self.now = trio.current_time()
@@ -242,7 +242,7 @@ class PeerTransport:
         config = self._config
         with scope:
             backoff = config.backoff_min_s
-            broke_at: float | None = None  # until the peer was called gone, or so long ago that it means nothing
+            broke_at: float | None = None  # when the last session broke; cleared by the first refused connection
             while True:
                 reviewed = link.reviewed
                 ended: _Ended = _Ended.NO_HELLO
@@ -262,7 +262,7 @@ class PeerTransport:
                 if ended is _Ended.REFUSED:
                     pause = config.refused_backoff_s
                 elif ended is _Ended.WORKED:
-                    # Not at once: the listener of a dying process may outlive its connections by an instant.
+                    # Wait briefly, because the listener of a dying process may outlive its connections.
                     pause = backoff = config.backoff_min_s
                 else:
                     pause, backoff = backoff, min(backoff * 2, config.backoff_max_s)
@@ -292,7 +292,7 @@ class PeerTransport:
             self._nursery.start_soon(self._probe, link)
 
     async def _hello_in(self, stream: PeerStream, reader: FrameReader) -> tuple[PeerLink, _Hello] | None:
-        """The hello of a node that dialled us. None (logged where it says something): close the connection."""
+        """Read the hello on an accepted connection. Return None if the connection must be closed."""
         try:
             with trio.move_on_after(self._config.hello_timeout_s):
                 frame = await self._next_frame(stream, reader)
@@ -301,9 +301,9 @@ class PeerTransport:
                 hello = self._parse_hello(frame)
                 link = self._links.get(hello.sender)
                 if link is None:
-                    raise CodecError(f"peer address {hello.sender} is in no group's list of peers")
-                if not link.wanted_by:  # the groups shared with it have closed here, or it was removed: nothing strange
-                    log.debug("hello of a former peer; connection closed", extra={"peer": hello.sender})
+                    raise CodecError(f"peer address {hello.sender} is not a peer of any group")
+                if not link.wanted_by:  # expected if the shared groups have closed here, or the peer was removed
+                    log.debug("hello from a former peer; connection closed", extra={"peer": hello.sender})
                     return None
                 return link, hello
         except BROKEN:
@@ -311,11 +311,11 @@ class PeerTransport:
         except CodecError as error:
             self._log_unauthenticated("not a peer; connection closed", stream, reason=str(error))
             return None
-        self._log_unauthenticated("no hello in time; connection closed", stream)
+        self._log_unauthenticated("timed out waiting for a hello; connection closed", stream)
         return None
 
     def _log_unauthenticated(self, what: str, stream: PeerStream, **facts: str) -> None:
-        """One line a minute of each kind, with the number of those left out: who only connects cannot fill the log."""
+        """Log each message at most once a minute, with a count of repeats, so that connections cannot flood the log."""
         now = trio.current_time()
         logged_at, left_out = self._unauthenticated_logged.get(what, (-math.inf, 0))
         if now - logged_at < COMPLAINT_EVERY_S:
@@ -327,13 +327,13 @@ class PeerTransport:
         log.warning(what, extra={"from": getattr(stream, "peer", "?"), **facts})
 
     async def _next_frame(self, stream: PeerStream, reader: FrameReader) -> memoryview | None:
-        """One frame of the greeting, no matter how many came with it; None at the end of the stream."""
+        """Return the next handshake frame, leaving later frames buffered, or None at the end of the stream."""
         frame = reader.feed_one(b"")
         while frame is None:
             data = await stream.receive_some(RECEIVE_BYTES)
             if not data:
                 if reader.buffered:
-                    raise CodecError("the connection ended within the hello")
+                    raise CodecError("the connection closed in the middle of the hello")
                 return None
             frame = reader.feed_one(data)
         return frame
@@ -345,18 +345,18 @@ class PeerTransport:
         fields = header[1]
         version, sender, target, groups = (fields.get(name) for name in ("v", "from", "to", "groups"))
         if version != PROTOCOL_VERSION:
-            raise CodecError(f"peer protocol version {version!r}, ours is {PROTOCOL_VERSION}")
+            raise CodecError(f"unsupported peer protocol version {version!r}, expected {PROTOCOL_VERSION}")
         if target != str(self.address):
-            raise CodecError(f"peer wants to reach {target!r}, this is {self.address}")
+            raise CodecError(f"the peer dialled {target!r}, but this node is {self.address}")
         if not isinstance(sender, str) or not isinstance(groups, dict):
-            raise CodecError("the hello lacks its sender or its groups")
+            raise CodecError("the hello has no valid sender or groups")
         try:
             return _Hello(Address.parse(sender), groups, "nonce" in fields, frame)
         except ValueError as error:
             raise CodecError(f"sender {error}") from None
 
     def _our_groups(self, link: PeerLink) -> dict[str, dict[str, Any]]:
-        """What our groups say of themselves to this peer, now."""
+        """Return the current hellos of the local groups that use this link."""
         return {name: endpoint.hello() for name, endpoint in sorted(self._endpoints.items()) if name in link.wanted_by}
 
     def _hello_frame(self, link: PeerLink, groups: dict[str, dict[str, Any]]) -> bytes:
@@ -372,11 +372,11 @@ class PeerTransport:
         return encode_frame([HELLO, fields])
 
     async def _converse(self, link: PeerLink, stream: PeerStream, reader: FrameReader, hello: _Hello | None) -> _Ended:
-        """The greeting (the peer's hello is still to come when `hello` is None), then the session to its end."""
+        """Run the handshake, then the session until it ends. `hello` is None if the peer's hello is not read yet."""
         try:
             try:
                 with trio.fail_after(self._config.hello_timeout_s):
-                    # A key that is required comes first: nobody learns of our groups without it.
+                    # If the key is required, reveal no groups before the peer has authenticated.
                     declared = {} if self._key is not None and self._key.required else self._our_groups(link)
                     greeted = await self._greet(link, stream, reader, hello, declared)
             except (*BROKEN, trio.TooSlowError):
@@ -388,7 +388,7 @@ class PeerTransport:
             return await self._session(link, stream, reader, greeted.groups, declared)
         except CodecError as error:
             log.warning(
-                "peer sent no valid hello; connection closed",
+                "peer sent an invalid hello; connection closed",
                 extra={"peer": str(link.address), "reason": str(error)},
             )
             return _Ended.REFUSED
@@ -403,7 +403,7 @@ class PeerTransport:
         hello: _Hello | None,
         declared: dict[str, dict[str, Any]],
     ) -> _Hello | _Ended:
-        """Say hello with these groups, and exchange proofs if both have a key. The peer's hello, or how it ended."""
+        """Send a hello, and exchange proofs if both sides have a key. Return the peer's hello or the failure."""
         local, dialled, key = self._hello_frame(link, declared), hello is None, self._key
         await stream.send_all(local)
         if hello is None:
@@ -412,14 +412,14 @@ class PeerTransport:
                 return _Ended.NO_HELLO
             hello = self._parse_hello(frame)
             if hello.sender != link.address:
-                raise CodecError(f"peer calls itself {hello.sender}, dialled as {link.address}")
+                raise CodecError(f"the peer identifies itself as {hello.sender}, but was dialled as {link.address}")
         if key is None:
             return hello
         hellos = (local[4:], bytes(hello.frame))
         proven = hello.keyed and await self._prove(key, stream, reader, hellos, dialled=dialled)
         if self._lets_in(key, link, hello, proven=proven):
             return hello
-        why = "it is required here, and must be the same in the files of all nodes"
+        why = "it is required here, and must be the same in the configuration of all nodes"
         for group in link.wanted_by:
             if group in hello.groups:
                 await stream.send_all(encode_frame([REFUSED, group, key.setting, why]))
@@ -428,13 +428,13 @@ class PeerTransport:
     async def _prove(
         self, key: ClusterKey, stream: PeerStream, reader: FrameReader, hellos: tuple[bytes, bytes], *, dialled: bool
     ) -> bool:
-        """Exchange proofs, the node that dialled first; is the peer's right? `hellos`: ours and the peer's."""
+        """Exchange proofs, dialler first, and return whether the peer's is valid. `hellos` is (local, peer's)."""
         hellos = hellos if dialled else hellos[::-1]
         if dialled:
             await stream.send_all(encode_frame([PROOF, proof_of(key, dialled=True, hellos=hellos)]))
         frame = await self._next_frame(stream, reader)
         if frame is None:
-            raise ConnectionError("the connection ended before the proof")
+            raise ConnectionError("the connection closed before the proof")
         header, _body = split_frame(frame)
         if len(header) != 2 or header[0] != PROOF:
             raise CodecError("the second frame is not a proof")
@@ -444,14 +444,14 @@ class PeerTransport:
         return proven
 
     def _lets_in(self, key: ClusterKey, link: PeerLink, hello: _Hello, *, proven: bool) -> bool:
-        """May a peer take part that has, or has not, proved that it knows the key?"""
+        """Return whether to admit a peer, given whether it has authenticated. Log a failed authentication."""
         if proven:
             self._complained.pop((link.address, ""), None)
             return True
-        what = "another one" if hello.keyed else "none, or is of an earlier version"
-        detail = f"the peer has {what}: the files of all nodes need the same line"
+        what = "a different key" if hello.keyed else "no key, or runs an earlier version"
+        detail = f"the peer has {what}: set the same value in the configuration of all nodes"
         if key.required:
-            detail += f". To let it in meanwhile, take {key.required} out here"
+            detail += f". To admit it until then, remove {key.required} on this node"
         self._complain(link, "", Mismatch(key.setting, detail), refused=bool(key.required))
         return not key.required
 
@@ -463,20 +463,20 @@ class PeerTransport:
         groups: dict[str, Any],
         declared: dict[str, dict[str, Any]],
     ) -> _Ended:
-        """`groups`: what the peer's hello said; `declared`: what ours did."""
+        """Run a session. `groups` are the group hellos received from the peer, and `declared` those sent to it."""
         if link.session is not None:
             old = link.session
             self._end(link, old)
             old.scope.cancel()
         session = link.session = PeerSession(link, stream, reader, lambda: self.now, partial(self._frames, link))
-        # A group that came, or changed, while the hellos were on their way found no session to say so on.
+        # A group that registered or changed during the handshake had no session on which to send its hello.
         for name, hello in self._our_groups(link).items():
             if declared.get(name) != hello:
                 self._urgent(link, [GROUP, name, hello])
         try:
             for name in sorted(groups, key=str):
                 self._introduce(link, session, name, groups[name])
-            await session.run()  # also when all are refused: the refusals are said before it closes
+            await session.run()  # even if all groups are refused, so that the refusals are sent before closing
         finally:
             if link.session is session:
                 self._end(link, session)
@@ -485,18 +485,18 @@ class PeerTransport:
         return _Ended.WORKED if session.broken else _Ended.CLOSED
 
     def _end(self, link: PeerLink, session: PeerSession) -> None:
-        """The session is over: forget it and tell the groups that were using it."""
+        """Detach an ended session, and notify the groups that were using it."""
         link.session = None
         groups = sorted(link.groups)
         link.groups.clear()
         for name in groups:
-            self._complained.pop((link.address, name), None)  # only now is it sure that the peer agreed, too
+            self._complained.pop((link.address, name), None)  # only now is it certain that the peer accepted it too
             self._lost(link, name)
 
     def _lost(self, link: PeerLink, group: str, *, refused: bool = False) -> None:
-        """A group has lost a peer. It may need another that is back unnoticed: those are dialled now.
+        """Notify a group of a lost peer, and redial disconnected peers now, since the group may need one of them.
 
-        Not after a refusal, or two peers that refuse would be dialled in turn without a pause.
+        Do not redial after a refusal, or two refusing peers would be dialled alternately without a delay.
         """
         endpoint = self._endpoints.get(group)
         if endpoint is not None:
@@ -506,10 +506,10 @@ class PeerTransport:
                 other.review()
 
     async def _probe(self, link: PeerLink) -> None:
-        """We do not dial this peer, but want to know whether its process is still there.
+        """Check whether the process of a peer that this node does not dial is still alive.
 
-        Asked more than once: a process that is being killed closes its connections one by one, and the listener may
-        still answer when ours is gone already.
+        Several attempts are made, because a process that is being killed closes its sockets one by one, and its
+        listener may still accept after the session has closed.
         """
         for pause in PROBE_PAUSES_S:
             await trio.sleep(pause)
@@ -527,7 +527,7 @@ class PeerTransport:
             await stream.aclose()
 
     def _gone(self, link: PeerLink) -> None:
-        log.info("peer's process is gone", extra={"peer": str(link.address)})
+        log.info("peer process is gone", extra={"peer": str(link.address)})
         for name in sorted(link.wanted_by):
             endpoint = self._endpoints.get(name)
             if endpoint is not None:
@@ -540,10 +540,10 @@ class PeerTransport:
             link.session.urgent.append(encode_frame(header))
             link.session.wake.set()
 
-    def _introduce(self, link: PeerLink, session: PeerSession, group: Any, hello: Any) -> None:  # Any: peer's bytes
-        """A group of the peer says who it is: agree or refuse. Raises CodecError."""
+    def _introduce(self, link: PeerLink, session: PeerSession, group: Any, hello: Any) -> None:  # Any: untrusted input
+        """Accept or refuse the hello of one of the peer's groups. Raises CodecError."""
         if not isinstance(group, str) or not isinstance(hello, dict):
-            raise CodecError("a group's hello is malformed")
+            raise CodecError("malformed group hello")
         session.hellos[group] = hello
         endpoint = self._endpoints.get(group)
         if endpoint is None or group not in link.wanted_by:
@@ -561,7 +561,7 @@ class PeerTransport:
             endpoint.link_up(link.address)
 
     def _disagree(self, link: PeerLink, session: PeerSession, group: str) -> None:
-        """The group does not use this session; without any group in agreement there is no point in keeping it."""
+        """Exclude the group from the session, and close the session if all its groups are refused."""
         if group in link.groups:
             link.groups.discard(group)
             self._lost(link, group, refused=not session.peer_stops)
@@ -571,20 +571,20 @@ class PeerTransport:
             session.wake.set()
 
     def _complain(self, link: PeerLink, group: str, mismatch: Mismatch, *, refused: bool = True) -> None:
-        """One line per peer, group and difference, not one per attempt."""
+        """Log a mismatch once per peer and group, instead of once per attempt."""
         known = self._complained.setdefault((link.address, group), [])
         if mismatch not in known:
             known.append(mismatch)
             log.log(
                 logging.ERROR if refused else logging.WARNING,
-                "peer refused: %s differs" if refused else "peer let in, although %s differs",
+                "peer refused: %s differs" if refused else "peer admitted although %s differs",
                 mismatch.field,
                 extra={"peer": str(link.address), "group": group, "field": mismatch.field, "detail": mismatch.detail},
             )
 
     def _refused_by_peer(self, link: PeerLink, session: PeerSession, header: list[Any]) -> None:
         if len(header) != 4 or not all(isinstance(item, str) for item in header[1:]):
-            raise CodecError("a refusal is malformed")
+            raise CodecError("malformed refusal")
         group, field, detail = header[1:]
         session.refused_groups.add(group)
         session.peer_stops = field == "group"
@@ -593,7 +593,7 @@ class PeerTransport:
         self._disagree(link, session, group)
 
     def _frames(self, link: PeerLink, session: PeerSession, frames: Sequence[memoryview]) -> None:
-        """All frames of one read: sort by group, one call per group. Raises CodecError."""
+        """Decode the frames of one read, and deliver them in one call per group. Raises CodecError."""
         inbox: dict[str, list[tuple[list[Any], memoryview]]] = {}
         empty = memoryview(b"")
         for frame in frames:
@@ -601,18 +601,18 @@ class PeerTransport:
             kind = header[0]
             if kind == BUNDLE:
                 if len(header) != 2 or not isinstance(header[1], list):
-                    raise CodecError("a bundle is malformed")
+                    raise CodecError("malformed bundle")
                 for message in header[1]:
                     if not isinstance(message, list) or len(message) < 2 or not isinstance(message[0], str):
-                        raise CodecError("a message in a bundle is malformed")
+                        raise CodecError("malformed message in a bundle")
                     inbox.setdefault(message[0], []).append((message[1:], empty))
             elif kind == MESSAGE:
                 if len(header) < 3 or not isinstance(header[1], str):
-                    raise CodecError("a message is malformed")
+                    raise CodecError("malformed message")
                 inbox.setdefault(header[1], []).append((header[2:], body))
             elif kind == APP:
                 if len(header) < 3 or not isinstance(header[1], str):
-                    raise CodecError("an application frame is malformed")
+                    raise CodecError("malformed application frame")
                 if header[1] in link.groups:
                     self._endpoints[header[1]].receive_app(link.address, header[2:], body)
             elif kind == GROUP and len(header) == 3:
@@ -620,7 +620,7 @@ class PeerTransport:
             elif kind == REFUSED:
                 self._refused_by_peer(link, session, header)
             else:
-                raise CodecError(f"frame kind {kind!r} is unknown")
+                raise CodecError(f"unknown frame kind {kind!r}")
         link.received_frames += len(frames)
         for group, messages in inbox.items():
             if group in link.groups and session is link.session:

@@ -1,13 +1,13 @@
 """Detects that a store was restored from an old copy.
 
-A restored backup or an old snapshot of a virtual machine is a complete, healthy log that lacks everything acknowledged
-since, and nothing in it shows that. The other members remember, though. Each hello carries the store's start count and
-a random number for the current incarnation, and returns what the sender remembers of the receiver. A store that reached
-the same start count before in another incarnation, or that acknowledged more than it holds, is an old copy. The replica
-finds this out itself, before it sends anything else to that member, and is *suspect* from then on.
+A restored backup or an old snapshot of a virtual machine has a complete, healthy log that lacks everything acknowledged
+since. The copy itself shows no sign of this, but the other members keep a record. Each hello carries the store's start
+count, a random number for the current incarnation, and the sender's record of the receiver. A store is an old copy if
+it already reached the same start count in another incarnation, or if it acknowledged more entries than it has. The
+replica detects this itself, before it sends anything else to that member, and is *suspect* from then on.
 
-The start count is on disk before a hello reports it. The record of other stores is written with the hard state, a
-moment later.
+The start count is durable before a hello reports it. The record of other stores is written shortly afterwards, with the
+hard state.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ __all__ = ["Objection", "Witness"]
 
 @dataclass(frozen=True, slots=True)
 class Objection:
-    """A member remembers what this store does not."""
+    """Evidence from a member that this store is an old copy."""
 
     starts: int
-    """How often the store was started, by that member's memory."""
+    """The store's start count according to that member."""
     reason: str
 
 
 class Witness:
-    """One per replica."""
+    """One replica's record of its peers' stores."""
 
     def __init__(self, hard: HardStateFile) -> None:
         self._hard = hard
         self._held: dict[NodeId, int] = {}
-        """Up to where a member surely had what is committed."""
+        """For each member, an index up to which it is known to have had the committed entries."""
         self._keeps = False
 
     def check(self, core: RaftCore) -> None:
-        """On each tick: a leader knows up to where each peer surely holds what is committed, and goes on knowing it."""
+        """On a leader, record each peer's committed index. Called on every tick; the record outlives the leadership."""
         self._keeps = core.rules.keeps_committed(core)
         if core.role is Role.LEADER and self._keeps:
             for peer in core.peers.values():
@@ -56,12 +56,12 @@ class Witness:
             self._held[node] = index
 
     def heard(self, request: AppendRequest) -> None:
-        """A leader's entries say what it had on its disk itself."""
+        """Record the leader's committed and durable index from the commit hint in its entries."""
         if request.entries and self._keeps:
             self._hold(request.sender, request.entries[-1].commit_hint)
 
     def note(self, peer: Introduction, members: Collection[NodeId]) -> bool:
-        """One of these members said who it is; True when that is to be written. An old copy teaches nothing."""
+        """Record a member's hello, unless it is from an old copy. Return True if the record must be persisted."""
         if not peer.starts:
             return False
         known = self._hard.peers.get(peer.node_id)
@@ -74,30 +74,30 @@ class Witness:
         return True
 
     def notify(self) -> dict[NodeId, list[Any]]:
-        """For a hello: uuid, starts and life of each member, and up to where it surely holds what is committed."""
+        """Return each member's uuid, start count, incarnation and known committed index, for a hello."""
         return {node: [*incarnation, self._held.get(node, 0)] for node, incarnation in sorted(self._hard.peers.items())}
 
     @staticmethod
     def objection(hello: Mapping[str, Any], me: Introduction, first_starts: int, last: int) -> Objection | None:
-        """What a member's hello holds against this store, which ends at `last`. Raises CodecError.
+        """Return the evidence in a member's hello that this store is an old copy, or None. Raises CodecError.
 
-        `first_starts`: its number of starts when this process began.
+        `first_starts` is the store's start count when this process started, and `last` is its last index.
         """
         known = hello.get("known", {})
         if not isinstance(known, dict):
-            raise CodecError("what a hello remembers is malformed")
+            raise CodecError("a hello has a malformed record of known stores")
         reported = known.get(me.node_id)
         if reported is None:
             return None
         if not (isinstance(reported, list) and len(reported) >= 4 and isinstance(reported[0], str)):
-            raise CodecError("what a hello remembers is malformed")
+            raise CodecError("a hello has a malformed record of known stores")
         starts, incarnation, held = reported[1:4]
         if not all(type(number) is int and 0 <= number < 1 << 64 for number in (starts, incarnation, held)):
-            raise CodecError("what a hello remembers is malformed")
+            raise CodecError("a hello has a malformed record of known stores")
         if reported[0] != me.store_uuid:
             return None
         if incarnation != me.incarnation and starts >= first_starts:
-            return Objection(starts, f"it was started {starts} times before, this is start {first_starts}")
+            return Objection(starts, f"it was started {starts} times before, but this is start {first_starts}")
         if held > last:
-            return Objection(starts, f"it had acknowledged entry {held}, and ends at {last}")
+            return Objection(starts, f"it had acknowledged entry {held}, but its log ends at {last}")
         return None

@@ -1,19 +1,20 @@
-"""The interface of all replication strategies (`Replicator`), and of the part that forms entries (`EntrySource`).
+"""The interfaces of a replication strategy (`Replicator`) and of the component that builds entries (`EntrySource`).
 
-A broker replica owns one log. *How* the log is replicated is a strategy behind `Replicator`: `raft`, or master-slave
-(`sync`, `async`). Processors and services see only this module. The other side of a strategy is an
-`EntrySource` (the admission): it collects requests in an open batch, and the strategy decides when the batch closes.
+A broker replica owns one log. A strategy, which implements `Replicator`, determines *how* the log is replicated:
+`raft`, or master-slave (`sync`, `async`). Request handlers and services depend only on this module. The strategy gets
+its entries from an `EntrySource` (the admission), which collects requests in an open batch. The strategy decides when
+the batch closes.
 
-The hot path is synchronous on purpose: nothing is awaited between admitting a request and fixing its order, and a whole
-entry of answers is settled at once.
+The hot path is deliberately synchronous. Nothing is awaited between admitting a request and fixing its order, and all
+responses for an entry are produced at once.
 
-Promises kept by every strategy:
+Every strategy guarantees the following:
 
-- Every entry that was taken is settled exactly once, on the loop that owns the group, in the order of the entries.
-- `EntryFate.OK` is only said when the acknowledgement rule of the strategy holds for that very entry (index *and*
+- Each entry that it takes is settled (given an outcome) exactly once, in log order, on the loop that owns the group.
+- The outcome is `EntryFate.OK` only if the strategy's acknowledgement rule holds for exactly that entry (index *and*
   term).
-- `EntryFate.LOST` is only said when the entry surely is in no log and never will be.
-- Everything else is `EntryFate.UNKNOWN`: the entry may or may not have been stored.
+- The outcome is `EntryFate.LOST` only if the entry is certainly in no log and never will be.
+- Otherwise the outcome is `EntryFate.UNKNOWN`: the entry may or may not have been stored.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ __all__ = [
 
 
 class ReplicaRole(enum.Enum):
-    """What this replica is at the moment. Only a *ready* leader serves leader-only reads (`RoleEvent.ready`)."""
+    """A replica's current role. Only a *ready* leader serves leader-only reads (`RoleEvent.ready`)."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -76,24 +77,24 @@ class ReplicaRole(enum.Enum):
 
 
 class StorageHealth(enum.Enum):
-    """Whether the replica's own storage may be counted on."""
+    """The condition of a replica's own storage."""
 
     OK = "ok"
     UNFORMED = "unformed"
-    """The store is empty and waits for its peers (formation); nothing is served."""
+    """The store is empty and is waiting for its peers to form the group. Nothing is served."""
     SUSPECT = "suspect"
-    """Bytes that may have been acknowledged are gone: follows, but neither votes nor counts until caught up."""
+    """Acknowledged data may be lost. The replica follows, but neither votes nor counts until it has caught up."""
     DAMAGED = "damaged"
-    """The log has a hole that must be fetched from a peer; neither votes nor acknowledges."""
+    """The log has a hole that must be fetched from a peer. The replica neither votes nor acknowledges."""
     IMPAIRED = "impaired"
-    """A write or sync failed: final for this open log; the replica keeps serving committed reads."""
+    """A write or fsync failed. This lasts until the log is reopened; committed reads are still served."""
     FAILED = "failed"
-    """An invariant broke: this group is stopped in this process, the others go on."""
+    """An invariant was violated. This group is stopped in this process, and the other groups continue."""
 
 
 @dataclass(frozen=True, slots=True)
 class KnownLeader:
-    """The leader, as far as this replica knows. `addr` is the *client* address `host:port`, "" when unknown."""
+    """This replica's view of the leader. `addr` is its *client* address, `host:port`, or "" if unknown."""
 
     leader_id: str = ""
     addr: str = ""
@@ -104,19 +105,19 @@ NO_LEADER = KnownLeader()
 
 
 class EntryFate(enum.Enum):
-    """The fate of an entry."""
+    """The outcome of a proposed entry."""
 
     OK = "ok"
     SHORT = "short"
-    """Stored, but in fewer places than asked (master-slave only): `WriteOutcome.shortfall` says how."""
+    """Stored, but with less durability than required (master-slave only). See `WriteOutcome.shortfall`."""
     LOST = "lost"
-    """Surely not stored: it may be sent again, anywhere."""
+    """Definitely not stored. It is safe to retry on any broker."""
     UNKNOWN = "unknown"
-    """May or may not be stored: repeat it only where it is recognised."""
+    """Possibly stored. Retry only where the retry is deduplicated."""
 
 
 class Shortfall(enum.Enum):
-    """Why a stored entry is not acknowledged in full (RocketMQ's put statuses)."""
+    """The reason why a stored entry is not fully acknowledged (RocketMQ's put statuses)."""
 
     NONE = "none"
     FLUSH_DISK_TIMEOUT = "flush_disk_timeout"
@@ -125,7 +126,7 @@ class Shortfall(enum.Enum):
 
 
 class WriteOutcome(Struct, frozen=True, gc=False):
-    """A verdict with what a client needs to go on."""
+    """The outcome of a write, with the details that a client needs to continue."""
 
     result: EntryFate
     leader: KnownLeader = NO_LEADER
@@ -133,7 +134,7 @@ class WriteOutcome(Struct, frozen=True, gc=False):
 
     @property
     def ok(self) -> bool:
-        """True only for an acknowledgement in the promise's sense."""
+        """Whether the write is fully acknowledged."""
         return self.result is EntryFate.OK
 
 
@@ -141,11 +142,11 @@ OK = WriteOutcome(EntryFate.OK)
 
 
 Settled = Callable[[WriteOutcome, Replies], None]
-"""Turns the outcome of an entry into answers. Must not raise, block or await."""
+"""Turns the outcome of an entry into responses. Must not raise, block or await."""
 
 
 class ProposedEntry(Protocol):
-    """An entry that the replicator took from its source, as the rules of acknowledgement see it."""
+    """An entry that the replicator took from its source, as seen by the acknowledgement rules."""
 
     @property
     def index(self) -> int: ...
@@ -160,16 +161,16 @@ class ProposedEntry(Protocol):
 
     @property
     def short(self) -> bool:
-        """Master-slave: too few replicas were in sync then."""
+        """Whether too few replicas were in sync when it was taken (master-slave only)."""
         ...
 
 
 Fate = Callable[[ProposedEntry], WriteOutcome | None]
-"""What became of an entry; None: nobody knows yet."""
+"""Returns the outcome of an entry, or None if it is not known yet."""
 
 
 class NotLeading(ReplicatorError):
-    """This replica does not lead, or not any more; `hint` says who may."""
+    """This replica is not, or is no longer, the leader. `hint` is the probable leader."""
 
     def __init__(self, hint: KnownLeader = NO_LEADER) -> None:
         super().__init__(f"not the leader; leader is {hint.addr or 'unknown'} (term {hint.term})")
@@ -177,89 +178,89 @@ class NotLeading(ReplicatorError):
 
 
 class TooFewInSync(Overloaded):
-    """Fewer replicas are in sync than the operator demands (minInSyncReplicas): the message says how many."""
+    """Fewer than minInSyncReplicas replicas are in sync. The message gives the numbers."""
 
 
 class TransferFailed(ReplicatorError):
-    """Leadership was not handed over; this replica still leads (or somebody else was elected on their own)."""
+    """Leadership was not transferred. This replica is still the leader, unless another was elected independently."""
 
 
 class MemberChangeRefused(ReplicatorError):
-    """A membership change was not begun; the message says why. Nothing has changed."""
+    """A membership change was rejected, and nothing was changed. The message gives the reason."""
 
     def __init__(self, reason: str, *, later: bool = False) -> None:
         super().__init__(reason)
         self.later = later
-        """It may be possible in a moment (a learner catches up, the change before commits): ask again."""
+        """Whether a retry may succeed soon, after a learner catches up or the previous change commits."""
 
 
 class GroupFailed(ReplicatorError):
-    """The group is stopped in this process; the message says why."""
+    """The replica group has stopped in this process. The message gives the reason."""
 
 
 class ChangeKind(enum.Enum):
-    """What may happen to one replica of a group."""
+    """The kind of a membership change."""
 
     ADD = "add"
-    """It becomes a learner: replicated to, never counted."""
+    """Add a learner, which receives entries but never counts towards a quorum."""
     PROMOTE = "promote"
-    """A learner that has caught up becomes a voter."""
+    """Make a learner that has caught up a voter."""
     REMOVE = "remove"
-    """A voter or a learner leaves."""
+    """Remove a voter or a learner."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MembershipChange:
-    """One change of a group's members; one replica at a time."""
+    """A membership change, which affects exactly one replica."""
 
     kind: ChangeKind
     node_id: str
     address: str = ""
-    """ADD: peer address, host:port."""
+    """For ADD, the peer address, host:port."""
     client_address: str = ""
     uuid: str = ""
-    """ADD: uuid of the store that joins. A replica whose disk was replaced has another one than before."""
+    """For ADD, the uuid of the joining store. It changes when a replica's disk is replaced."""
     rank: int = -1
-    """ADD: 0 is the preferred leader; -1 comes after all others."""
+    """For ADD, the rank: 0 is the preferred leader, and -1 ranks after all other members."""
     maintenance: bool = False
-    """REMOVE: allow a group of two voters or fewer."""
+    """For REMOVE, whether to allow a group of two or fewer voters."""
 
 
 class ReopenPlanned(GroupFailed):
-    """Nothing is wrong: the store has to be opened anew, because its files were replaced or taken back."""
+    """The store must be reopened because its files were replaced or rewound. This is not a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoleEvent:
-    """A change of role. Handlers re-check the term before every side effect; only the newest event matters."""
+    """A change of role. Only the latest event matters, and handlers recheck the term before every side effect."""
 
     role: ReplicaRole
     term: int
     leader: KnownLeader
     ready: bool
-    """Leader only: the no-op of this term is committed and dispatched, and the leader view is complete."""
+    """Whether this is a leader whose no-op is committed and dispatched, and whose leader view is complete."""
     serves: bool = True
-    """Reads are served here (`Replicator.serves_reads`)."""
+    """Whether this replica serves reads (`Replicator.serves_reads`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class PastRole:
-    """A role event that is kept for operators."""
+    """A past role event, kept for operators."""
 
     at: float
-    """`trio.current_time()` when it came."""
+    """`trio.current_time()` of the event."""
     event: RoleEvent
     silent_ms: int = 0
-    """For how long the last leader had been silent by then; 0 when it ended in order, or its process did."""
+    """Time since the previous leader's last message, or 0 if it handed over or its process exited."""
 
 
 @dataclass(frozen=True, slots=True)
 class FollowerStatus:
-    """One other replica, as the leader sees it (all zero on a follower)."""
+    """The leader's view of another replica. Only a leader reports these."""
 
     node_id: str
     match: int
-    """Last entry known to be on that replica's disk."""
+    """Index of the last entry known to be on that replica's disk."""
     lag_bytes: int
     connected: bool
     state: str = ""
@@ -268,7 +269,7 @@ class FollowerStatus:
 
 @dataclass(frozen=True, slots=True)
 class ReplicatorStatus:
-    """An immutable snapshot for operators, metrics and tests. All marks are entry indexes."""
+    """An immutable snapshot for operators, metrics and tests. `first` to `dispatched` are entry indexes."""
 
     strategy: str
     node_id: str
@@ -284,36 +285,37 @@ class ReplicatorStatus:
     commit: int
     dispatched: int
     visible: int
-    """Byte position up to which consumers may see."""
+    """Byte position up to which the log is visible to consumers."""
     peers: tuple[FollowerStatus, ...] = field(default=())
     store_uuid: str = ""
-    """Which store this is, "" where the strategy does not know stores; and where it listens for its peers."""
+    """The identity of the store, or "" if the group has not been opened yet."""
     peer_address: str = ""
     rank: int = -1
-    """Its place among the preferred leaders by its own configuration; -1: it has none."""
+    """The replica's rank as preferred leader, according to its own configuration, or -1 if it has none."""
     history: tuple[PastRole, ...] = ()
-    """Its last role events, oldest first."""
+    """The most recent role events, oldest first."""
     leader_commit: int = 0
-    """The commit index that a leader last announced to this replica."""
+    """The latest commit index that this replica received from a leader."""
     diverged: tuple[tuple[str, int], ...] = ()
-    """Files in its store with messages that only this replica had, and how many each holds."""
+    """(path, message count) of each file in the store with messages that only this replica had."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
-    """The members of the group: ids sorted, with the address that clients use ("" when unknown)."""
+    """The members of a replica group as (id, client address) pairs, sorted by id. An unknown address is ""."""
 
     voters: tuple[tuple[str, str], ...]
     learners: tuple[tuple[str, str], ...] = ()
     numbers: tuple[tuple[str, int], ...] = ()
-    """Master-slave: the brokerId that each was configured with."""
+    """The configured brokerId of each member (master-slave only)."""
     in_sync: tuple[str, ...] = ()
-    """Master-slave, at the master: the replicas that hold what consumers see, itself included."""
+    """On a master, the replicas that have all messages visible to consumers, including the master."""
 
     def broker_id(self, node_id: str, leader_id: str) -> int:
-        """The id under which a replica that is not the ready leader registers; all of a group's differ, none is 0.
+        """Return the broker id under which a replica other than the ready leader registers. It is unique and never 0.
 
-        Master-slave: its brokerId; the one whose id is 0 takes the id of whoever is the master instead of it.
+        Under master-slave this is its brokerId. The replica whose brokerId is 0 uses the brokerId of the current
+        master.
         """
         numbers = dict(self.numbers)
         if node_id not in numbers:
@@ -321,10 +323,10 @@ class Replicas:
         own = numbers[node_id]
         if own:
             return own
-        return numbers.get(leader_id, 0) or 256  # above all that can be configured
+        return numbers.get(leader_id, 0) or 256  # above every configurable id
 
     def rank(self, node_id: str) -> int:
-        """Position among the sorted voters, then the learners: decides the id under which a replica registers."""
+        """Return the position among the sorted voters, followed by the learners. It determines the broker id."""
         members = (*self.voters, *self.learners)
         for position, (member, _addr) in enumerate(members):
             if member == node_id:
@@ -332,133 +334,141 @@ class Replicas:
         return len(members)
 
     def __contains__(self, node_id: str) -> bool:
-        """Does it belong to the group?"""
+        """Return whether the node is a voter or a learner."""
         return any(member == node_id for member, _addr in (*self.voters, *self.learners))
 
 
 class SourceOwner(Protocol):
-    """What a source may ask of the replicator it works for (all synchronous, callable from any handler)."""
+    """The replicator, as seen by its `EntrySource`. All members are synchronous and callable from any handler."""
 
     def wake(self) -> None:
-        """There is something to take. Cheap; call it once per pass, not per request."""
+        """Signal that the open batch has work. This is cheap, but call it once per pass, not per request."""
         ...
 
     @property
     def has_capacity(self) -> bool:
-        """False while too much is uncommitted or undispatched: refuse new requests with SYSTEM_BUSY."""
+        """False while too much data is uncommitted or undispatched. New requests must then get SYSTEM_BUSY."""
         ...
 
     @property
     def shortage(self) -> str:
-        """Why there is no room, when that is for want of replicas in sync; "" else."""
+        """The reason for the lack of capacity if too few replicas are in sync, and otherwise ""."""
         ...
 
     @property
     def leader(self) -> KnownLeader:
-        """The leader, as far as is known."""
+        """The last known leader."""
         ...
 
     @property
     def silence_ms(self) -> int | None:
-        """A new leader: how long ago the one before was last heard; None: it is known to have ended in order, or its
-        process did."""
+        """On a new leader, the time since the previous leader's last message.
+
+        None if the previous leader is known to have handed over, or its process to have exited.
+        """
         ...
 
     @property
     def receipts(self) -> Receipts:
-        """Whether the clients of other replicas got their responses."""
+        """The delivery receipts, which show whether clients of other replicas received their responses."""
         ...
 
 
 class Gate(Protocol):
-    """What those who read requests ask of the replicator, for every read."""
+    """The part of the replicator that is called for every read of requests from a connection."""
 
     @property
     def admitting(self) -> bool: ...
 
     def gather(self) -> None:
-        """Requests that came together are about to be admitted: no entry forms before `form`."""
+        """Delay new entries until `form`, while requests that arrived together are being admitted."""
         ...
 
     def form(self) -> None:
-        """They are: an entry may form. At once where messages come one by one, else in the next pass of the scheduler,
-        with what others send in this one."""
+        """End `gather`, so that an entry can be proposed.
+
+        If messages arrive one at a time, it is proposed immediately. Otherwise it is proposed in the next scheduler
+        pass, together with the other requests of this pass.
+        """
         ...
 
 
 class Batches(Protocol):
-    """What a source has to propose, and what became of it. All synchronous."""
+    """A source's open batch and its entries in flight. All members are synchronous."""
 
     def has_work(self) -> bool:
-        """Is anything in the open batch?"""
+        """Return whether the open batch contains anything."""
         ...
 
     @property
     def full(self) -> bool:
-        """Has the open batch reached its limit (1 MiB or 1,024 records)?"""
+        """Whether the open batch has reached its limit (1 MiB or 1,024 records)."""
         ...
 
     def take(self, prev: StoredEntryId, commit: int, now_s: float, *, short: bool) -> Sequence[Entry]:
-        """Close the open batch: (a filler and) an entry that chain onto `prev`, with `commit` as their hint.
+        """Close the open batch and return its entry, chained to `prev` and preceded by a filler if necessary.
 
-        `prev` is what the batch was opened on. The next batch opens on the last entry returned.
-        `now_s` and `short` come back in `ProposedEntry`.
+        `prev` is the entry on which the batch was opened, and `commit` becomes the commit hint. The next batch opens on
+        the last entry returned. `now_s` and `short` are stored in the `ProposedEntry`.
         """
         ...
 
     @property
     def unsettled(self) -> bool:
-        """Was an entry taken whose fate is not known yet?"""
+        """Whether any entry has been taken whose outcome is not known yet."""
         ...
 
     def settle(self, fate: Fate) -> None:
-        """Ask for the fate of taken entries, those of earlier terms too, the oldest first and until one is not known.
-        Whoever waits for an entry is answered."""
+        """Respond to the requests of each entry in flight for which `fate` returns an outcome.
+
+        Entries are checked oldest first, including those of earlier terms, up to the first one without an outcome.
+        """
         ...
 
 
 class EntrySource(Protocol):
-    """Forms entries out of requests. Implemented by the admission; called synchronously by the replicator's loop.
+    """Builds entries from requests. The admission implements it, and the replicator's loop calls it synchronously.
 
-    Order of calls in a term of leadership: `scan` (to its end), `begin_term`, then any number of `take` and `rebase`,
-    then `end_term`. `end_term` may come at any time after `scan` was started (also when `begin_term` never came), and
-    is called exactly once per started scan; a cancelled `scan` leaves nothing to clean up but what `end_term` drops.
+    In each term as leader, the calls are: `scan` (to completion), `begin_term`, any number of `take` and `rebase`, and
+    `end_term`. `end_term` is called exactly once per started scan, at any time after the scan started, even if
+    `begin_term` was never called. A cancelled `scan` needs no cleanup other than `end_term`.
     """
 
     @property
     def in_flight(self) -> Batches: ...
 
     def attach(self, owner: SourceOwner) -> None:
-        """Called once, before anything else."""
+        """Set the owner. Called once, before any other method."""
         ...
 
     async def scan(self, term: int, entries: AsyncIterator[Entry]) -> None:
-        """Build the leader view out of everything above the applied state: (dispatched, last], in order.
+        """Build the leader view from all entries that are not applied yet, (dispatched, last], in order.
 
-        The iterator starts at the entry after the one that is dispatched when it is first advanced. Dispatching goes
-        on meanwhile, so keep absolute values (a record's queue offset + 1), never increments. Cancelled on deposition.
+        The iterator starts after the entry that is the last dispatched one when it is first advanced. Dispatch
+        continues during the scan, so store absolute values (a record's queue offset + 1), never increments. The scan is
+        cancelled if leadership is lost.
         """
         ...
 
     def begin_term(self, term: int, last: StoredEntryId) -> None:
-        """Admission opens. The open batch starts on `last`; the no-op of this term is at or before it."""
+        """Start admitting requests, with the open batch chained to `last`. This term's no-op is at or before it."""
         ...
 
     def end_term(self) -> None:
-        """Drop the view and the open batch: its requests are LOST. Entries that were taken wait on for their fate."""
+        """Drop the leader view and the open batch, whose requests are LOST. Entries in flight keep waiting."""
         ...
 
     def flush(self) -> None:
-        """Leadership is handed over: put what waits for a later entry (offsets, member sets) into the open batch."""
+        """Add deferred changes (offsets, member sets) to the open batch, before a leadership transfer."""
         ...
 
     def rebase(self, prev: StoredEntryId) -> None:
-        """The replicator placed an entry of its own (membership): the empty open batch now starts on `prev`."""
+        """Chain the empty open batch to `prev`, after the replicator has appended its own (membership) entry."""
         ...
 
 
 class Replicator(Protocol):
-    """A replication strategy at work for one group."""
+    """The replication strategy of one replica."""
 
     @property
     def strategy(self) -> str:
@@ -472,17 +482,17 @@ class Replicator(Protocol):
 
     @property
     def role(self) -> RoleEvent:
-        """The newest role event; cheap enough for every request."""
+        """The latest role event. Cheap enough to read for every request."""
         ...
 
     @property
     def is_ready(self) -> bool:
-        """Ready leader: serves everything."""
+        """Whether this replica is a ready leader, which serves all requests."""
         ...
 
     @property
     def admitting(self) -> bool:
-        """Leader whose view is complete: takes writes (already before it is ready)."""
+        """Whether this replica is a leader with a complete view, which accepts writes even before it is ready."""
         ...
 
     @property
@@ -490,8 +500,11 @@ class Replicator(Protocol):
 
     @property
     def serves_reads(self) -> bool:
-        """False on a former master until it leads again or follows another: what it alone holds may be given up. False
-        under Raft from the start until the group's log is known to agree with this one."""
+        """Whether this replica may serve reads.
+
+        False on a former master until it leads again or follows another master, because entries that only it has may be
+        discarded. Under Raft, false after startup until this log is known to match the group's.
+        """
         ...
 
     @property
@@ -504,40 +517,40 @@ class Replicator(Protocol):
     def proposals(self) -> Gate: ...
 
     def visible(self) -> int:
-        """Byte position up to which consumers may see: min(commit, dispatched)."""
+        """Return the byte position up to which the log is visible to consumers: min(commit, dispatched)."""
         ...
 
     async def capacity(self) -> None:
-        """Return when `has_capacity`. Raises NotLeader when leadership ends first."""
+        """Wait until `has_capacity` is true. Raises NotLeading if leadership ends first."""
         ...
 
     async def barrier(self) -> int:
-        """A linearizable read point: returns the position up to which this replica's state is current, applied.
+        """Wait for a linearizable read point, and return the position up to which this replica's state is applied.
 
-        Leadership is confirmed by one beat round that all waiters share. Raises NotLeader.
+        Leadership is confirmed by one round of heartbeats, which all waiters share. Raises NotLeading.
         """
         ...
 
     def subscribe(self) -> AsyncIterator[RoleEvent]:
-        """The present role event, then every change; a slow reader sees only the newest."""
+        """Yield the current role event, then every change. A slow reader sees only the latest."""
         ...
 
     async def transfer(self, target: str | None = None) -> None:
-        """Hand leadership over (to the best replica when no target is named). Raises NotLeader, TransferFailed."""
+        """Transfer leadership to `target`, or to the best replica. Raises NotLeading or TransferFailed."""
         ...
 
     async def change(self, change: MembershipChange) -> None:
-        """Change who belongs to the group; returns when the change is committed.
+        """Change the membership, and return when the change is committed.
 
-        Raises NotLeader, ChangeRefused (nothing has changed). Cancelled, or NotLeader after it began: it may still
-        take effect; `replicas` tells.
+        Raises MemberChangeRefused if nothing was changed, or NotLeading. After a cancellation, or a NotLeading once the
+        change was proposed, it may still take effect; check `replicas`.
         """
         ...
 
     async def drain(self) -> None:
-        """Stop admitting and wait until no entry is in flight; then hand over if another replica can lead."""
+        """Stop admitting, wait until no entry is in flight, then transfer leadership if another replica can lead."""
         ...
 
     async def run(self, *, task_status: Any = ...) -> None:  # Any: trio.TaskStatus[None], whose default differs
-        """Work until cancelled; `started()` when the replica takes part. Raises when the group has failed."""
+        """Run until cancelled. Calls `started()` once the replica participates, and raises if the group fails."""
         ...

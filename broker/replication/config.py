@@ -1,4 +1,4 @@
-"""Configuration of one replica in its group, and the limits that hold under every strategy."""
+"""The configuration of one replica in its group, and the limits that apply under every strategy."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class RaftPeer:
-    """One configured replica: where it listens for its peers."""
+    """A configured replica and its peer address."""
 
     id: str
     host: str = ""
     port: int = 0
-    """0: nowhere, in a group of one."""
+    """0 means no peer listener, in a single-replica group."""
 
     @property
     def address(self) -> str:
@@ -36,34 +36,34 @@ class RaftPeer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupConfig:
-    """What a replica of a group has to know."""
+    """The replication settings of one replica."""
 
     cluster: str
     group: str
     node_id: str
     peers: tuple[RaftPeer, ...]
-    """All replicas, this one included."""
+    """All replicas, including this one."""
     client_addr: str = ""
-    """Where clients reach this replica, `host:port`."""
+    """The address at which clients reach this replica, `host:port`."""
     segment_bytes: int = 64 << 20
-    """For a group that is still to be formed."""
+    """The segment size to use if the group is not formed yet."""
     preferred_leader: str = ""
     listen_host: str | None = None
-    """Where to bind the peer listener; by default the host of this replica's own peer address."""
+    """The host to which the peer listener binds. Defaults to the host of this replica's peer address."""
     strategy: str = "raft"
-    """raft, sync or async: what a group that is formed here is; afterwards its log says what it is."""
+    """raft, sync or async. It applies when the group is formed; afterwards, the log determines the strategy."""
     ha: HaConfig = field(default_factory=HaConfig)
     boot_id: str = ""
-    """Changes with every start of the machine; "" when that is not known: what was not synced may be gone."""
+    """Changes with every boot of the machine. If "" (unknown), unsynced data must be assumed lost."""
     unsafe_async_flush: bool = False
-    """raftUnsafeAsyncFlush: acknowledge before the sync. A power cut of a majority loses acknowledged messages."""
+    """raftUnsafeAsyncFlush: acknowledge before the fsync. A power loss on a majority loses acknowledged messages."""
     lone_async_flush: bool = False
-    """The same, only while the group has one voter."""
+    """Like `unsafe_async_flush`, but only while the group has one voter."""
 
     def members(self) -> tuple[Member, ...]:
-        """The peers as members. Rank 0 is the preferred leader; without one, the order of the ids counts.
+        """Return the peers as members. The preferred leader has rank 0, and the others are ranked by id.
 
-        A master-slave replica knows only itself until its log or the master tells more.
+        A master-slave replica lists only itself until it learns of others from its log or from the master.
         """
         if self.strategy != "raft":
             return tuple(Member(id=peer.id, rank=self.ha.rank, address=peer.address) for peer in self.peers)
@@ -78,17 +78,19 @@ class GroupConfig:
 
 
 UNCOMMITTED_MAX_BYTES = 16 << 20
-"""With more proposed and not committed nothing is admitted: a new leader has to scan it."""
+"""Admission pauses while more than this is proposed but uncommitted, because a new leader must scan it."""
 UNDISPATCHED_MAX_BYTES = 8 << 20
-"""The same for what is committed and not dispatched."""
+"""Admission also pauses while more than this is committed but not dispatched."""
 ACK_DEADLINE_S = 3.0
-"""Seconds after which a producer hears UNKNOWN."""
+"""Seconds after which an uncommitted entry is reported to its producers as UNKNOWN."""
 BEHIND_ENTRIES = 64
-"""With more committed and not dispatched a replica lets others campaign first: a new leader looks through them before
-it takes anything, which lasts a second and more for a thousand."""
+"""A replica with more committed but undispatched entries than this lets others campaign first.
+
+A new leader must scan them before it accepts requests, which takes a second or more per thousand entries.
+"""
 SWEEP_S = 0.05
-"""Seconds between two looks at whatever has a deadline."""
+"""Seconds between checks of deadlines."""
 FLUSH_INTERVAL_S = 0.5
-"""Seconds between two syncs where no producer waits for them."""
+"""Seconds between background fsyncs, if producers do not wait for them."""
 IMPAIRED_S = 5.0
-"""Seconds that a replica whose disk failed goes on serving what is committed; then its store is opened anew."""
+"""Seconds for which a replica with a failed disk keeps serving committed data before its store is reopened."""

@@ -1,14 +1,14 @@
-"""Saves the messages that this replica committed and its group does not have.
+"""Saves the messages that this replica committed but its group does not have.
 
-That happens when a Raft group went on without them (decision 17, or `trust-log --accept-loss`), and when a former
-master returns with messages that no slave had. They are copied to `diverged/TERM-INDEX-COUNT.records` in the store
-before the log is replaced or truncated: message records back to back, which `trimq admin diverged` lists and resends.
-The replica reports each file until an operator deletes it.
+This happens when a Raft group continued without them (decision 17, or `trust-log --accept-loss`), and when a former
+master returns with messages that no slave had. Before the log is replaced or truncated, they are copied to
+`diverged/TERM-INDEX-COUNT.records` in the store. The file contains consecutive message records, which `trimq admin
+diverged` lists and resends. The replica reports each file until an operator deletes it.
 
-A Raft replica finds the point where its log forks from the group's by a binary search at the leader:
+A Raft replica finds the point where its log forks from the group's with a binary search against the leader:
 
     [PROBE, index, header CRC]
-    [MATCH, index, does the leader's log hold that entry?]
+    [MATCH, index, whether the leader's log has that entry]
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _READ_BYTES: Final = 1 << 20
 
 
 class DivergedMessages:
-    """One per replica."""
+    """Saves and lists the diverged messages of one replica."""
 
     def __init__(
         self, group: str, commit_log: CommitLog, fs: FileSystem, forwarder: Forwarder, leader: Callable[[], str]
@@ -56,7 +56,7 @@ class DivergedMessages:
         self._forwarder = forwarder
         self._leader = leader
         self._saved = False
-        """The present log has been saved."""
+        """Whether the current log has been saved."""
         self._saving = trio.Lock()
         self._probed = 0
         self._matches: bool | None = None
@@ -65,7 +65,7 @@ class DivergedMessages:
         forwarder.channels[MATCH] = self._on_match
 
     async def run(self, parted: Callable[[], bool]) -> None:
-        """Save the log once it turns out to be of another history, and notice deleted files. Runs until cancelled."""
+        """Save the log if it is found to have diverged, and notice deleted files. Runs until cancelled."""
         listed = False
         while True:
             try:
@@ -75,12 +75,15 @@ class DivergedMessages:
                 if parted():
                     await self.save_fork()
             except (OSError, StoreError, LookupError) as error:
-                log.warning("diverged messages cannot be saved or listed", extra={"error": str(error)})
+                log.warning("cannot save or list diverged messages", extra={"error": str(error)})
                 await trio.sleep(30 * _POLL_S)
             await trio.sleep(_POLL_S)
 
     async def save_fork(self) -> bool:
-        """Save all that the leader's log lacks. False: no leader can be queried. Raises OSError, StoreError."""
+        """Save the messages that the leader's log lacks. Return False if no leader can be queried.
+
+        Raises OSError or StoreError.
+        """
         async with self._saving:
             if self._saved:
                 return True
@@ -95,7 +98,7 @@ class DivergedMessages:
             return True
 
     async def save_after(self, index: int) -> None:
-        """Durably save the messages of the entries after `index`. Raises OSError, StoreError."""
+        """Durably save the messages of the entries after `index`. Raises OSError or StoreError."""
         fs, last = self._fs, self._log.last
         await fs.mkdir(DIRECTORY)
         temporary = f"{DIRECTORY}/saving.tmp"
@@ -112,7 +115,7 @@ class DivergedMessages:
                 index = entries[-1].index
             await file.sync()
         finally:
-            with trio.CancelScope(shield=True):  # waits for the disk only
+            with trio.CancelScope(shield=True):  # waits only for the disk
                 await file.aclose()
         if count:
             path = f"{DIRECTORY}/{last.term}-{last.index}-{count}.records"
@@ -148,7 +151,7 @@ class DivergedMessages:
 
     def _on_probe(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
         if [*map(type, fields)] != [int, int, int]:
-            raise CodecError("a probe for an entry is malformed")
+            raise CodecError("malformed entry probe")
         _, index, crc = fields
         entry = self._log.entry_id(index)
         # An entry that has expired here cannot be compared. Its messages would have expired with it.
@@ -157,7 +160,7 @@ class DivergedMessages:
 
     def _on_match(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
         if [*map(type, fields)] != [int, int, bool]:
-            raise CodecError("the response to a probe is malformed")
+            raise CodecError("malformed response to an entry probe")
         if fields[1] == self._probed:
             self._matches = fields[2]
             self._responded.set()

@@ -1,11 +1,11 @@
-"""The replicator's errors that need none of its types. `broker.replication.base` offers them with the others."""
+"""The replicator's errors that depend on none of its types. `broker.replication.base` re-exports them."""
 
 __all__ = ["Overloaded", "ReplicatorError"]
 
 
 class ReplicatorError(Exception):
-    """Base of what the asynchronous calls of a replicator raise."""
+    """Base class of the errors that a replicator's asynchronous methods raise."""
 
 
 class Overloaded(ReplicatorError):
-    """Too much is in flight; try again after a pause."""
+    """Too much is in flight. Retry after a delay."""

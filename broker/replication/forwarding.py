@@ -1,20 +1,21 @@
-"""Forwards requests that only the leader can serve, at most once, or parks them while there is no leader.
+"""Forwards leader-only requests to the leader at most once, or parks them while there is no leader.
 
-The client's own frame travels untouched over the peer link, beside it who sent it; the answer comes back as a frame
-with the client's opaque and goes to the client's connection as it is. Requests of one connection keep their order: all
-parked ones leave before anything newer, and a link is a queue.
+The client's frame is sent unchanged over the peer link, with the client's address. The response comes back as a frame
+with the client's opaque, and is written unchanged to the client's connection. Requests of one connection keep their
+order, because all parked requests are sent before newer ones and a link is FIFO.
 
-    [REQUESTS, [[id, size, client address, address the client used], ...]]   body: the frames (id 0: no answer)
+    [REQUESTS, [[id, size, client address, address the client used], ...]]   body: the frames (id 0: oneway)
     [RESPONSES, [[id, size], ...]]                                           body: the frames
 
-What arrives between two turns of the flushing task goes as one peer frame.
+Everything that arrives between two runs of the flush task is batched into one peer frame.
 
 - A forwarded request is never forwarded again.
-- No leader known (or its link is down, or this replica leads but its view is not complete yet): parked for an
-  election's time (`park_s`), within byte limits; then LOST. This is what keeps an election invisible to clients.
-- This replica was removed from its group: LOST at once, with the successor as a hint.
-- A link that breaks after a request was handed to it makes the outcome UNKNOWN, never "not stored".
-- For sends without sequence numbers the forwarder records whether the client got the response (`receipts.py`).
+- If no leader is known, its link is down, or this replica is a leader whose view is not complete yet, the request is
+  parked for the duration of an election (`park_s`), within byte limits. After that it is LOST. This hides elections
+  from clients.
+- If this replica was removed from its group, the request is LOST immediately, with the successor as the leader hint.
+- If a link breaks after a request was handed to it, the outcome is UNKNOWN, never "not stored".
+- For sends without sequence numbers, the forwarder records whether the client received the response (`receipts.py`).
 """
 
 from __future__ import annotations
@@ -44,36 +45,36 @@ RESPONSES = 2
 
 PARK_S = 1.5
 PARK_MAX_S = 2.5
-"""Clients give up after 3 s: before that they are to hear that nothing was stored."""
+"""Clients time out after 3 s, so they must learn before then that nothing was stored."""
 PARKED_PER_CONNECTION_MAX_BYTES = 8 << 20
 PARKED_MAX_BYTES = 64 << 20
 IN_FLIGHT_MAX_BYTES = 16 << 20
 RESPONSE_TIMEOUT_S = 15.0
-"""A forwarded request without an answer for so long is of unknown fate (the leader settles its own within 3 s)."""
+"""A forwarded request with no response after this time is UNKNOWN. The leader settles its entries within 3 s."""
 CHUNK_MAX_BYTES = 1 << 20
-"""Forwarded frames that go into one peer frame, unless one alone is larger."""
+"""Maximum size of the forwarded frames in one peer frame, unless a single frame is larger."""
 
 
 def park_s(election_ms: int) -> float:
-    """How long an election may take: nobody misses the leader for up to two election timeouts, then they vote."""
+    """Return the time to allow for an election: up to two election timeouts to detect the failure, then the vote."""
     return min(max(PARK_S, 3 * election_ms / 1000), PARK_MAX_S)
 
 
 Refusal = Callable[[bytes, ReplyTo, WriteOutcome], "bytes | None"]
-"""Makes the answer to a frame that surely was not (LOST) or perhaps was (UNKNOWN) stored; None: say nothing."""
+"""Builds the response to a request whose outcome is LOST or UNKNOWN. Returns None to send no response."""
 
 
 class ForwardHost(Protocol):
-    """What the forwarder asks of its group."""
+    """The forwarder's interface to its replica group."""
 
     @property
     def admitting(self) -> bool:
-        """This replica leads and takes requests."""
+        """Whether this replica is the leader and accepts requests."""
         ...
 
     @property
     def leads(self) -> bool:
-        """This replica leads, its view perhaps not complete yet."""
+        """Whether this replica is the leader, even if its view is not complete yet."""
         ...
 
     @property
@@ -81,19 +82,19 @@ class ForwardHost(Protocol):
 
     @property
     def gone(self) -> bool:
-        """This replica was removed from its group: no leader will speak to it, waiting is no use."""
+        """Whether this replica was removed from its group, so that no leader will contact it and waiting is futile."""
         ...
 
     def reachable(self, node_id: str) -> bool:
-        """Is there a working link to the member?"""
+        """Return whether the link to the member is up."""
         ...
 
     def peers_from(self, app_version: int) -> Sequence[str]:
-        """The reachable members that understand the application frames of this version."""
+        """Return the reachable members that support this version of the application frames."""
         ...
 
     def send_app(self, node_id: str, fields: Sequence[Any], body: Sequence[bytes | memoryview]) -> bool:
-        """Queue a frame on the link; False when there is none or it is full."""
+        """Queue a frame on the link. Return False if the link is down or full."""
         ...
 
 
@@ -104,7 +105,7 @@ class _Parked:
     oneway: bool
     deadline: float
     forwarded: bool
-    """It came over a peer link: it is served here or refused, never sent on."""
+    """Whether it arrived over a peer link. It is then served here or refused, never forwarded again."""
     send: ForwardedSend | None = None
 
 
@@ -118,7 +119,7 @@ class _Sent:
 
 
 class ForwardReply:
-    """The way back for one request that another replica forwarded."""
+    """The reply channel of one request that another replica forwarded."""
 
     __slots__ = ("_epoch", "_forwarder", "_node_id", "_request", "local", "peer")
 
@@ -138,7 +139,7 @@ class ForwardReply:
 
     @property
     def forwarded_by(self) -> str:
-        """The replica that holds the client's connection."""
+        """The replica that has the client's connection."""
         return self._node_id
 
     def send(self, frame: bytes) -> None:
@@ -147,21 +148,21 @@ class ForwardReply:
 
 
 class _Nobody:
-    """Where answers to this replica's own requests would go."""
+    """A reply channel that discards the responses to this replica's own requests."""
 
     peer = "0.0.0.0:0"
     local = "0.0.0.0:0"
     closed = lost = False
 
     def send(self, frame: bytes) -> None:
-        """Nobody waits for it."""
+        """Discard the frame."""
 
 
 _NOBODY = _Nobody()
 
 
 class _Outbox:
-    """What is to be sent to one node with the next flush."""
+    """The frames to send to one node at the next flush."""
 
     __slots__ = ("requests", "responses")
 
@@ -171,15 +172,15 @@ class _Outbox:
 
 
 class Forwarder(Component):
-    """One per group replica. `run` flushes; the group calls `tick`, `link_changed`, `leader_changed`, `on_frame`."""
+    """One replica's forwarder. `run` flushes; the group calls `tick`, `link_changed`, `leader_changed`, `on_frame`."""
 
     def __init__(self, host: ForwardHost, election_ms: int = 0) -> None:
         self.serve: Callable[[ReplyTo, Sequence[bytes]], None] = _nobody_serves
-        """Serves frames here: forwarded by others, or parked until this replica led. Set by the broker."""
+        """Set by the broker. Serves frames that were forwarded here, or parked until this replica became leader."""
         self.refusal: Refusal = _no_response
         """Set by the broker."""
         self.channels: dict[int, Callable[[str, Sequence[Any], memoryview], None]] = {}
-        """Handlers of other frame kinds on this channel: they get (member, fields, body), and may raise CodecError."""
+        """Handlers of other frame kinds on this channel. They take (member, fields, body) and may raise CodecError."""
         self.receipts = Receipts(self)
         self.channels[QUERY] = self.receipts.on_query
         self.channels[REPORT] = self.receipts.on_report
@@ -195,24 +196,25 @@ class Forwarder(Component):
         self._outboxes: dict[str, _Outbox] = {}
         self._wake = Signal()
 
-    # requests of our own clients
+    # requests of local clients
 
     def submit(self, frame: bytes, reply: ReplyTo, *, oneway: bool = False, send: SendId | None = None) -> bool:
-        """Take a leader-only request (the whole frame). False: too much is under way, answer SYSTEM_BUSY.
+        """Accept a leader-only request (the whole frame). On False, too much is pending: respond with SYSTEM_BUSY.
 
-        The answer, whatever it is, goes to `reply`, and none for a oneway request. `send`: the id of its receipt.
+        The response is sent to `reply`, unless the request is oneway. `send` is the id under which to record its
+        receipt.
         """
         now = trio.current_time()
         tracked = None if send is None else ForwardedSend(send, reply, now, frame)
         return self._take(_Parked(frame, reply, oneway, now + self._park_s, False, tracked))
 
     def notify(self, frame: bytes) -> None:
-        """Send the leader a oneway request of this replica's own, like one of a client."""
+        """Send the leader a oneway request on this replica's own behalf, like a client request."""
         self.submit(frame, _NOBODY, oneway=True)
 
     @on_connection_closed
     def closed(self, reply: ReplyTo) -> None:
-        """The client's connection ended: forget what it has parked. What was forwarded is not called back."""
+        """Drop the parked requests of a closed client connection. Forwarded requests are not recalled."""
         self.receipts.log.closed(reply)
         if reply in self._parked_by:
             kept = [request for request in self._parked if request.reply is not reply]
@@ -237,7 +239,7 @@ class Forwarder(Component):
         return True
 
     def _target(self, request: _Parked) -> str | None:
-        """Where the request can go now: a node id, "" for here, None for nowhere yet."""
+        """Return the node id to forward the request to, "" to serve it here, or None to park it."""
         host = self._host
         if host.admitting:
             return ""
@@ -267,7 +269,7 @@ class Forwarder(Component):
         return True
 
     def leader_changed(self) -> None:
-        """A leader became known, reachable, or this replica admits now: let the parked requests go, in order."""
+        """Release parked requests in order, after a leader became known or reachable, or this replica admits."""
         parked = self._parked
         while parked:
             request = parked[0]
@@ -292,7 +294,7 @@ class Forwarder(Component):
             del self._parked_by[request.reply]
 
     def tick(self, now: float) -> None:
-        """Refuse what was parked too long, give up on answers that do not come."""
+        """Time out parked requests, and forwarded requests that have no response."""
         while self._parked and self._parked[0].deadline <= now:
             request = self._parked[0]
             self._unpark()
@@ -307,7 +309,7 @@ class Forwarder(Component):
         self.receipts.tick(now)
 
     def link_changed(self, node_id: str, *, up: bool) -> None:
-        """The link to a member came up (parked requests may go) or broke (what it carried is of unknown fate)."""
+        """Handle a link that came up (release parked requests) or broke (its requests in flight are UNKNOWN)."""
         self._epochs[node_id] = self._epochs.get(node_id, 0) + 1
         if up:
             self.leader_changed()
@@ -316,7 +318,7 @@ class Forwarder(Component):
         unsent = outbox.requests if outbox is not None else deque()
         replies = Replies()
         again = []
-        for number, request in unsent:  # never handed to the link: these may still go elsewhere
+        for number, request in unsent:  # never handed to the link, so they can still go elsewhere
             if number:
                 self._forget(number)
             again.append(request)
@@ -330,7 +332,7 @@ class Forwarder(Component):
         self.receipts.link_down(node_id)
 
     def stop(self) -> None:
-        """The group is over: answer all requests."""
+        """Fail all pending requests, because the group has stopped."""
         while self._parked:
             request = self._parked[0]
             self._unpark()
@@ -370,13 +372,13 @@ class Forwarder(Component):
     # the peer link
 
     async def run(self) -> None:
-        """Send what has gathered, once per wake-up, until cancelled."""
+        """Flush once per wake-up, until cancelled."""
         while True:
             await self._wake.wait()
             self.flush()
 
     def flush(self) -> None:
-        """Hand everything that has gathered to the links."""
+        """Hand all queued requests and responses to the links."""
         for node_id in sorted(self._outboxes):
             outbox = self._outboxes[node_id]
             while outbox.requests:
@@ -385,15 +387,15 @@ class Forwarder(Component):
                 self._flush_responses(node_id, outbox.responses)
 
     def reachable(self, node_id: str) -> bool:
-        """Is there a working link to the member?"""
+        """Return whether the link to the member is up."""
         return self._host.reachable(node_id)
 
     def receipt_peers(self) -> Sequence[str]:
-        """The reachable members that report receipts."""
+        """Return the reachable members that report receipts."""
         return self._host.peers_from(1)
 
     def send(self, node_id: str, fields: Sequence[Any], body: Sequence[bytes] = ()) -> bool:
-        """Send a frame of one of `channels` to a member; False when there is no link or it is full."""
+        """Send a frame of one of the `channels` to a member. Return False if the link is down or full."""
         return self._host.send_app(node_id, fields, body)
 
     def _flush_requests(self, node_id: str, queue: deque[tuple[int, _Parked]]) -> None:
@@ -429,33 +431,33 @@ class Forwarder(Component):
         return outbox
 
     def _respond(self, node_id: str, epoch: int, number: int, frame: bytes) -> None:
-        if self._epochs.get(node_id, 0) == epoch:  # else its numbers belong to another life of the link
+        if self._epochs.get(node_id, 0) == epoch:  # otherwise the request id belongs to an earlier session
             self._outbox(node_id).responses.append((number, frame))
             self._wake.set()
 
     def on_frame(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
-        """A frame of the application channel from a member. Raises CodecError."""
+        """Process a member's frame on the application channel. Raises CodecError."""
         other = self.channels.get(fields[0]) if fields and type(fields[0]) is int else None
         if other is not None:
             other(node_id, fields, body)
             return
         if len(fields) != 2 or not isinstance(fields[1], list):
-            raise CodecError("a forwarding frame is malformed")
+            raise CodecError("malformed forwarding frame")
         kind, heads = fields
         if kind == REQUESTS:
             self._on_requests(node_id, _split(heads, body, 4))
         elif kind == RESPONSES:
             self._on_responses(node_id, _split(heads, body, 2))
         else:
-            raise CodecError(f"forwarding frame {kind!r:.20} is unknown")
+            raise CodecError(f"unknown forwarding frame kind {kind!r:.20}")
 
     def _on_requests(self, node_id: str, requests: list[tuple[list[Any], bytes]]) -> None:
         epoch = self._epochs.get(node_id, 0)
-        deadline = trio.current_time() + PARK_S  # this replica is elected already
+        deadline = trio.current_time() + PARK_S  # this replica is already elected
         for head, frame in requests:
             number, _size, peer, local = head
             if not isinstance(peer, str) or not isinstance(local, str):
-                raise CodecError("a forwarded request lacks its client's address")
+                raise CodecError("a forwarded request has no client address")
             reply = ForwardReply(self, node_id, epoch, number, peer, local)
             request = _Parked(frame, reply, number == 0, deadline, True)
             if not (self._host.admitting or self._host.leads) or not self._take(request):
@@ -476,19 +478,19 @@ class Forwarder(Component):
 
 
 def _split(heads: list[Any], body: memoryview, length: int) -> list[tuple[list[Any], bytes]]:
-    """Cut a body into the frames that the heads announce. Raises CodecError."""
+    """Split a body into the frames that the headers declare. Raises CodecError."""
     parts: list[tuple[list[Any], bytes]] = []
     at = 0
     for head in heads:
         if not isinstance(head, list) or len(head) != length:
-            raise CodecError("a forwarding frame's head is malformed")
+            raise CodecError("malformed header in a forwarding frame")
         number, size = head[0], head[1]
         if type(number) is not int or type(size) is not int or number < 0 or size < 4 or at + size > len(body):
-            raise CodecError("a forwarding frame's head does not fit its body")
+            raise CodecError("a header in a forwarding frame does not match the body")
         parts.append((head, bytes(body[at : at + size])))
         at += size
     if at != len(body):
-        raise CodecError("a forwarding frame's body is longer than its heads say")
+        raise CodecError("the body of a forwarding frame is longer than its headers declare")
     return parts
 
 

@@ -1,21 +1,23 @@
-"""A Raft replica's way through a term as the leader: one step after the other, and from each back to `FOLLOWER`.
+"""The stages of a replica's term as leader, and the publication of its role.
 
-| step | it is reached when | what begins |
+The stages follow each other in order, and each can fall back to `FOLLOWER`:
+
+| stage | reached when | effect |
 |---|---|---|
-| `ELECTED` | the core won | every entry above the dispatched index is shown to the source, in order (`LogTail`) |
-| `ADMITTING` | the source has seen them | requests are taken, entries form after the no-op |
-| `READY` | the no-op is committed and dispatched | reads and the services of a leader (by the role event) |
-| `FOLLOWER` | in the turn that notices that the term is over | the source drops its view and its open batch |
+| `ELECTED` | the core wins the election | the source scans all undispatched entries, in order (`LogTail`) |
+| `ADMITTING` | the scan is complete | requests are accepted, and their entries follow the no-op |
+| `READY` | the no-op is committed and dispatched | a role event enables leader-only reads and the leader's tasks |
+| `FOLLOWER` | a turn detects that the term has ended | the source drops its view and its open batch |
 
-Others learn a replica's role and its leader from role events; clients, operators and metrics from its status.
-The core says both by id. `RoleState` tells the address that clients use, which may become known later than the id (with
-the leader's link), and whether the leader is ready.
+Other components learn the replica's role and leader from role events; clients, operators and metrics use its status.
+The core reports the leader only by id. `RoleState` adds the leader's client address, which may become known later (when
+its link comes up), and whether the leader is ready.
 
-`Proof` tells whether this replica's data may be shown: the group may have gone on without it since it was written.
+`Proof` decides whether this replica's data may be served, since the group may have continued without it.
 
-Role events go through a `RoleBoard`, where the latest wins: a slow subscriber never holds up the group's loop and never
-sees a stale event after a newer one. The last ones are kept with their times: an election is over sooner than anybody
-who polls could see it, and operators want to look at it afterwards.
+Role events are published on a `RoleBoard`, which keeps only the latest. So a slow subscriber never blocks the group's
+loop, and never sees a stale event after a newer one. Recent events are also kept with their times for operators,
+because an election ends too quickly to be observed by polling.
 """
 
 from __future__ import annotations
@@ -75,13 +77,13 @@ log = logging.getLogger(__name__)
 
 
 SLICE_BYTES = 256 << 10
-"""After so much the loop gets its turn."""
+"""Number of bytes to scan before yielding to the event loop."""
 
 
 class LogTail:
-    """Iterates (dispatched, last]; `dispatched` is read when the first entry is asked for.
+    """Iterates over the entries (dispatched, last]. `dispatched` is read when the first entry is requested.
 
-    Raises StorageDamaged, OSError.
+    Raises StorageDamaged or OSError.
     """
 
     def __init__(self, core: RaftCore, storage: LogStorage, store: ReplicatedStore) -> None:
@@ -121,7 +123,7 @@ class LogTail:
         if self._next <= stable_last:
             self._ready = list(self._storage.cached(self._next, stable_last) or await self._read(stable_last))
             if not self._ready:
-                raise OSError(f"entry {self._next} cannot be read")
+                raise OSError(f"cannot read entry {self._next}")
         else:
             self._ready = list(pending)
         self._at = 0
@@ -131,31 +133,32 @@ class LogTail:
         try:
             return await self._storage.read(self._next, last)
         finally:
-            # A read ends in its thread though the term is over. By then the log may be damaged, cut or replaced.
+            # The read's thread finishes even if the term has ended. By then the log may be damaged, truncated or
+            # replaced.
             await trio.lowlevel.checkpoint_if_cancelled()
 
 
 class Moved:
-    """Wakes all tasks that wait for any progress of a replica; costs nothing while none does."""
+    """Wakes all tasks that wait for any progress of a replica. It costs nothing while there are no waiters."""
 
     def __init__(self) -> None:
         self._event: trio.Event | None = None
 
     async def wait(self) -> None:
-        """Return after the next `note`."""
+        """Wait for the next `note`."""
         if self._event is None:
             self._event = trio.Event()
         await self._event.wait()
 
     def note(self) -> None:
-        """Something moved: commit, roles, room."""
+        """Signal a change of the commit index, the role or the capacity."""
         if self._event is not None:
             self._event.set()
             self._event = None
 
 
 class LeaderStage(enum.IntEnum):
-    """How far a replica is as the leader."""
+    """A replica's stage as leader."""
 
     FOLLOWER = 0
     ELECTED = 1
@@ -164,23 +167,23 @@ class LeaderStage(enum.IntEnum):
 
 
 class LeadingHost(Protocol):
-    """Receives the milestones of a leader's term. Synchronous."""
+    """Synchronous callbacks for the stages of a leader's term."""
 
     def began_admitting(self) -> None:
-        """The view is complete: requests are taken."""
+        """Called when the leader view is complete and requests are accepted."""
         ...
 
     def became_ready(self, term: int) -> None:
-        """The no-op of the term is committed and dispatched."""
+        """Called when the term's no-op is committed and dispatched."""
         ...
 
 
 class Leading:
-    """One object for all terms of a replica."""
+    """Takes a replica through the leader stages. One instance serves all terms."""
 
     def __init__(self, host: LeadingHost, store: ReplicatedStore, source: EntrySource, moved: Moved) -> None:
         self.term = 0
-        """Term of the leadership that is worked for; 0: not leading."""
+        """The term in which this replica is the leader, or 0 if it is not."""
         self.step = LeaderStage.FOLLOWER
         self._host = host
         self._store = store
@@ -190,7 +193,7 @@ class Leading:
 
     @property
     def admitting(self) -> bool:
-        """Are requests taken?"""
+        """Whether requests are accepted."""
         return self.step >= LeaderStage.ADMITTING
 
     @property
@@ -198,7 +201,7 @@ class Leading:
         return self.step is LeaderStage.READY
 
     def begin(self, nursery: trio.Nursery, group: RaftGroup, term: int, noop_index: int) -> None:
-        """This replica was elected."""
+        """Start a term in which this replica was elected."""
         self.term, self.step = term, LeaderStage.ELECTED
         self._scope = trio.CancelScope()
         assert group.core is not None, "a leader has a core"
@@ -207,14 +210,14 @@ class Leading:
     async def _lead(
         self, group: RaftGroup, core: RaftCore, term: int, noop_index: int, scope: trio.CancelScope
     ) -> None:
-        """From elected to ready. The core may be stopped at any time. An unreadable disk (OSError) ends the group."""
+        """Advance from ELECTED to READY. The core may stop at any time. A read error (OSError) fails the group."""
         with scope:
             began = trio.current_time()
             tail = LogTail(core, group.storage, self._store)
             try:
                 await self._source.scan(term, tail)
             except StorageDamaged:
-                return  # the group's loop stops the core before anything else
+                return  # the group's loop will stop the core first
             if self._superseded(term, scope):
                 return
             self._source.begin_term(term, end_of(core))
@@ -237,11 +240,11 @@ class Leading:
             )
 
     def _superseded(self, term: int, scope: trio.CancelScope) -> bool:
-        """Deposed while waiting, the cancellation perhaps not delivered yet."""
+        """Return whether the term ended during a wait. The cancellation may not have been delivered yet."""
         return scope.cancel_called or self.term != term
 
     def end(self) -> None:
-        """Leadership is over: the view and the open batch go, services see it by `ready` and the role."""
+        """End the term, dropping the leader view and the open batch. Services notice through `ready` and the role."""
         if not self.term:
             return
         self.term, self.step = 0, LeaderStage.FOLLOWER
@@ -251,16 +254,16 @@ class Leading:
 
 
 def end_of(core: RaftCore) -> StoredEntryId:
-    """Where the core's log ends, as the store's kind of id."""
+    """Return the core's last entry as a `StoredEntryId`."""
     last = core.last
     return StoredEntryId(last.index, last.term, last.crc, last.end)
 
 
 HISTORY: Final = 64
-"""Role events that are kept for operators."""
+"""Number of role events that are kept for operators."""
 
 UNLED_S: Final = 5.0
-"""So long after a start, or after the last word of a leader, a log that no leader has confirmed is not shown."""
+"""An unverified log is served only after this long without a leader, counted from startup or the last leader."""
 
 ROLES = {
     CoreRole.FOLLOWER: ReplicaRole.FOLLOWER,
@@ -279,7 +282,7 @@ _HEALTH = {
 
 
 class RoleBoard:
-    """Holds the present event and wakes all waiters for the next."""
+    """Holds the current role event, and wakes all waiters when it changes."""
 
     def __init__(self) -> None:
         self.present = RoleEvent(ReplicaRole.FOLLOWER, 0, NO_LEADER, False)
@@ -288,7 +291,7 @@ class RoleBoard:
         self._changed = trio.Event()
 
     def publish(self, event: RoleEvent, silent_ms: int = 0) -> None:
-        """Make `event` the present one; nothing happens when it says nothing new."""
+        """Make `event` the current event, unless it equals the current one."""
         if event == self.present:
             return
         self.present = event
@@ -298,11 +301,11 @@ class RoleBoard:
         self._changed = trio.Event()
 
     async def changed(self) -> None:
-        """Return after the next `publish` that says something new."""
+        """Wait until a different event is published."""
         await self._changed.wait()
 
     def subscribe(self) -> AsyncIterator[RoleEvent]:
-        """The present event, then each newer one (some may be skipped)."""
+        """Yield the current event, then newer ones. A slow reader may skip some."""
         return _Subscription(self)
 
 
@@ -324,10 +327,10 @@ class _Subscription:
 
 
 class Proof:
-    """Whether what a Raft replica holds may be shown: the group may have gone on without it since it was written.
+    """Decides whether a Raft replica's data may be served, since the group may have continued without it.
 
-    A leader's log that agrees with all that is committed here proves it, once for a life of the process. Where nobody
-    leads for a while there is no other history to be seen: then reads go on with a majority gone.
+    The data is verified, once per process run, when a leader's log matches everything that is committed here. If there
+    is no leader for `UNLED_S`, no other history is being served, so reads continue although a majority is down.
     """
 
     def __init__(self) -> None:
@@ -335,11 +338,11 @@ class Proof:
         self._led_at = float("inf")
 
     def begin(self, now: float) -> None:
-        """The replica starts."""
+        """Start the timer when the replica starts."""
         self._led_at = now
 
     def holds(self, core: RaftCore | None, now: float) -> bool:
-        """May it be shown?"""
+        """Return whether the data may be served."""
         if self.given:
             return True
         if core is not None:
@@ -350,12 +353,12 @@ class Proof:
 
 
 class RoleState:
-    """One per replica."""
+    """Publishes one replica's role, leader and readiness."""
 
     def __init__(self, group: str, node_id: str) -> None:
         self.hint = NO_LEADER
         self.serves = False
-        """Are reads served here? Published with the next event."""
+        """Whether this replica serves reads. Published with the next event."""
         self._labels = {"group": group, "node": node_id}
         self._board = RoleBoard()
 
@@ -365,21 +368,21 @@ class RoleState:
 
     @property
     def history(self) -> tuple[PastRole, ...]:
-        """The last events, oldest first."""
+        """The most recent events, oldest first."""
         return self._board.history
 
     def subscribe(self) -> AsyncIterator[RoleEvent]:
         return self._board.subscribe()
 
     def take_hint(self, group: RaftGroup, change: RoleChange) -> None:
-        """Note who leads; for a leader that was removed, its successor. Published by `publish`."""
+        """Record the leader for the next `publish`. On a leader that was removed, record its successor."""
         leader = change.leader
         if not leader and group.members.removed and group.core is not None:
             leader = group.core.successor
         self.hint = KnownLeader(leader, group.members.client_address(leader) if leader else "", change.term)
 
     def publish(self, role: CoreRole, term: int, *, ready: bool, silent_ms: int = 0) -> None:
-        """Tell all who follow, unless it is nothing new."""
+        """Publish and log the role, if anything has changed."""
         before = self._board.present
         self._board.publish(RoleEvent(ROLES[role], term, self.hint, ready, self.serves), silent_ms)
         present = self._board.present
@@ -396,13 +399,13 @@ class RoleState:
             )
 
     def serving(self, serves: bool) -> None:
-        """Tell parts that hold reads back when that changes."""
+        """Publish a change in whether reads are served, for the components that hold reads back."""
         if serves != self.serves:
             self.serves = serves
             self._board.publish(replace(self._board.present, serves=serves))
 
     def link_came(self, group: RaftGroup, node: str) -> None:
-        """A member is heard again: it may have said another address."""
+        """Refresh the leader's client address after its link came up, since its hello may contain a new one."""
         if self.hint.leader_id != node:
             return
         addr = group.members.client_address(node)
@@ -412,7 +415,7 @@ class RoleState:
             self._board.publish(RoleEvent(present.role, present.term, self.hint, present.ready, self.serves))
 
     def stop(self) -> None:
-        """The group is over in this process: a last word, without a line in the log."""
+        """Publish a final event, without logging it, when the group stops in this process."""
         self._board.publish(RoleEvent(ReplicaRole.FOLLOWER, self._board.present.term, NO_LEADER, False))
 
 
@@ -431,12 +434,15 @@ def replica_status(
     diverged: Mapping[str, int],
     strategy: str,
 ) -> ReplicatorStatus:
-    """Put together what the parts know."""
+    """Assemble a replica's status from its components."""
     core = group.core if group is not None else None
     health, detail = _health(group, store, failure)
     if parted and group is not None and not failure:
         health = StorageHealth.DAMAGED
-        detail = f"of another history than its group; {advice(group.settings.group, node_id)} takes the group's log"
+        detail = (
+            "diverged from its replica group; to replace its log with the group's, run "
+            f"{advice(group.settings.group, node_id)}"
+        )
     return ReplicatorStatus(
         strategy=strategy,
         node_id=node_id,
@@ -469,19 +475,19 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
     if group is None or group.core is None:
         if fault is not None:
             return StorageHealth.DAMAGED, fault.detail
-        waiting = group.waiting_for if group is not None else "the start"
+        waiting = group.waiting_for if group is not None else "startup to finish"
         return StorageHealth.SUSPECT if store.log.formed else StorageHealth.UNFORMED, f"waiting for {waiting}"
     disk, detail = group.fault
     if group.members.removed:
-        return _HEALTH[group.core.health], "removed from the group: stop this replica; to take it back, add it again"
+        return _HEALTH[group.core.health], "removed from the group: stop this replica, or add it again"
     if disk is StorageFault.FULL:
         detail = f"disk full: {detail}"
     elif not detail and fault is not None:
         detail = fault.detail
     elif not detail and group.core.health is CoreHealth.SUSPECT:
-        why = f"an old copy: {group.old_copy}" if group.old_copy else "it may lack what it acknowledged"
+        why = f"the store is an old copy: {group.old_copy}" if group.old_copy else "acknowledged entries may be missing"
         command = advice(group.settings.group, group.node_id)
-        detail = f"{why}; a leader makes it good. If none can be elected without it: {command}"
+        detail = f"{why}; it will catch up from a leader. If none can be elected without it, run {command}"
     return _HEALTH[group.core.health], detail
 
 
@@ -501,13 +507,13 @@ def _peers(group: RaftGroup | None) -> tuple[FollowerStatus, ...]:
 def group_replicas(
     group: RaftGroup | None, config: GroupConfig, *, strategy: str, in_sync: tuple[str, ...]
 ) -> Replicas:
-    """The members of the group, with the client addresses that are known."""
+    """Return the members of the group, with their client addresses where known."""
     if group is None:
         return Replicas(tuple((member.id, "") for member in config.members()))
     membership = group.core.membership if group.core is not None else None
     voters = membership.voters if membership is not None else group.members.all
     learners = membership.learners if membership is not None else ()
-    gone = config.node_id if group.members.removed else ""  # known from a peer: the log does not say it yet
+    gone = config.node_id if group.members.removed else ""  # reported by a peer, but not in the log yet
     return Replicas(
         tuple((member.id, group.members.client_address(member.id)) for member in voters if member.id != gone),
         tuple((member.id, group.members.client_address(member.id)) for member in learners if member.id != gone),

@@ -1,25 +1,25 @@
-"""Membership changes of a Raft group, one replica at a time, and handing leadership to another member.
+"""Membership changes of a Raft group, one replica at a time, and leadership transfers.
 
-**Changes** (`MemberChanges`; `changed` is the pure part). Beside the core's own guards (own-term entry committed, one
-change in flight, a learner has caught up, one voter at a time) two more stand here:
+**Changes** (`MemberChanges`; `changed` is the pure part). The core requires a committed entry of the leader's term, one
+change in flight, one voter at a time, and that a learner has caught up. This module adds two conditions:
 
-- *Identity.* A replica joins with the uuid of its store. A replica that comes under its name with another store is
-  refused by every member, and has to be removed and added again: a wiped disk cannot vote twice in one term.
-- *Liveness.* A removal must leave a majority of voters that answer now. Two voters or fewer are a maintenance state
-  and need the operator's word: such a group stands still when one of them fails.
+- *Identity.* A replica joins with the uuid of its store. Every member rejects a replica that returns under the same id
+  with another store, until it is removed and added again. So a wiped replica cannot vote twice in one term.
+- *Liveness.* After a removal, a majority of the voters must be responsive. Two or fewer voters are allowed only for
+  maintenance, at the operator's explicit request, because such a group is unavailable if one of them fails.
 
-A change is in force on each replica from the moment its entry is appended; the caller hears of it when it is committed.
-A leader that removes itself leads on until then, does not count itself, and leaves to the best of the others.
+A change takes effect on each replica when its entry is appended, and the call returns when it is committed. A leader
+that removes itself keeps leading until then, without counting itself, and then transfers to the best successor.
 
-**Handing over** (`HandOver`): when an operator asks, on a clean stop, and back to the preferred replica.
+**Transfers** (`HandOver`) happen on an operator's request, on a clean shutdown, and to restore the preferred leader.
 
-**Preferred leaders** (`Balance`). A rank only delays campaigns; it never refuses a vote (that could leave a group
-without a leader). What brings leadership back after a restart is this: a leader that is not the preferred one transfers
-to a better-ranked member that has been healthy and caught up for `STEADY_MS`, after a random pause (so that several
-groups of a node do not move at once), and not again within `PAUSE_S` when that did not work.
+**Preferred leaders** (`Balance`). A rank only delays campaigns. It never causes a vote to be rejected, which could
+leave a group without a leader. So leadership returns to a restarted replica by a transfer: a leader transfers to a
+better-ranked member that has been healthy and caught up for `STEADY_MS`. It waits for a random delay first, so that
+several groups of a node do not move at once, and does not retry a failed transfer within `PAUSE_S`.
 
-A group that has just been formed is different: the first node to start leads all groups, nothing is at stake yet, and
-the load should be spread before it comes. There the preferred replica gets its turn once it has answered for a moment.
+A newly formed group uses shorter delays. The first node to start leads all groups, nothing is at risk yet, and
+leadership should be spread before the load arrives.
 """
 
 from __future__ import annotations
@@ -61,13 +61,13 @@ log = logging.getLogger(__name__)
 
 LEARNERS_MAX = 8
 FULL_STRENGTH = 3
-"""Fewer voters than this cannot lose one."""
+"""The smallest number of voters that tolerates a failure."""
 
 STEADY_MS: Final = 30_000
 JITTER_S: Final = 10.0
 PAUSE_S: Final = 60.0
 FRESH_TERM: Final = 2
-"""A group in its first term of office, the one after its formation."""
+"""The term of a group's first leader, which follows the term of its formation."""
 FRESH_STEADY_MS: Final = 500
 FRESH_JITTER_S: Final = 0.5
 
@@ -76,13 +76,13 @@ BALANCE_S = 1.0
 
 
 class AppendMembership(Protocol):
-    """Appends a membership entry after all that is open; returns its index."""
+    """Appends the open batch and then a membership entry, and returns that entry's index."""
 
     def __call__(self, core: RaftCore, membership: Membership, *, allow_two: bool) -> int: ...
 
 
 class MemberChanges:
-    """Makes changes at a leader. One per replica."""
+    """Performs membership changes while this replica is the leader."""
 
     def __init__(self, leading: Leading, moved: Moved, place: AppendMembership) -> None:
         self._leading = leading
@@ -90,20 +90,20 @@ class MemberChanges:
         self._place = place
 
     async def make(self, group: RaftGroup, change: MembershipChange, hint: KnownLeader) -> None:
-        """Returns when the change is committed. Raises NotLeader, ChangeRefused."""
+        """Propose a change and wait until it is committed. Raises NotLeading or MemberChangeRefused."""
         term = self._leading.term
         results: list[EntryId | Exception] = []
 
         def propose(core: RaftCore, now_ms: int) -> None:
             try:
                 entry = core.entry_id(self._propose(core, change))
-                assert entry is not None, "it was appended, or is the newest membership"
+                assert entry is not None, "it was just appended, or is the latest membership"
                 results.append(entry)
             except CoreNotLeader:
                 results.append(NotLeading(hint))
             except CoreChangeRefused as error:
                 results.append(MemberChangeRefused(str(error), later=error.later))
-            except RaftRefused as error:  # a transfer is under way
+            except RaftRefused as error:  # a transfer is in progress
                 results.append(MemberChangeRefused(str(error), later=True))
             except MemberChangeRefused as error:
                 results.append(error)
@@ -116,7 +116,7 @@ class MemberChanges:
             raise results[0]
         entry = results[0]
         log.info(
-            "membership changes",
+            "membership change proposed",
             extra={
                 "group": group.settings.group,
                 "change": change.kind.value,
@@ -133,7 +133,7 @@ class MemberChanges:
         await self._moved.wait()
 
     def _propose(self, core: RaftCore, change: MembershipChange) -> int:
-        """In a turn of the group's loop: the entry's index. Raises what the core raises, ChangeRefused."""
+        """Append the change, within a turn, and return its index. Raises RaftRefused or MemberChangeRefused."""
         if not self._leading.ready:
             raise MemberChangeRefused("this leader is not ready yet", later=True)
         old, alive = core.membership, _alive(core)
@@ -144,7 +144,7 @@ class MemberChanges:
 
 
 def _is_duplicate(known: Memberships, change: MembershipChange, alive: Collection[str]) -> bool:
-    """Is the newest membership what this change made of the one before? Then whoever asks did not get the answer."""
+    """Return whether this change produced the latest membership, so the request is a retry after a lost response."""
     try:
         return known.before is not None and changed(known.before, change, alive=alive) == known.current
     except MemberChangeRefused:
@@ -152,7 +152,7 @@ def _is_duplicate(known: Memberships, change: MembershipChange, alive: Collectio
 
 
 def _alive(core: RaftCore) -> frozenset[str]:
-    """The members that answer and may be counted, this replica included."""
+    """Return the members that are responsive and count towards a quorum, including this replica."""
     found = {core.id}
     found.update(
         peer.id
@@ -168,7 +168,7 @@ def _committed(group: RaftGroup, entry: EntryId) -> bool:
 
 
 def changed(old: Membership, change: MembershipChange, *, alive: Collection[str]) -> Membership:
-    """The membership after a change. Raises ChangeRefused with the reason."""
+    """Return the membership after a change. Raises MemberChangeRefused."""
     match change.kind:
         case ChangeKind.ADD:
             return _added(old, change)
@@ -185,14 +185,14 @@ def _added(old: Membership, change: MembershipChange) -> Membership:
     if present is not None:
         what = "a voter" if node in old.voter_ids else "a learner"
         if present.uuid == change.uuid:
-            raise MemberChangeRefused(f"{node} is {what} of this group already")
+            raise MemberChangeRefused(f"{node} is already {what} of this group")
         raise MemberChangeRefused(
-            f"{node} is {what} of this group with another store ({present.uuid[:8]}, not {change.uuid[:8]}): its disk "
-            f"was replaced; remove it first, then add it again"
+            f"{node} is {what} of this group with another store ({present.uuid[:8]}, not {change.uuid[:8]}): its "
+            "disk was replaced; remove it first, then add it again"
         )
     if not node or not change.uuid:
         raise MemberChangeRefused(
-            "a replica joins with its node id and the uuid of its store: ask the replica itself (9001)"
+            "adding a replica requires its node id and store uuid: query the replica for them (request code 9001)"
         )
     try:
         address = Address.parse(change.address)
@@ -200,9 +200,9 @@ def _added(old: Membership, change: MembershipChange) -> Membership:
         raise MemberChangeRefused(f"peer address {change.address!r}: {error}") from None
     for member in members:
         if member.address == str(address):
-            raise MemberChangeRefused(f"{member.id} listens for its peers at {address} already")
+            raise MemberChangeRefused(f"{member.id} already uses the peer address {address}")
     if len(old.learners) >= LEARNERS_MAX:
-        raise MemberChangeRefused(f"there are {len(old.learners)} learners already: promote or remove one first")
+        raise MemberChangeRefused(f"the group already has {len(old.learners)} learners: promote or remove one first")
     rank = change.rank if change.rank >= 0 else max((member.rank for member in members), default=-1) + 1
     joining = Member(node, rank, str(address), change.client_address, change.uuid)
     return replace(old, learners=by_id(*old.learners, joining))
@@ -210,32 +210,33 @@ def _added(old: Membership, change: MembershipChange) -> Membership:
 
 def _promoted(old: Membership, node: str) -> Membership:
     if node in old.voter_ids:
-        raise MemberChangeRefused(f"{node} is a voter of this group already")
+        raise MemberChangeRefused(f"{node} is already a voter of this group")
     learner = old.member(node)
     if learner is None:
-        raise MemberChangeRefused(f"{node} is no learner of this group: add it first (members: {_names(old)})")
+        raise MemberChangeRefused(f"{node} is not a learner of this group: add it first (members: {_names(old)})")
     return replace(old, voters=by_id(*old.voters, learner), learners=_without(old.learners, node))
 
 
 def _removed(old: Membership, change: MembershipChange, alive: Collection[str]) -> Membership:
     node = change.node_id
     if old.member(node) is None:
-        raise MemberChangeRefused(f"{node} is no member of this group (members: {_names(old)})")
+        raise MemberChangeRefused(f"{node} is not a member of this group (members: {_names(old)})")
     new = replace(old, voters=_without(old.voters, node), learners=_without(old.learners, node))
     left = new.voter_ids
     if len(left) == len(old.voters):
-        return new  # a learner: no quorum needs it
+        return new  # removing a learner does not affect the quorum
     if not left:
-        raise MemberChangeRefused(f"{node} is the last voter: a group cannot remove it")
+        raise MemberChangeRefused(f"cannot remove {node}: it is the last voter")
     if len(left) < FULL_STRENGTH and not change.maintenance:
         raise MemberChangeRefused(
-            f"without {node} there are {len(left)} voters left, and the group stands still when one of them fails: add "
-            "a replica first, or allow it for the time of a maintenance (--maintenance)"
+            f"removing {node} would reduce the voters to {len(left)}, and one failure would then stop the group: "
+            "add a replica first, or pass --maintenance to allow this temporarily"
         )
     responding = [voter for voter in left if voter in alive]
     if len(responding) <= len(left) // 2:
         raise MemberChangeRefused(
-            f"without {node} only {len(responding)} of {len(left)} voters answer: the group would have no majority",
+            f"without {node}, only {len(responding)} of {len(left)} voters would be responsive, which is not a "
+            "majority",
             later=True,
         )
     return new
@@ -251,7 +252,7 @@ def _names(membership: Membership) -> str:
 
 
 class Balance:
-    """Decides when to hand leadership over, and to which member."""
+    """Decides when to transfer leadership to a preferred member, and to which."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -259,12 +260,12 @@ class Balance:
         self._target: NodeId = ""
 
     def tried(self, now: float) -> None:
-        """A transfer was tried: not again for a while."""
+        """Record an attempted transfer, and delay the next one by `PAUSE_S`."""
         self._due = now + PAUSE_S
         self._target = ""
 
     def target(self, core: RaftCore, now: float) -> NodeId:
-        """The node that should take over leadership now, or "". Polled."""
+        """Return the node that should take over leadership now, or "". Called periodically."""
         best = self._better(core)
         if not best:
             if self._target:
@@ -276,7 +277,7 @@ class Balance:
         return best if now >= self._due else ""
 
     def _better(self, core: RaftCore) -> NodeId:
-        """The best-ranked steady voter that ranks before this leader."""
+        """Return the best-ranked voter that outranks this leader and has been caught up for long enough, or ""."""
         membership = core.membership
         if core.role is not CoreRole.LEADER or core.transferring or membership is None:
             return ""
@@ -294,7 +295,7 @@ class Balance:
 
 
 class HandOver:
-    """One per replica."""
+    """Performs one replica's leadership transfers."""
 
     def __init__(self, group: str, source: EntrySource, leading: Leading, moved: Moved, rng: random.Random) -> None:
         self._name = group
@@ -305,7 +306,7 @@ class HandOver:
         self._next_balance = 0.0
 
     async def transfer(self, group: RaftGroup, target: str | None, hint: KnownLeader) -> None:
-        """Hand over to `target`, or to the best replica. Raises NotLeader, TransferFailed."""
+        """Transfer leadership to `target`, or to the best replica. Raises NotLeading or TransferFailed."""
         await self._flush_source()
         try:
             ended = await group.transfer(target)
@@ -317,29 +318,29 @@ class HandOver:
             raise TransferFailed(ended.reason)
 
     async def _flush_source(self) -> None:
-        """Let an entry form of offsets that wait for one, while this replica still can form it."""
+        """Propose the deferred offsets while this replica is still the leader."""
         self._source.flush()
         with trio.move_on_after(FLUSH_S):
             while self._leading.admitting and self._source.in_flight.has_work():
                 await self._moved.wait()
 
     async def leave(self, group: RaftGroup, hint: KnownLeader) -> None:
-        """A clean stop: hand over if another member can lead; log it if none can."""
+        """Transfer leadership before a clean shutdown. If no other member can lead, only log that."""
         await self._try(group, None, hint)
 
     async def _try(self, group: RaftGroup, target: str | None, hint: KnownLeader) -> None:
         try:
             await self.transfer(group, target, hint)
         except (TransferFailed, NotLeading) as error:
-            log.info("leadership was not handed over", extra={"group": self._name, "reason": str(error)})
+            log.info("leadership was not transferred", extra={"group": self._name, "reason": str(error)})
 
     def rebalance(self, nursery: trio.Nursery, group: RaftGroup, now: float, hint: KnownLeader) -> None:
-        """A ready leader, now and then: hand over to the replica that is preferred, once it is surely healthy."""
+        """Transfer leadership to a preferred replica once it is reliably healthy. Polled on a ready leader."""
         if now < self._next_balance or group.core is None:
             return
         self._next_balance = now + BALANCE_S
         target = self._balance.target(group.core, now)
-        if target and group.members.connected(target):  # one that has just stopped still looks steady
+        if target and group.members.connected(target):  # a replica that has just stopped still appears steady
             self._balance.tried(now)
-            log.info("handing over to the preferred leader", extra={"group": self._name, "target": target})
+            log.info("transferring leadership to the preferred leader", extra={"group": self._name, "target": target})
             nursery.start_soon(self._try, group, target, hint)

@@ -1,8 +1,8 @@
-"""The membership entry: its encoding, and what it says of the group.
+"""The membership entry: its encoding, and the group settings that it contains.
 
-Payload, canonical CBOR: `[1, t, {lineage, strategy, master, required, segment_bytes, voters, learners}]`, a member
-being `[id, rank, peer address, client address, store uuid]`. Entry 1 of every log is one; the replica that forms the
-group writes it.
+The payload is canonical CBOR: `[1, t, {lineage, strategy, master, required, flush_sync, segment_bytes, voters,
+learners}]`. Each member is `[id, rank, peer address, client address, store uuid]`. Entry 1 of every log is a membership
+entry, written by the replica that forms the group.
 """
 
 from __future__ import annotations
@@ -35,30 +35,29 @@ PAYLOAD_VERSION = 1
 
 
 class MembershipDamaged(Exception):
-    """The payload of a membership entry is not one (or of a newer version)."""
+    """The payload of a membership entry is invalid, or was written by a newer version."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupDetail:
-    """What a membership entry says beside the members."""
+    """The contents of a membership entry other than the members."""
 
     lineage: int = 0
     strategy: str = "raft"
     master: str = ""
     required: int = 0
-    """Master-slave: replicas that surely hold what is acknowledged, the master included."""
+    """Under master-slave, the number of replicas, including the master, that have every acknowledged entry."""
     flush_sync: bool = True
-    """Master-slave: an entry counts when it is on the disk, not already when it is written."""
+    """Under master-slave, whether an entry counts only after an fsync."""
     segment_bytes: int = 0
 
 
 def member_of(node_id: str, *, rank: int, address: str, client_address: str, uuid: str) -> Member:
-    """A member by its fields."""
     return Member(id=node_id, rank=rank, address=address, client_address=client_address, uuid=uuid)
 
 
 def encode_membership(membership: Membership, t: int) -> bytes:
-    """The control payload; `t` is the entry's log time in milliseconds."""
+    """Return the entry's control payload. `t` is the entry's log time in milliseconds."""
     detail = membership.detail
     assert isinstance(detail, GroupDetail), "a membership carries its group's detail"
     fields = {
@@ -75,11 +74,11 @@ def encode_membership(membership: Membership, t: int) -> bytes:
 
 
 def decode_membership(payload: bytes) -> Membership:
-    """Back from the payload. Raises MembershipDamaged."""
+    """Decode the payload of a membership entry. Raises MembershipDamaged."""
     try:
         version, _t, fields = cbor2.loads(payload)
-    except Exception as error:  # whatever the decoder raises, the bytes are at fault
-        raise MembershipDamaged("a membership entry is not readable") from error
+    except Exception as error:  # any decoder exception means invalid data
+        raise MembershipDamaged("cannot decode a membership entry") from error
     if version != PAYLOAD_VERSION:
         raise MembershipDamaged(f"a membership entry was written by a newer version ({version!r})")
     try:
@@ -94,12 +93,12 @@ def decode_membership(payload: bytes) -> Membership:
         voters = by_id(*map(_member, fields["voters"]))
         learners = by_id(*map(_member, fields["learners"]))
     except (KeyError, TypeError, ValueError) as error:
-        raise MembershipDamaged(f"a membership entry lacks a field: {error!r}") from error
+        raise MembershipDamaged(f"a membership entry has a missing or invalid field: {error!r}") from error
     return Membership(voters, learners, detail)
 
 
 def _strategy(name: str) -> str:
-    """`local` is what stores of one replica say that are older than its being a Raft group."""
+    """Map `local`, which single-replica stores of earlier versions contain, to `raft`."""
     return "raft" if name == "local" else name
 
 
@@ -115,7 +114,7 @@ def _member(item: Any) -> Member:  # Any: decoded CBOR
 
 
 def by_id(*members: Member) -> tuple[Member, ...]:
-    """In the order that a membership entry has them."""
+    """Return the members sorted by id, as a membership entry requires."""
     return tuple(sorted(members, key=lambda member: member.id))
 
 
@@ -129,7 +128,7 @@ def seal_chain(
     segment_bytes: int,
     control: bytes,
 ) -> Sequence[Entry]:
-    """A control entry on `prev`, with a filler before it where the segment's rest is too short."""
+    """Return a control entry chained to `prev`, preceded by a filler if it does not fit in the segment."""
     entries: list[Entry] = []
     size = 64 + len(control)
     if not fits(prev.end, size, segment_bytes):
@@ -149,7 +148,7 @@ FORMING_TERM = 1
 
 
 def first_entry(lineage: int, membership: Membership, detail: GroupDetail, t: int) -> Entry:
-    """Entry 1 of a group that is formed with these members. `lineage` are the 64 bits that were drawn."""
+    """Return entry 1 of a new group with these members. `lineage` is the group's random 64-bit id."""
     payload = encode_membership(Membership(membership.voters, membership.learners, replace(detail, lineage=lineage)), t)
     return seal_entry(
         kind=EntryKind.MEMBERSHIP,

@@ -1,13 +1,13 @@
-"""Operators' changes to a master-slave group: another replication strategy, or another master.
+"""Operator commands for a master-slave group: changing the replication strategy, and promoting a slave.
 
-**Moving to another strategy** (`StrategyMoves`) is a membership entry, and waiting for its commit. Nothing else moves:
-the log, its terms and its members stay. While the entry is not committed both rules hold (`rules`); the leader at its
-commit leads on, and under master-slave is the master.
+**Changing the strategy** (`StrategyMoves`) appends a membership entry and waits for it to commit. The log, its terms
+and its members are unaffected. Until the entry is committed, the old and the new rules both apply (`rules`). The
+replica that leads when it commits remains the leader, and under master-slave is the master.
 
-**Promoting a slave by hand** (`Promotion`) is an election whose timer is a person: the candidate opens an epoch, asks
-every voter for a grant, and leads with n - required + 1 of them. It waits for every voter that can answer; a refusal
-(that voter has more, or hears a living master) ends it. `force` needs nobody: then the report to the operator says what
-may be lost.
+**Promoting a slave** (`Promotion`) is an election that an operator starts instead of a timeout. The candidate starts an
+epoch, requests a vote from every voter, and wins with n - required + 1 of them. It waits for every voter that can
+respond, and a single rejection (from a voter with a longer log, or in contact with a live master) ends the attempt.
+With `force` it needs no votes, and the result describes what may be lost.
 """
 
 from __future__ import annotations
@@ -39,13 +39,14 @@ _PAUSE_S: Final = 0.05
 
 
 class MoveRefused(ReplicatorError):
-    """The strategy was not changed, or nobody knows yet; the message says why."""
+    """The strategy was not changed, or the outcome is unknown. The message gives the reason."""
 
 
 class StrategyMoves:
-    """Makes moves at a leader. One per replica.
+    """Performs strategy changes while this replica is the leader.
 
-    `place` appends a membership entry after all that is open and returns its index; `commit` is what is committed.
+    `place` appends the open batch and then a membership entry, and returns that entry's index. `commit` returns the
+    commit index.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class StrategyMoves:
         self._commit = commit
 
     async def make(self, group: RaftGroup, strategy: str, required: int) -> int:
-        """The index of the entry that did it, once committed. Raises MoveRefused."""
+        """Change the strategy, and return the index of the entry once it is committed. Raises MoveRefused."""
         term = self._leading.term
         try:
             placed = await group.request(
@@ -74,26 +75,28 @@ class StrategyMoves:
         while self._commit() < placed:
             await self._progress.wait()
             if self._leading.term != term:
-                raise MoveRefused("leadership changed before the move was committed: look which strategy is in force")
+                raise MoveRefused(
+                    "leadership changed before the strategy change was committed: check which strategy is in effect"
+                )
         log.info("strategy changed", extra={"group": group.settings.group, "strategy": strategy, "index": placed})
         return placed
 
 
 def moved(core: RaftCore, strategy: str, config: HaConfig, required: int = 0) -> Membership:
-    """What a leader appends; `required` 0 is the configuration's. Raises ChangeRefused where it would not work."""
+    """Return the membership for a new strategy. `required` 0 means the configured value. Raises ChangeRefused."""
     now = core.membership
     assert now is not None, "a leader has a membership"
     detail = detail_of(now)
     if strategy not in MOVES:
-        raise ChangeRefused(f"strategy {strategy!r}: allowed is {', '.join(MOVES)}")
+        raise ChangeRefused(f"unknown strategy {strategy!r}: must be one of {', '.join(MOVES)}")
     if strategy == detail.strategy and required in (0, detail.required):
-        raise ChangeRefused(f"the group is under {strategy} already")
+        raise ChangeRefused(f"the group already uses {strategy}")
     if strategy == RAFT:
         if now.learners:
             raise ChangeRefused(f"{', '.join(now.learner_ids)} has not caught up yet: wait until it has")
         return replace(now, detail=replace(detail, strategy=RAFT, master="", required=0, flush_sync=True))
     if not 0 <= required <= len(now.voters):
-        raise ChangeRefused(f"required = {required}: allowed is at most the {len(now.voters)} replicas of the group")
+        raise ChangeRefused(f"required must be between 0 and the number of voters ({len(now.voters)}), got {required}")
     required = (required or config.required) if strategy == SYNC else 1
     return replace(
         now,
@@ -102,12 +105,12 @@ def moved(core: RaftCore, strategy: str, config: HaConfig, required: int = 0) ->
 
 
 class PromotionRefused(ReplicatorError):
-    """This replica did not become the master; the message says what was missing."""
+    """This replica did not become the master. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Promotion:
-    """How it went."""
+    """The result of a promotion."""
 
     epoch: int
     granted: tuple[NodeId, ...]
@@ -117,22 +120,23 @@ class Promotion:
 
     @property
     def may_lose(self) -> str:
-        """What a forced promotion may have given up; "" for one that had its grants."""
+        """A description of what a forced promotion may have lost, or "" if it had enough votes."""
         if len(self.granted) >= self.needed:
             return ""
         return (
-            f"{len(self.granted)} of the {self.needed} grants that rule out a loss: messages acknowledged by"
-            f" {', '.join(self.silent) or 'others'} that had not reached {', '.join(self.granted)} are given up"
+            f"got {len(self.granted)} of the {self.needed} votes needed to rule out data loss: messages "
+            f"acknowledged by {', '.join(self.silent) or 'others'} that had not reached {', '.join(self.granted)} "
+            "are lost"
         )
 
 
 async def promote(group: RaftGroup, rules: GroupRules, *, force: bool) -> Promotion:
-    """Make this replica the master; returns when it leads. Raises PromotionRefused, with the number missing."""
+    """Make this replica the master, and return once it leads. Raises PromotionRefused, which lists missing votes."""
     core = group.core
     if core is None or core.membership is None:
-        raise PromotionRefused(f"this replica waits for {group.waiting_for or 'its group'}")
+        raise PromotionRefused(f"this replica is waiting for {group.waiting_for or 'its group'}")
     if rules.raft_only(core):
-        raise PromotionRefused("the group elects its leader itself (strategy raft): hand leadership over instead")
+        raise PromotionRefused("the group elects its own leader (strategy raft): transfer leadership instead")
     deadline = trio.current_time() + PROMOTION_S
     while True:
         votes = await _invoke(group, core, force)
@@ -141,15 +145,15 @@ async def promote(group: RaftGroup, rules: GroupRules, *, force: bool) -> Promot
         refused = any(granted is False for granted in votes.values()) and not core.outvoted_by
         if not refused or core is not group.core or trio.current_time() > deadline:
             raise PromotionRefused(_missing(core, votes))
-        await trio.sleep(_PAUSE_S)  # a voter that heard the old master a moment ago refuses, but not for long
+        await trio.sleep(_PAUSE_S)  # leader stickiness for the old master expires soon
 
 
 async def _invoke(group: RaftGroup, core: RaftCore, force: bool) -> dict[NodeId, bool]:
-    """One campaign; returns who answered, and how. Raises PromotionRefused when this replica cannot lead."""
+    """Run one campaign and return the votes received. Raises PromotionRefused if this replica cannot lead."""
     try:
         with trio.move_on_after(PROMOTION_S):
             await group.request(lambda core, now_ms: core.campaign_by_order(now_ms, force=force))
-            while core is group.core and core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):  # noqa: ASYNC110 - the core wakes nobody
+            while core is group.core and core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):  # noqa: ASYNC110  # the core has no event to wait for
                 await trio.sleep(_POLL_S)
     except RaftRefused as error:
         raise PromotionRefused(str(error)) from None
@@ -171,10 +175,12 @@ def _missing(core: RaftCore, votes: dict[NodeId, bool]) -> str:
     granted = [node for node in membership.voter_ids if votes.get(node)]
     refused = [node for node in membership.voter_ids if votes.get(node) is False]
     silent = [node for node in membership.voter_ids if node not in votes]
-    words = [f"{len(granted)} of {needed} grants ({needed - len(granted)} missing, {detail.strategy})"]
+    words = [f"{len(granted)} of {needed} votes ({needed - len(granted)} missing, {detail.strategy})"]
     if refused:
-        words.append(f"{', '.join(refused)} refused: it hears a master, or has a newer log (promote that one)")
+        words.append(
+            f"{', '.join(refused)} refused: it is in contact with a master, or has a newer log (promote it instead)"
+        )
     elif silent:
-        words.append(f"no answer from {', '.join(silent)}")
-    words.append("bring them back, or use --force and lose what only they have")
+        words.append(f"no response from {', '.join(silent)}")
+    words.append("restore them, or pass --force and lose the messages that only they have")
     return "; ".join(words)

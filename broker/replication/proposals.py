@@ -1,21 +1,20 @@
-"""Proposals: batches become entries of the Raft group, and their producers hear what became of them.
+"""Proposes batches as entries of the Raft group, and reports their outcomes to the producers.
 
-A message crosses the border between `broker` and `raft` three times:
+A message crosses the boundary between `broker` and `raft` three times:
 
-1. **propose**: `Proposals` closes the batch and calls `RaftGroup.propose`.
-2. **write**: the group's writer calls `CommitLog.begin_append`, and is called back when the disk is done.
-3. **committed**: the group calls `Proposals.respond`, then `Proposals.advanced`, which proposes what came meanwhile and
-   dispatches.
+1. **Propose**: `Proposals` closes the batch and calls `RaftGroup.propose`.
+2. **Write**: the group's writer calls `CommitLog.begin_append`, and is called back when the write completes.
+3. **Commit**: the group calls `Proposals.respond` and then `Proposals.advanced`, which proposes the requests that
+   arrived in the meantime and lets dispatch proceed.
 
-Responses go out before the commit index reaches a peer or the disk. The next leader relies on this order to tell a
-retry from a deliberate resend (`broker.log.resends.TermTails`).
+Responses are sent before the commit index reaches a peer or the disk. The next leader relies on this order to
+distinguish a retry from a deliberate resend (`broker.log.resends.TermTails`).
 
-Under Raft an entry is acknowledged in the turn in which commit passes it. Only the very entry that was proposed counts:
-after a change of leader another one may stand at its index. What is overdue after 3 s is UNKNOWN; that is looked at in
-sweeps. Under master-slave `master_slave.master.put_status` decides.
+Under Raft, an entry is acknowledged in the turn in which the commit index passes it. Its term must match too, because
+after a leader change another entry may have its index. A periodic sweep reports entries that are still uncommitted
+after 3 s as UNKNOWN. Under master-slave, `master_slave.master.put_status` determines the outcome.
 
-What is uncommitted or undispatched is bounded: admission pauses beyond it, so that what a new leader has to scan stays
-small.
+Admission pauses while too much data is uncommitted or undispatched, which bounds what a new leader has to scan.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ __all__ = ["Proposals", "by_commit"]
 
 
 class Proposals:
-    """One per replica, for all its terms: the `Owner` of its source. `run` is its task."""
+    """One replica's proposal pipeline, across all terms, and the `SourceOwner` of its source. `run` is its task."""
 
     def __init__(
         self,
@@ -75,7 +74,7 @@ class Proposals:
         """Index of the newest entry that is known to be committed."""
         self._commit_end = 0
         self._responded = 0
-        """Master-slave: the producers of all entries up to this index have had their responses."""
+        """Under master-slave, the index up to which all producers have been sent their responses."""
         self._store = store
         self._batches = batches
         self._leading = leading
@@ -89,7 +88,7 @@ class Proposals:
         self._wake = Signal()
         self._gathering = self._due = False
         self._alone = False
-        """The newest entry had one message: company is not worth waiting for."""
+        """Whether the last entry had at most one message, so that waiting to batch is unlikely to pay off."""
 
     @property
     def core(self) -> RaftCore | None:
@@ -121,12 +120,12 @@ class Proposals:
 
     @property
     def visible(self) -> int:
-        """Position up to which consumers may see."""
+        """Byte position up to which the log is visible to consumers."""
         return min(self._commit_end, self._store.dispatched_end)
 
     @property
     def behind(self) -> bool:
-        """Is much committed that is not dispatched yet?"""
+        """Whether more than `BEHIND_ENTRIES` entries are committed but not dispatched."""
         return self.commit - self._store.dispatched > BEHIND_ENTRIES
 
     @property
@@ -161,16 +160,16 @@ class Proposals:
                 return
             try:
                 self._propose(group, core)
-            except Exception as error:  # not the mistake of the connection that brought the message
+            except Exception as error:  # fail the group, not the connection that delivered the message
                 group.fail(error)
 
     def tick(self) -> None:
-        """What was in the way of a proposal, a transfer for one, may have ended without a write."""
+        """Retry a blocked proposal. The obstacle, such as a transfer, may have ended without a write."""
         if self._batches.has_work():
             self.wake()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Propose what one pass of the scheduler brought, until cancelled."""
+        """Propose the requests of each scheduler pass, until cancelled."""
         async with trio.open_nursery() as self._tasks:
             task_status.started()
             try:
@@ -187,12 +186,15 @@ class Proposals:
             group.propose(self._take(core))
 
     def propose_all(self, core: RaftCore, now_ms: int) -> None:
-        """Within a turn, before an entry of another kind. What is taken cannot be put back: the core must want it."""
+        """Propose the open batch within a turn, before an entry of another kind.
+
+        A batch cannot be put back, so it is taken only if the core will accept it.
+        """
         while self._batches.has_work() and core.role is CoreRole.LEADER and not core.transferring:
             core.propose(self._take(core), now_ms)
 
     def _take(self, core: RaftCore) -> Sequence[EntryLike]:
-        hint = min(core.commit, self._store.log.durable.index)  # taken for proof that the entry was on a disk
+        hint = min(core.commit, self._store.log.durable.index)  # the hint is taken as proof that the entry was durable
         if not core.plain and self._batches.unsettled:
             hint = min(hint, self._responded)  # a master commits entries whose producers still wait for a slave
         entries = self._batches.take(
@@ -204,17 +206,17 @@ class Proposals:
         self._alone = entries[-1].record_count <= 1
         return cast("Sequence[EntryLike]", entries)
 
-    # answering
+    # responding
 
     def advanced(self, core: RaftCore) -> None:
-        """At least one of the core's marks moved."""
+        """Respond, propose and dispatch after the core's commit, acknowledged or durable index has advanced."""
         self.respond(core)
         if self._leading.term and self.group is not None:
             self._propose(self.group, core)
         self.allow_dispatch(core)
 
     def respond(self, core: RaftCore) -> None:
-        """Respond for the entries that the core's marks have passed."""
+        """Send the responses for the entries that are now committed or acknowledged."""
         self._mark_commit(core)
         committed = core.commit != self.commit
         if committed or not core.plain:
@@ -239,30 +241,33 @@ class Proposals:
                 self.mark.advance(index, entry.term, entry.crc)
 
     def begin(self, core: RaftCore) -> None:
-        """A core began its work; no answer is due."""
+        """Adopt the commit index of a core that has just started. No responses are due."""
         self._note_commit(core)
         self.allow_dispatch(core)
 
     def _note_commit(self, core: RaftCore) -> None:
         if core.commit != self.commit:
             entry = core.entry_id(core.commit)
-            assert entry is not None, "what is committed is in the log"
+            assert entry is not None, "the committed entry is in the log"
             self.commit, self._commit_end = core.commit, entry.end
 
     def show_log(self) -> None:
-        """A group of one whose log is damaged: it is read as far as it goes."""
+        """Serve the whole readable log of a single-replica group whose log is damaged."""
         last = self._store.log.last
         self.commit, self._commit_end = last.index, last.end
         self._store.allow(last.index)
 
     def allow_dispatch(self, core: RaftCore) -> None:
-        """Up to min(commit, durable) *as the core sees it*: the file may show a tail that a queued cut is to remove."""
+        """Allow dispatch up to min(commit, durable).
+
+        `durable` must be *the core's*, because the file may still have a tail that a queued truncation will remove.
+        """
         allowed = min(self.commit, core.log.durable)
         if self._store.dispatched < allowed:
             self._store.allow(allowed)
 
     def settle(self, core: RaftCore | None, hint: KnownLeader) -> None:
-        """Answer for all entries whose fate is known by now."""
+        """Send the responses for all entries whose outcome is known."""
         if not self._batches.unsettled:
             return
         now = trio.current_time()
@@ -275,25 +280,23 @@ class Proposals:
             self._batches.settle(lambda entry: put_status(self._config, entry, core.term, *marks, now, hint))
 
     def give_up(self, hint: KnownLeader) -> None:
-        """Nobody will learn any more what became of the entries."""
+        """Settle all entries in flight as UNKNOWN, because this replica can no longer learn their outcome."""
         unknown = WriteOutcome(EntryFate.UNKNOWN, hint)
         self._batches.settle(lambda _: unknown)
 
 
 def by_commit(term_at: Callable[[int], int | None], commit: int, now: float, leader: KnownLeader) -> Fate:
-    """Raft's answer to what became of an entry. `term_at`: the terms in the log, None where it has no entry."""
+    """Return the function that determines an entry's outcome under Raft. `term_at` returns None for no entry."""
     newest = term_at(commit)
 
     def fate(entry: ProposedEntry) -> WriteOutcome | None:
         if entry.index <= commit:
             there = term_at(entry.index)
-            if there is None:  # the log was replaced by one that begins later
+            if there is None:  # the log was replaced by one that starts later
                 return WriteOutcome(EntryFate.UNKNOWN, leader)
             return WriteOutcome(EntryFate.OK if there == entry.term else EntryFate.LOST, leader)
         if newest is not None and entry.term < newest:
-            return WriteOutcome(
-                EntryFate.LOST, leader
-            )  # terms never fall along a log: it cannot follow what is committed
+            return WriteOutcome(EntryFate.LOST, leader)  # terms never decrease along a log, so it can never commit
         return WriteOutcome(EntryFate.UNKNOWN, leader) if now - entry.taken_s >= ACK_DEADLINE_S else None
 
     return fate

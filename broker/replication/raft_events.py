@@ -1,11 +1,12 @@
-"""Handles the events of a Raft group: what this replica does in the turns of the group's loop.
+"""Handles the events of a Raft group, within the turns of the group's loop.
 
-`GroupTurns` is the group's host (`raft.group`). Everything in it is synchronous and runs between two steps of the core,
-so what is decided from the core's state is carried out on that state. Roles begin and end, and every 50 ms the sweep
-looks at whatever has a deadline. What lasts longer than a turn is a task of one of the objects that it owns. Messages
-do not pass here: see `proposals.py`.
+`GroupTurns` is the group's host (`raft.group`). All its methods are synchronous and run between two steps of the core,
+so a decision is carried out on the same state that it was based on. It starts and ends roles, and checks deadlines in a
+sweep every 50 ms. Work that outlasts a turn runs as a task of one of its components. Client messages take another path
+(`proposals.py`).
 
-`Barriers` are read points: all callers that arrive before the question leaves share one round of heartbeats.
+`Barriers` provides linearizable reads. All callers that arrive before a ReadIndex request reaches the core share one
+round of heartbeats.
 """
 
 from __future__ import annotations
@@ -63,13 +64,13 @@ class _Round:
 
 
 class Barriers:
-    """The rounds of one group."""
+    """Batches the ReadIndex requests of one group."""
 
     def __init__(self) -> None:
         self._open: _Round | None = None
 
     async def wait(self, group: RaftGroup) -> int | None:
-        """The index that has to be dispatched to see everything acknowledged before; None: leadership was lost."""
+        """Return the index that must be dispatched to see all acknowledged writes, or None if leadership was lost."""
         waiting = self._open
         if waiting is None:
             waiting = self._open = _Round()
@@ -78,12 +79,12 @@ class Barriers:
         return waiting.index
 
     def _left(self) -> None:
-        """The question is on its way: later callers need the next one."""
+        """Close the open round once its request has reached the core. Later callers need a new one."""
         self._open = None
 
 
 class GroupTurns:
-    """One per replica, with the objects that it moves. `take_part` gives it the group."""
+    """One replica's `GroupHost`, and the components that it drives. `take_part` attaches the group."""
 
     def __init__(
         self,
@@ -99,7 +100,7 @@ class GroupTurns:
         self.rules.unsafe_flush = config.unsafe_async_flush
         self.rules.lone_async_flush = config.lone_async_flush
         self.had_core = False
-        """Did this replica ever take part since its store was opened?"""
+        """Whether a core has started since the store was opened."""
         self.moved = Moved()
         self.standing = RoleState(config.group, config.node_id)
         self.proof = Proof()
@@ -134,17 +135,17 @@ class GroupTurns:
         self._next_sweep = 0.0
 
     def take_part(self, group: RaftGroup, repair: LogRepair, nursery: trio.Nursery) -> None:
-        """The group is about to run; what lasts longer than a turn becomes a task of `nursery`."""
+        """Attach the group before it runs. Work that outlasts a turn is started in `nursery`."""
         self.group, self._repairing, self._nursery = group, repair, nursery
         self.proposals.group = group
         self.proof.begin(trio.current_time())
 
     def leave(self) -> None:
-        """The group does not run any more: nothing new begins."""
+        """Stop starting tasks, because the group no longer runs."""
         self._nursery = None
 
     def stop(self) -> None:
-        """The group is over in this process: answer all waiters."""
+        """Complete all pending requests, because the group has stopped in this process."""
         self.leading.end()
         self.standing.hint = NO_LEADER
         self.proposals.give_up(NO_LEADER)
@@ -159,36 +160,36 @@ class GroupTurns:
 
     @property
     def plain(self) -> bool:
-        """Raft's rules alone are in force."""
+        """Whether only the Raft rules apply."""
         core = self.core
         return self.rules.raft_only(core) if core is not None else self._configured == RAFT
 
     @property
     def leads(self) -> bool:
-        """Leader, perhaps not admitting yet."""
+        """Whether this replica is the leader, even if it is not admitting yet."""
         return self.leading.term != 0
 
     @property
     def gone(self) -> bool:
-        """Removed from the group: no leader will speak to this replica, nothing can be forwarded."""
+        """Whether this replica was removed from the group and has no leader, so that nothing can be forwarded."""
         core = self.core
         return core is not None and self.group is not None and self.group.members.removed and not core.leader
 
     @property
     def serves(self) -> bool:
-        """Raft: may what this log holds be shown, and given to other replicas?"""
+        """Whether, under Raft, this log may be served to clients and other replicas."""
         if self.trust.parted:
             return False
         return self.proof.given or self.proof.holds(self.core, trio.current_time())
 
     def wants_sync(self) -> bool:
-        """Does a write count only when it is on the disk?"""
+        """Return whether a write counts only after an fsync."""
         core = self.core
         return self.rules.wants_sync(core) if core is not None else True
 
     @property
     def _running(self) -> RaftGroup:
-        assert self.group is not None, "turns come while the group runs"
+        assert self.group is not None, "turns occur only while the group runs"
         return self.group
 
     # roles and entries
@@ -205,7 +206,7 @@ class GroupTurns:
         if self.leads and (not leads or change.term != self.leading.term):
             self._stop_leading(self.standing.hint)
         if leads and not self.leads:
-            assert self._nursery is not None, "roles change while the group runs"
+            assert self._nursery is not None, "roles change only while the group runs"
             assert group.core is not None, "a leader has a core"
             self.master.begin(group, group.core, trio.current_time())
             self.leading.begin(self._nursery, group, change.term, change.noop_index)
@@ -217,7 +218,7 @@ class GroupTurns:
     def _stop_leading(self, leader: KnownLeader) -> None:
         self.leading.end()
         self.master.end()
-        if not self.plain:  # the next master may give up what this one took
+        if not self.plain:  # the next master may discard entries that this one accepted
             self.proposals.give_up(leader)
 
     def began_admitting(self) -> None:
@@ -229,8 +230,8 @@ class GroupTurns:
             self._running.call(self._part_from_slaves)
 
     def _part_from_slaves(self, core: RaftCore, now_ms: int) -> None:
-        """A former master goes on alone: it waits for no slave any more."""
-        with suppress(RaftRefused):  # it leads no more: the next term comes here again
+        """Switch a former master that now runs alone to Raft, so that it no longer waits for slaves."""
+        with suppress(RaftRefused):  # no longer the leader; the next term tries again
             self.place(core, moved(core, RAFT, self._ha))
 
     def members_changed(self, membership: Membership) -> None:
@@ -253,7 +254,7 @@ class GroupTurns:
         self.proposals.settle(self.core, self.standing.hint)
         self._forwarder.tick(now)
         if self.leading.admitting:
-            self._forwarder.leader_changed()  # what was parked while a transfer was tried
+            self._forwarder.leader_changed()  # release requests that were parked during a failed transfer
         self.moved.note()
 
     def _sweep_master(self, now: float) -> None:
@@ -265,20 +266,20 @@ class GroupTurns:
             core.recount(int(now * 1000))
 
     def place(self, core: RaftCore, membership: Membership, *, allow_two: bool = True) -> int:
-        """Append a membership entry; what is open goes before it, since records carry their positions.
+        """Append a membership entry and return its index. On RaftRefused, the membership is unchanged.
 
-        Returns its index. Raises what the core raises; nothing has changed then.
+        The open batch is proposed first, because its records already contain their log positions.
         """
         membership = self._introduced(core, membership)
         now_ms = int(trio.current_time() * 1000)
         self.proposals.propose_all(core, now_ms)
         index = core.change_membership(membership, now_ms, allow_two=allow_two)
         if self.leading.admitting:
-            self._source.rebase(end_of(core))  # at once: requests of this very turn come after it
+            self._source.rebase(end_of(core))  # immediately, since requests admitted in this turn must follow it
         return index
 
     def _introduced(self, core: RaftCore, membership: Membership) -> Membership:
-        """A group of one may have another peer address than its log says, or none: whoever joins has to know it."""
+        """Update a sole voter's peer address, which may be outdated or missing in the log, for joining replicas."""
         me = membership.member(core.id)
         if core.membership is None or core.membership.voter_ids != (core.id,) or me is None:
             return membership
@@ -286,9 +287,9 @@ class GroupTurns:
         stays_alone = membership.voters == (me,) and not membership.learners and detail_of(membership).strategy == RAFT
         if not (address or stays_alone):
             raise ChangeRefused(
-                f"{core.id} listens for no other replica: in its configuration replace replicationStrategy=local by"
-                f" enableDLegerCommitLog=true, dLegerSelfId={core.id} and dLegerPeers={core.id}-HOST:PORT;... with all"
-                " members that it is to have, restart it, and ask again"
+                f"{core.id} has no peer address: in its configuration, replace replicationStrategy=local with "
+                f"enableDLegerCommitLog=true, dLegerSelfId={core.id} and dLegerPeers={core.id}-HOST:PORT;... "
+                "listing all intended members, then restart it and try again"
             )
         others = [member for member in membership.voters if member is not me]
         return replace(membership, voters=by_id(*others, replace(me, address=address, uuid=uuid)))
@@ -300,11 +301,11 @@ class GroupTurns:
 
     def parted(self, why: str) -> None:
         core = self._running.core
-        assert core is not None, "a core found it"
-        assert self._nursery is not None, "a core works while the group runs"
+        assert core is not None, "only a core detects divergence"
+        assert self._nursery is not None, "a core exists only while the group runs"
         group = self._running.settings.group
         log.error(
-            "this log is of another history than the group's: the replica serves and votes no more",
+            "the log has diverged from the group's history; the replica no longer serves reads or votes",
             extra={"group": group, "node": core.id, "reason": why, "mended by": advice(group, core.id)},
         )
         at = core.parted_at
@@ -312,7 +313,7 @@ class GroupTurns:
         self.standing.serving(False)
 
     def replace_log(self) -> None:
-        """Take a peer's log instead of this one."""
+        """Replace this log with a peer's."""
         self._repairer.replace_log()
 
     # links
@@ -335,19 +336,19 @@ class GroupTurns:
         self.standing.publish(CoreRole.FOLLOWER, self.standing.present.term, ready=self.leading.ready)
 
     def log_released(self) -> None:
-        if self._running.members.alone:  # nobody has another history, and nobody can mend this one
+        if self._running.members.alone:  # without peers there is no other history, and no source for a repair
             self.proof.given = True
             self.proposals.show_log()
         self._repairer.log_released()
 
     @property
     def _repairer(self) -> LogRepair:
-        assert self._repairing is not None, "made before the group runs"
+        assert self._repairing is not None, "created before the group runs"
         return self._repairing
 
     def driver_message(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
         self._repairer.driver_message(node, fields, body)
 
     def install_needed(self, need: InstallNeeded) -> None:
-        log.warning("a member needs entries that are gone here", extra={"peer": need.peer, "next": need.next})
+        log.warning("a member needs entries that were deleted here", extra={"peer": need.peer, "next": need.next})
         self._repairer.offer_now()

@@ -7,12 +7,12 @@ from broker.replication.base import ReplicaRole, ReplicatorStatus, StorageHealth
 __all__ = ["CAUGHT_UP_BYTES", "why_not_ready"]
 
 CAUGHT_UP_BYTES = 16 << 20
-"""A replica that lacks no more counts as one that would take over."""
+"""Maximum lag of a replica that counts as able to take over."""
 CAUGHT_UP_ENTRIES = 1_000
 
 
 def why_not_ready(status: ReplicatorStatus, log_end: int) -> str:
-    """Empty if the replica is ready. `log_end` is the byte position at which its log ends."""
+    """Return the reason why the replica is not ready, or "". `log_end` is the byte position at which its log ends."""
     if status.ready:
         return ""
     if status.health is not StorageHealth.OK:

@@ -1,15 +1,15 @@
-"""Delivery receipts for forwarded sends of clients without sequence numbers.
+"""Delivery receipts for forwarded sends from clients that use no sequence numbers.
 
-To tell a retry from a deliberate resend, the leader must know whether the client got the first response
-(`broker.log.resends`). Only the replica that holds the client's connection knows that. It records the responses
+To distinguish a retry from a deliberate resend, the leader needs to know whether the client received the first response
+(`broker.log.resends`). Only the replica with the client's connection has that information. It records the responses
 that were missed or late, and the leader queries it when a message id arrives a second time. Ordinary sends cause no
 extra traffic between replicas.
 
     [QUERY, number, [[born host, born time, id hash], ...]]
     [REPORT, number, [receipt, ...]]
 
-A receipt is `MISSED`, `BROKEN`, or the milliseconds for which the client waited (0: less than `PATIENCE_MS`, or this
-replica knows nothing of the send).
+A receipt is `MISSED`, `BROKEN`, or the number of milliseconds that the client waited. It is 0 if that was less than
+`PATIENCE_MS`, or if this replica has no record of the send.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ BROKEN: Final = -2
 """The client's connection broke, so its latest responses may be lost."""
 
 PATIENCE_MS: Final = 500
-"""No client times out sooner on a live connection (RocketMQ's wait for 3 s)."""
+"""No client times out sooner than this on a live connection. RocketMQ's clients wait for 3 s."""
 LOSS_MS: Final = 5_000
 """A client whose connection broke retries within this time after the response was written."""
 QUERY_TIMEOUT_S: Final = 1.0
@@ -80,16 +80,16 @@ _UNIQUE_ID: Final = re.compile(rb"UNIQ_KEY(?:\x01|\\u0001)([\w-]{1,128})")
 K = TypeVar("K")
 
 SendId = tuple[bytes, int]
-"""Born host and born time: known on the connection and in stored records. Requests of one millisecond share them."""
+"""(born host, born time), available from both a request and a stored record. Unique only to the millisecond."""
 
 
 def id_hashes(data: bytes) -> list[int]:
-    """Hashes of the unique ids in a property string, or in a request's frame (header and batch elements)."""
+    """Return hashes of the unique ids in a property string or a request frame (header and batch elements)."""
     return [crc32(each) for each in _UNIQUE_ID.findall(data)]
 
 
 def send_id(request: Command, born_host: bytes) -> SendId | None:
-    """The id of a send without sequence numbers; None for every other request."""
+    """Return the id of a send without sequence numbers, or None for any other request."""
     field = _BORN_FIELD.get(request.code)
     if field is None or "pid" in request.ext:
         return None
@@ -120,7 +120,7 @@ class ForwardedSend:
 
     @property
     def hashes(self) -> frozenset[int]:
-        """Of its messages' ids. Computed on demand, which ordinary sends never make."""
+        """The hashes of the send's message ids. Computed lazily, so ordinary sends never pay for it."""
         if self._hashes is None:
             self._hashes = frozenset(id_hashes(self.frame))
         return self._hashes
@@ -157,8 +157,11 @@ class ReceiptLog:
         self._missed_or_late = _Expiring[tuple[SendId, int]](_MISSED_KEPT_S)
         self._broken = _Expiring[bytes](LOSS_MS / 1000)
         self._closed: dict[bytes, tuple[float, ReplyTo]] = {}
-        """Connections that closed cleanly, and until when they are kept. A later response, also to a request that this
-        replica served itself, shows that one was closed with requests outstanding."""
+        """Connections that closed cleanly, with their expiry times.
+
+        A later response, even to a request that this replica served itself, shows that a connection was closed with
+        requests outstanding.
+        """
 
     def forwarded(self, send: ForwardedSend) -> None:
         self._pending.setdefault(send.id, {})[send] = None
@@ -166,15 +169,15 @@ class ReceiptLog:
             self._hosts[send.client] = send.id[0]
 
     def withdrawn(self, send: ForwardedSend) -> None:
-        """The send is not on its way to the leader any more."""
+        """Record that the send is no longer in flight to the leader."""
         del self._pending[send.id][send]
         if not self._pending[send.id]:
             del self._pending[send.id]
 
     def responded(self, send: ForwardedSend, response: bytes | None) -> None:
-        """The leader's response frame goes to the client; None: there will be none."""
+        """Record that the leader's response is being sent to the client. None means that there will be no response."""
         waited_ms = _waited_ms(send)
-        if send.client.closed:  # it left with requests outstanding, so it may not have read the responses before this
+        if send.client.closed:  # it closed with requests outstanding, so it may have missed earlier responses too
             self._broken.put(send.id[0], BROKEN)
         missed = response is None or send.client.closed or peek_code(response[4:]) == ResponseCode.SYSTEM_ERROR
         if missed or waited_ms >= PATIENCE_MS:
@@ -215,7 +218,7 @@ class PeerLinks(Protocol):
     """The links to the other replicas of the group."""
 
     def receipt_peers(self) -> Sequence[str]:
-        """The connected replicas that understand `QUERY`."""
+        """Return the connected replicas that support `QUERY`."""
         ...
 
     def flush(self) -> None:
@@ -256,8 +259,8 @@ class Receipts:
         if links is None:
             return False
         if len(self._rounds) >= _QUERIES_MAX:
-            raise Overloaded(f"{_QUERIES_MAX} repeated sends wait for delivery receipts")
-        links.flush()  # a response that is queued must not count as missed
+            raise Overloaded(f"{_QUERIES_MAX} resends are already waiting for delivery receipts")
+        links.flush()  # a queued response must not count as missed
         self._number += 1
         waiting: dict[str, list[Query]] = {}
         for node_id in links.receipt_peers():
@@ -285,7 +288,7 @@ class Receipts:
     def on_query(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
         number, sends = _unpack(fields)
         if not all(isinstance(each, list) and [*map(type, each)] == [bytes, int, int] for each in sends):
-            raise CodecError("a query for receipts is malformed")
+            raise CodecError("malformed receipt query")
         assert self._links is not None, "the query came over a link"
         receipts = [self.log.receipt((host, born_ms), id_hash) for host, born_ms, id_hash in sends]
         self._links.send(node_id, [REPORT, number, receipts])
@@ -296,7 +299,7 @@ class Receipts:
         if found is None or node_id not in found.waiting:
             return
         if len(receipts) != len(found.waiting[node_id]) or not all(type(each) is int for each in receipts):
-            raise CodecError("a report of receipts is malformed")
+            raise CodecError("malformed receipt report")
         for query, receipt in zip(found.waiting.pop(node_id), receipts, strict=True):
             found.receipts[query] = found.receipts[query] or receipt
         if not found.waiting or all(found.receipts.values()):
@@ -309,5 +312,5 @@ class Receipts:
 
 def _unpack(fields: Sequence[Any]) -> tuple[int, list[Any]]:
     if len(fields) != 3 or type(fields[1]) is not int or not isinstance(fields[2], list):
-        raise CodecError("a frame about receipts is malformed")
+        raise CodecError("malformed receipt frame")
     return fields[1], fields[2]

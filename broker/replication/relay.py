@@ -1,10 +1,10 @@
 """Sends a request to a client that is connected to another member of the replica group.
 
-The request goes with a client id to every reachable member, which either serves it (`serve`) or reports that it has no
-such client. The first real response wins. Peer frames, on the application channel:
+The request is sent with a client id to every reachable member. Each either passes it to the client (`serve`) or reports
+that it has no such client. The first response from a client wins. The peer frames use the application channel:
 
-    [5, number, client id, consumer group, seconds]   body: the request (number 0: no response is wanted)
-    [6, number, code]                                 body: the response
+    [5, number, client id, consumer group, timeout in ms]   body: the request (number 0: oneway)
+    [6, number, code]                                       body: the response
 """
 
 from __future__ import annotations
@@ -37,30 +37,30 @@ RELAY_RESPONSE: Final = 6
 
 RESPONDED: Final = 0
 UNKNOWN: Final = 1
-"""No such client here."""
+"""The client is not connected to this member."""
 SILENT: Final = 2
-"""The client is connected, and did not answer in time."""
+"""The client is connected, but did not respond in time."""
 
 OPEN_MAX: Final = 1024
-"""Questions of other members that wait here at a time; beyond it a client counts as unknown."""
+"""Maximum number of queued requests from other members. Beyond it, the client is reported as unknown."""
 MARGIN_S: Final = 0.3
-"""What a question may take longer than the client itself has."""
+"""Time allowed for the relay, in addition to the client's timeout."""
 WITHIN_MAX_S: Final = 60.0
 
 
 class RelayRequest(NamedTuple):
-    """A question of another member."""
+    """A request for a client, relayed between members."""
 
     client_id: str
     group: str
-    """Consumer group; empty: any connection of the client will do."""
+    """The consumer group, or "" to use any connection of the client."""
     within_s: float
-    """0: it is only to be told."""
+    """The client's timeout, or 0 for a oneway request."""
     frame: bytes
 
 
 class RelayResponse(NamedTuple):
-    """What became of a question."""
+    """The result of a relayed request."""
 
     code: int
     """`RESPONDED`, `UNKNOWN` or `SILENT`."""
@@ -77,11 +77,11 @@ class _Question:
 
 
 class PeerRelay(Component):
-    """Both sides of one replica: asks the other members, and serves what they ask. `run` is the serving side."""
+    """Relays requests to other members, and serves theirs in `run`."""
 
     def __init__(self, replicator: Replicator, forwarder: Forwarder) -> None:
         self.serve: Callable[[RelayRequest], Awaitable[RelayResponse]] = _nobody
-        """Set by the part that knows the clients."""
+        """Set by the component that tracks the clients."""
         self._replicator = replicator
         self._forwarder = forwarder
         self._number = 0
@@ -91,7 +91,7 @@ class PeerRelay(Component):
         forwarder.channels[RELAY_RESPONSE] = self._on_relay_response
 
     async def request(self, request: RelayRequest) -> RelayResponse:
-        """The first answer of another member, else the best that they say."""
+        """Return the first client response from another member, or else the most informative failure."""
         with self._question(self._members()) as (number, question):
             for node in sorted(question.left):
                 if not self._put(node, number, request):
@@ -102,7 +102,7 @@ class PeerRelay(Component):
             return question.best
 
     def notify(self, request: RelayRequest) -> None:
-        """Have every reachable member send the frame to the client, where it is connected."""
+        """Have every reachable member send the frame to the client, if it is connected there."""
         for node in sorted(self._members()):
             self._put(node, 0, request)
 
@@ -129,7 +129,7 @@ class PeerRelay(Component):
 
     def _on_relay_response(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
         if len(fields) != 3 or type(fields[1]) is not int or type(fields[2]) is not int:
-            raise CodecError("an answer about a client is malformed")
+            raise CodecError("malformed relay response")
         question = self._open.get(fields[1])
         if question is None or node not in question.left:
             return
@@ -143,10 +143,10 @@ class PeerRelay(Component):
 
     def _on_relay_request(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
         if len(fields) != 5 or not all(type(each) is int for each in (fields[1], fields[4])):
-            raise CodecError("a question about a client is malformed")
+            raise CodecError("malformed relay request")
         _, number, client_id, group, within_ms = fields
         if not isinstance(client_id, str) or not isinstance(group, str) or len(body) < 8:
-            raise CodecError("a question about a client is malformed")
+            raise CodecError("malformed relay request")
         request = RelayRequest(client_id, group, min(within_ms / 1000, WITHIN_MAX_S), bytes(body))
         try:
             self._send.send_nowait((node, number, request))
@@ -161,7 +161,7 @@ class PeerRelay(Component):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve the questions of other members until cancelled."""
+        """Serve the requests of other members until cancelled."""
 
         async def one(node: str, number: int, request: RelayRequest) -> None:
             self._send_response(node, number, await self.serve(request))

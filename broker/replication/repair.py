@@ -1,10 +1,10 @@
-"""Repair of a Raft replica's log: entries for a hole, a peer's files where entries cannot help.
+"""Repairs a Raft replica's log: with entries for a hole, or with a peer's files if entries are not enough.
 
-One `LogRepair` per replica, beside its group. It answers other replicas' questions, mends this replica's own log when
-the group has stopped its core, and installs a peer's files when the leader offers it or when nothing less would help.
-After an installation the store must be opened anew: `run` ends with ReopenPlanned, which says so.
+Each replica runs one `LogRepair` alongside its group. It serves the repair requests of other replicas, repairs the
+local log after the group has stopped its core, and installs a peer's files when the leader offers that or no smaller
+repair is possible. After an installation the store must be reopened, which `run` signals by raising ReopenPlanned.
 
-`ExportedFiles` and `StagedFiles` adapt the store's export and staging to the installer of package `raft`, and add the
+`ExportedFiles` and `StagedFiles` adapt the store's export and staging to the installer in package `raft`, and add the
 membership notes.
 """
 
@@ -38,13 +38,13 @@ __all__ = ["ExportedFiles", "LogRepair", "StagedFiles", "open_exported_files"]
 log = logging.getLogger(__name__)
 
 OFFER_EVERY_S: Final = 5.0
-"""A peer that still needs an installation is offered one again."""
+"""Interval at which the offer is repeated to a peer that still needs an installation."""
 RETRY_S: Final = 1.0
 _FROM_TARGET: Final = frozenset({INSTALL_CODES[1], INSTALL_CODES[3], INSTALL_CODES[5]})
 
 
 class LogRepair:
-    """Repairs this replica's log, and answers other replicas that repair theirs."""
+    """Repairs this replica's log, and serves other replicas that repair theirs."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class LogRepair:
         serves: Callable[[], bool],
         token: int,
     ) -> None:
-        """`serves`: what this log holds may be given to others."""
+        """`serves` returns whether this log may be served to other replicas."""
         self._group = group
         self._serves = serves
         self._storage = storage
@@ -72,14 +72,14 @@ class LogRepair:
         self._replaces = False
 
     async def run(self) -> None:
-        """Work until cancelled. Raises ReopenPlanned when the store has to be opened anew, OSError."""
+        """Run until cancelled. Raises ReopenPlanned if the store must be reopened, or OSError."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._session.run)
             nursery.start_soon(self._source.run)
             while True:
                 await self._wake.wait()
                 if self._storage.damage is not None and self._group.members.alone:
-                    log.error("log damaged, and nobody else has it: it is read, not written", extra=self._labels)
+                    log.error("log damaged and no other replica exists; the log is read-only", extra=self._labels)
                 elif self._storage.damage is not None:
                     await self._repair()
                 elif self._replaces:
@@ -88,23 +88,23 @@ class LogRepair:
                     await self._take_offer()
 
     def _gives(self) -> bool:
-        """An elected leader gives its files as it gives entries: its first commit may need the replica that asks."""
+        """Return whether files may be exported. A Raft leader always may: its first commit can need the requester."""
         core = self._group.core
         return self._serves() or (
             core is not None and core.role is CoreRole.LEADER and core.rules.keeps_committed(core)
         )
 
     def replace_log(self) -> None:
-        """Give up this log, whole as it is, for a peer's."""
+        """Replace this log with a peer's, although it is not corrupt."""
         self._replaces = True
         self._wake.set()
 
     def log_released(self) -> None:
-        """The group's core is stopped and nothing writes: if the log is damaged, this is the work to do."""
+        """Start a repair if the log is damaged. Called when the core has stopped and no write is in progress."""
         self._wake.set()
 
     def driver_message(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
-        """A driver message from a member. Raises CodecError."""
+        """Process a driver message from a member. Raises CodecError."""
         code = fields[0]
         if code == REPAIR_REQUEST:
             self._session.request(node, fields)
@@ -122,7 +122,7 @@ class LogRepair:
         self._source.lost(node)
 
     def tick(self, now: float) -> None:
-        """Leader: offer an installation to every replica that needs one."""
+        """On a leader, offer an installation to every replica that needs one."""
         core = self._group.core
         if now < self._next_offer or core is None or core.role is not CoreRole.LEADER:
             return
@@ -134,39 +134,42 @@ class LogRepair:
             self._group.send_bulk(node, offer_fields([*healthy, self._group.node_id]), ())
 
     def offer_now(self) -> None:
-        """A peer was found to need an installation."""
+        """Send offers at the next tick, because a peer was found to need an installation."""
         self._next_offer = 0.0
 
     async def _repair(self) -> None:
-        log.warning("log damaged; asking peers", extra=self._labels)
+        log.warning("log damaged; repairing it from peers", extra=self._labels)
         suspect_before = self._storage.suspect or self._hard.state.suspect
         held = self._end_in_memory()
-        await self._storage.note_suspect()  # first of all: a recovery after this might take rot for a torn write
+        # first, since recovery after a crash could mistake corruption for a torn write
+        await self._storage.note_suspect()
         if await self._repairer.run():
             if not suspect_before and self._is_what_it_was(held):
                 await self._storage.clear_suspect()
             if self._store.failure is not None:
-                raise ReopenPlanned("the log was mended; what read it before is opened anew")
+                raise ReopenPlanned("the log was repaired; reopening the store")
             self._group.resume()
             return
-        log.error("the log cannot be mended entry by entry; installing it from a peer", extra=self._labels)
+        log.error("the log cannot be repaired entry by entry; installing it from a peer", extra=self._labels)
         await self._install()
 
     async def _install(self) -> None:
         while True:
             if await self._installer.install(self._group.members.connected_ids):
-                raise ReopenPlanned("installed from a peer; the store is opened anew")
+                raise ReopenPlanned("installed from a peer; reopening the store")
             await trio.sleep(RETRY_S)
 
     def _end_in_memory(self) -> EntryId | None:
-        """Where the log ended before it was damaged; None when that was found at the start and nobody can know."""
+        """Return the log's last entry before it was damaged, or None if the damage was found at startup."""
         damage, last = self._storage.damage, self._storage.last
         return EntryId.of(last) if damage is not None and damage.first_index <= last.index else None
 
     def _is_what_it_was(self, held: EntryId | None) -> bool:
-        """Does the mended log hold again all that it ever did? Else a leader has to say so (raft/core/raft.py).
+        """Return whether the repaired log has every entry that it ever had.
 
-        Without an end from memory the chain tells: every hole had a good entry after it, and nothing was cut off.
+        If not, the replica stays suspect until it has caught up with a leader (raft/core/raft.py). If the former last
+        entry is unknown, the CRC chain decides: every hole must have been followed by an intact entry, and nothing
+        truncated.
         """
         if held is None:
             return self._repairer.all_known and not self._storage.tail_truncated
@@ -177,22 +180,24 @@ class LogRepair:
         installer = self._installer
         sources = [node for node in installer.sources if node != self._group.node_id]
         if await installer.install(sources):
-            raise ReopenPlanned("installed from a peer; the store is opened anew")
+            raise ReopenPlanned("installed from a peer; reopening the store")
         installer.offered = trio.Event()
         if self._group.core is None:
             self._group.resume()
 
     def _wants(self, last: EntryId) -> bool:
-        """Whether a log that ends there is of use: always in the place of a damaged one or one that is given up, else
-        while ours does not hold its end."""
+        """Return whether to install a log that ends at `last`.
+
+        A damaged or abandoned log is always replaced, and any other only if it does not contain `last`.
+        """
         core = self._group.core
         return core is None or self._replaces or core.may_install(last)
 
     async def _prepare_switch(self, last: EntryId) -> None:
-        """Everything has arrived. From here on the old log promises nothing.
+        """Stop the core once all files have arrived, so that nothing more is promised on the basis of the old log.
 
-        Whatever this replica may have acknowledged must be in the new log, or it must not count until it has caught
-        up with a leader elected without it.
+        The new log must contain every entry that this replica may have acknowledged. Otherwise the replica must not
+        count until it has caught up with a leader that was elected without it.
         """
         damaged = self._storage.damage is not None
         joins = not self._storage.formed
@@ -204,7 +209,7 @@ class LogRepair:
 
 
 class ExportedFiles:
-    """`raft.install.ExportLike`."""
+    """Implements `raft.install.ExportLike`."""
 
     def __init__(self, export: Export, members: bytes) -> None:
         self.files: Sequence[tuple[str, int]] = [
@@ -225,9 +230,9 @@ class ExportedFiles:
 
 @asynccontextmanager
 async def open_exported_files(store: ExportSource, serves: Callable[[], bool]) -> AsyncIterator[ExportedFiles]:
-    """Pin this replica's files. Raises ExportFailed when it has nothing to give, or `serves` forbids it."""
+    """Pin this replica's files. Raises ExportFailed if there is nothing to export, or if `serves` returns False."""
     if not serves():
-        raise ExportFailed("no leader has shown yet that this log is the group's")
+        raise ExportFailed("this log has not been verified against a leader's yet")
     try:
         async with open_export(store) as export:
             yield ExportedFiles(export, await read_whole(store.fs, MEMBERS_PATH))
@@ -236,7 +241,7 @@ async def open_exported_files(store: ExportSource, serves: Callable[[], bool]) -
 
 
 class StagedFiles:
-    """`raft.install.StagingLike`."""
+    """Implements `raft.install.StagingLike`."""
 
     def __init__(self, fs: FileSystem) -> None:
         self._staging = Staging(fs)

@@ -1,23 +1,22 @@
-"""The replicated strategies: a Raft group's core and driver (package `raft`) as a `Replicator`.
+"""The `Replicator` for all strategies, built on a Raft group's core and driver (package `raft`).
 
-Consensus is `raft`'s; what a master-slave group decides otherwise is in `master_slave`. What a broker needs around it
-is in objects of their own, one per replica. `RaftReplicator` says what others see, passes on what they ask, and runs
-the group:
+Package `raft` implements consensus, and `master_slave` contains the differences for master-slave groups.
+`RaftReplicator` exposes the replica's state, runs the group, and delegates requests to these per-replica components:
 
-- `raft_events` is the group's host: what is done in the turns of the group's loop, and read barriers.
-- `proposals` makes entries of batches, and answers for them.
-- `leadership` is a term from elected to ready, and tells who leads.
-- `member_changes` and `promotion` make the membership entries that an operator asked for; the first also
-  hands leadership over.
-- `storage`, `repair` and `master_slave.suspect_log` care for the store. Damage in the log stops the core (no votes,
-  no acknowledgements), not the replica: the missing entries are fetched from peers, then a new core starts.
+- `raft_events` is the group's host. It handles the events of the group's loop, and read barriers.
+- `proposals` turns batches into entries, and sends their responses.
+- `leadership` takes a leader from elected to ready, and publishes the current leader.
+- `member_changes` and `promotion` append the membership entries that an operator requests. `member_changes` also
+  transfers leadership.
+- `storage`, `repair` and `master_slave.suspect_log` manage the store. Corruption in the log stops the core (no votes,
+  no acknowledgements) but not the replica. The missing entries are fetched from peers, and then a new core starts.
 
-`open_group` opens a replica in this order: the log first, since it says whether the store may take part at all; then
-the vote, which an empty store must not lack; then whether the last stop can have cost entries; the listener last, since
-a replica that its peers can hear is counted.
+`open_group` opens a replica in a fixed order. The log comes first, because it determines whether the store may
+participate at all. Then comes the hard state, which only an empty store may lack, and then the check whether the last
+shutdown may have lost entries. The listener comes last, because a replica counts as soon as its peers can reach it.
 
-**Failure domain**: a broken invariant, a bug, or a disk that failed for good ends `run` of this group only, with
-GroupFailed. Its waiters hear UNKNOWN; the broker process opens the store anew, with verification.
+**Failure domain**: a broken invariant, a bug or a permanent disk failure ends `run` with GroupFailed, for this group
+only. Its pending requests get UNKNOWN, and the broker process reopens the store with verification.
 """
 
 from __future__ import annotations
@@ -73,9 +72,9 @@ log = logging.getLogger(__name__)
 
 HARD_STATE_PATH = "hard-state"
 LINGER_S = 0.2
-"""A leader that stops waits so long for its successor to answer what came during the hand-over."""
+"""Time that a stopping leader waits for its successor to serve the requests that arrived during the transfer."""
 LONE_START_S = 1.0
-"""A group of one leads at once, so its first clients need not meet it without a leader: its start waits so long."""
+"""Time that startup waits for a single-replica group to be ready, so that its first clients find a leader."""
 
 
 @asynccontextmanager
@@ -94,10 +93,10 @@ async def open_group(
     serves: Callable[[], bool],
     took: Callable[[float], None],
 ) -> AsyncIterator[tuple[RaftGroup, LogRepair]]:
-    """A group and its mending, neither of which runs yet. Raises OSError, StoreRefused.
+    """Open a group and its `LogRepair`, without running them. Raises OSError or StoreRefused.
 
-    `founds`: may an empty store form the group; `commit`: the newest committed index; `serves`: may what this log holds
-    be given to others; `took` is told the seconds of each write with its sync.
+    `founds` returns whether an empty store may form the group, `commit` the commit index, and `serves` whether this log
+    may be served to other replicas. `took` receives the duration of each write and its fsync, in seconds.
     """
     members = config.members()
     own = next(member for member in members if member.id == config.node_id)
@@ -107,9 +106,10 @@ async def open_group(
         own,
         _detail(config),
         wall_ms=store.clock.wall_ms,
-        committed=lambda: max(store.dispatched, commit()),  # what an earlier core knew is dispatched in a moment
+        # covers commits of an earlier core that are not dispatched yet
+        committed=lambda: max(store.dispatched, commit()),
     )
-    # Nobody voted yet where entries follow entry 1 in its own term (`storage.py`).
+    # If later entries share the term of entry 1, no vote has been cast yet (`storage.py`).
     last = store.log.last
     voted = store.log.formed and not (last.term == FORMING_TERM and last.index > 1)
     hard = await HardStateFile.open(fs, HARD_STATE_PATH, store_empty=not voted)
@@ -133,18 +133,18 @@ async def open_group(
         incarnation = rng.getrandbits(48)
         group = RaftGroup(node, transport, settings, storage, hard, host, rng, incarnation, took)
         repair = LogRepair(group, storage, hard, store, commit, serves, incarnation)
-        store.log.on_fault = lambda _fault: group.wake()  # whichever task found it, the loop has to know
+        store.log.on_fault = lambda _fault: group.wake()  # any task may find a fault, and the loop must handle it
         yield group, repair
     finally:
         store.log.on_fault = None
-        with trio.CancelScope(shield=True):  # waits for the disk only
+        with trio.CancelScope(shield=True):  # waits only for the disk
             await hard.aclose()
 
 
 def _check_alone(found: Membership | None, own: Member, uuid: str) -> None:
-    """A replica that has no peer address is the only one. Raises StoreRefused when the log lists others.
+    """Raise StoreRefused unless this replica, which has no peer address, is the only member that the log lists.
 
-    They may have gone on without this replica, and nothing here could tell.
+    Other members may have continued without this replica, which it could not detect.
     """
     members = (*found.voters, *found.learners) if found is not None else (own,)
     ids = [member.id for member in members]
@@ -156,19 +156,19 @@ def _check_alone(found: Membership | None, own: Member, uuid: str) -> None:
         remedy = f"set dLegerSelfId={ids[0]}"
     elif detail.strategy == RAFT:
         peers = ";".join(f"{member.id}-{member.address}" for member in members)
-        remedy = f"replace that key by enableDLegerCommitLog=true, dLegerSelfId={me.id} and dLegerPeers={peers}"
+        remedy = f"replace that key with enableDLegerCommitLog=true, dLegerSelfId={me.id} and dLegerPeers={peers}"
     elif detail.master == me.id:
-        remedy = f"replace that key by brokerRole={detail.strategy.upper()}_MASTER"
+        remedy = f"replace that key with brokerRole={detail.strategy.upper()}_MASTER"
     else:
-        remedy = f"replace that key by brokerRole=SLAVE and brokerId={me.rank}"
+        remedy = f"replace that key with brokerRole=SLAVE and brokerId={me.rank}"
     raise StoreRefused(
-        f"the group of this store has the members {', '.join(ids)}, with replicationStrategy=local it would be"
-        f" {own.id} alone, without what the others may have taken since: {remedy}"
+        f"this store's replica group has the members {', '.join(ids)}, but replicationStrategy=local would run "
+        f"{own.id} alone, without messages that the others may have accepted since: {remedy}"
     )
 
 
 def _detail(config: GroupConfig) -> GroupDetail:
-    """What a group that is formed here is."""
+    """Return the settings of a group that this replica forms."""
     plain = config.strategy == RAFT
     return GroupDetail(
         strategy=config.strategy,
@@ -180,7 +180,7 @@ def _detail(config: GroupConfig) -> GroupDetail:
 
 
 class RaftReplicator:
-    """`Replicator` of a Raft group, and its forwarder's host."""
+    """The `Replicator` of a Raft group, and the `ForwardHost` of its forwarder."""
 
     def __init__(
         self,
@@ -197,9 +197,9 @@ class RaftReplicator:
         self.failed = trio.Event()
         """Set when this group stopped because of a broken invariant or a bug."""
         self.may_found = config.strategy == RAFT
-        """Master-slave: whether an empty store may found the group is decided by `broker.features.joining`."""
+        """Whether an empty store may form the group. Under master-slave, `broker.features.joining` sets this."""
         self.disk_writes, self.late = Histogram(DISK_S), Histogram(LATE_S)
-        """Seconds of each write with its sync; how late each tick of the process came."""
+        """Histograms, in seconds, of each write with its fsync and of the delay of each tick."""
         self._node = node
         self._store = store
         self._source = source
@@ -216,17 +216,17 @@ class RaftReplicator:
         self._moves = StrategyMoves(config.ha, self._leading, self._moved, turns.place, lambda: self.proposals.commit)
         source.attach(self.proposals)
 
-    # what others see
+    # state
 
     @property
     def strategy(self) -> str:
-        """What the newest membership entry says; before there is one, the configuration."""
+        """The strategy in the latest membership entry, or the configured one if there is no entry yet."""
         core = self._core
         return detail_of(core.membership).strategy if core is not None and core.membership else self.config.strategy
 
     @property
     def in_sync(self) -> tuple[str, ...]:
-        """On a master: the replicas in sync, itself included."""
+        """On a master, the in-sync replicas, including itself."""
         return self._master.in_sync if not self._turns.plain else ()
 
     @property
@@ -243,12 +243,12 @@ class RaftReplicator:
 
     @property
     def leads(self) -> bool:
-        """Leader, perhaps not admitting yet (`ForwardHost`)."""
+        """Whether this replica is the leader, even if it is not admitting yet (`ForwardHost`)."""
         return self._turns.leads
 
     @property
     def gone(self) -> bool:
-        """Removed from the group (`ForwardHost`): no leader will speak to this replica, nothing can be forwarded."""
+        """Whether this replica was removed and has no leader, so that nothing can be forwarded (`ForwardHost`)."""
         return self._turns.gone
 
     @property
@@ -264,7 +264,7 @@ class RaftReplicator:
             return self._turns.had_core and not self._turns.rewinding.begun
         if self.leads:
             return True
-        # The next master's first entry names it, and no entry after that one was given up.
+        # The next master's first entry names that master, and no entry after it has been abandoned.
         return detail_of(core.membership).master != self.node_id
 
     @property
@@ -305,7 +305,7 @@ class RaftReplicator:
             strategy=self.strategy,
         )
 
-    # what callers ask
+    # operations
 
     async def capacity(self) -> None:
         while True:
@@ -336,12 +336,12 @@ class RaftReplicator:
             raise NotLeading(self.leader)
         if not self._turns.plain:
             raise MemberChangeRefused(
-                f"the group is under {self.strategy}: its slaves join by themselves when they start"
+                f"the group uses the {self.strategy} strategy: its slaves join automatically when they start"
             )
         await self._changes.make(self._group, change, self.leader)
 
     async def drain(self) -> None:
-        """Stop admitting, wait until everything taken is settled, then hand over if another replica can lead."""
+        """Stop admitting, wait until all entries are settled, then transfer leadership if another replica can lead."""
         self.proposals.draining = True
         while self._leading.admitting and (self._source.in_flight.unsettled or self._source.in_flight.has_work()):
             await self._moved.wait()
@@ -355,10 +355,11 @@ class RaftReplicator:
     # running
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled. `started()` when the peer listener is bound; ready comes as a role event.
+        """Participate in the group until cancelled.
 
-        Raises before `started` what keeps the replica from taking part (OSError, WrongStore), afterwards GroupFailed:
-        the group is over in this process, its waiters have their answers, and the store has to be opened anew.
+        Calls `started()` once the peer listener is bound; readiness is reported later, as a role event. Before
+        `started`, raises the error that prevents participation (OSError, WrongStore). Afterwards raises GroupFailed:
+        the group has stopped in this process, its pending requests are completed, and the store must be reopened.
         """
         started = False
 
@@ -374,12 +375,14 @@ class RaftReplicator:
                 raise
             planned = first_cause(error)
             if isinstance(planned, ReopenPlanned):
-                log.info("group stops to be opened anew", extra={"group": self.config.group, "reason": str(planned)})
+                log.info(
+                    "stopping the group to reopen its store", extra={"group": self.config.group, "reason": str(planned)}
+                )
                 self._failure = str(planned)
                 raise planned from None
             self._fail(error)
             if self._store.failure is not None and self._store.log.fault is None:
-                raise self._store.failure from error  # the caller, who reopens the store, must know this cause
+                raise self._store.failure from error  # the caller reopens the store and needs this cause
             raise GroupFailed(self._failure) from error
         finally:
             self._turns.stop()
@@ -428,7 +431,7 @@ class RaftReplicator:
         cause = first_cause(error)
         self._failure = f"{type(cause).__name__}: {cause}"
         log.error(
-            "group failed; it is stopped, the process goes on",
+            "group failed and was stopped; the process keeps running",
             extra={"group": self.config.group, "node": self.node_id, "error": self._failure},
             exc_info=error,
         )
@@ -436,16 +439,16 @@ class RaftReplicator:
 
     def _check_alive(self) -> RaftGroup:
         if self._group is None or self._failure:
-            raise GroupFailed(self._failure or "the group does not run")
+            raise GroupFailed(self._failure or "the group is not running")
         return self._group
 
     # master-slave
 
     async def set_strategy(self, strategy: str, *, required: int = 0) -> int:
-        """Move the group to another strategy, in place; returns the index of the entry that did it, once committed.
+        """Change the group's strategy online, and return the index of the entry once it is committed.
 
-        Producers and consumers go on meanwhile: until the entry is committed the old and the new rule both hold.
-        Raises NotLeader, MoveRefused.
+        Producers and consumers are not interrupted. Until the entry is committed, the old and the new rules both apply.
+        Raises NotLeading or MoveRefused.
         """
         group = self._check_alive()
         if not self.leads:
@@ -453,47 +456,47 @@ class RaftReplicator:
         return await self._moves.make(group, strategy, required)
 
     async def promote(self, *, force: bool = False) -> Promotion:
-        """Make this replica the master by an operator's word. Raises PromotionRefused."""
+        """Make this replica the master, on an operator's command. Raises PromotionRefused."""
         return await promote(self._check_alive(), self._turns.rules, force=force)
 
     async def trust_log(self, *, accept_loss: bool) -> str:
-        """An operator takes this suspect replica's log as it is, or gives up a parted one's for a peer's.
+        """On an operator's command, trust this suspect replica's log, or replace a diverged log with a peer's.
 
-        Returns what may be lost. Raises TrustRefused.
+        Returns a description of what may be lost. Raises TrustRefused.
         """
         turns = self._turns
         unsaved = accept_loss and turns.trust.parted and not await self._save_diverged()
         lost = await trust_log(self._check_alive(), turns.trust, turns.replace_log, accept_loss=accept_loss)
         if unsaved:
             lost += ". They were not saved: the leader runs an earlier version"
-        log.warning("a loss is accepted by an operator's word", extra={"group": self.config.group, "may_lose": lost})
+        log.warning("an operator accepted data loss", extra={"group": self.config.group, "may_lose": lost})
         return lost
 
     async def _save_diverged(self) -> bool:
-        """Before a parted log is given up. False: the leader is too old to be queried. Raises TrustRefused."""
+        """Save a diverged log's messages. Return False if the leader's version is too old. Raises TrustRefused."""
         try:
             if await self._turns.diverged.save_fork():
                 return True
         except (OSError, StoreError, LookupError) as error:
-            raise TrustRefused(f"the messages that only {self.node_id} has cannot be saved: {error}") from None
+            raise TrustRefused(f"cannot save the messages that only {self.node_id} has: {error}") from None
         leader = self.leader.leader_id
         if leader and self.reachable(leader) and leader not in self.forwarder.receipt_peers():
             return False
-        raise TrustRefused(f"{self.node_id} needs a leader to find the messages that only it has: try again")
+        raise TrustRefused(f"{self.node_id} needs a leader to determine which messages only it has: try again")
 
     def admit_slave(self, member: Member) -> str:
-        """A slave asks to join. Master only; returns the peer address to follow. Raises NotLeader, JoinRefused."""
+        """On the master, admit a slave and return the peer address to follow. Raises NotLeading or JoinRefused."""
         group = self._check_alive()
         if not self._leading.ready:
             raise NotLeading(self.leader)
         return self._master.admit(group, member, self.strategy)
 
     def follow(self, member: Member) -> None:
-        """Connect to a member that the log does not tell of yet: the master that lets this slave join."""
+        """Connect to a member that is not in the log yet: the master that admits this slave."""
         self._check_alive().members.invite(member)
 
     def introduction(self) -> Member:
-        """How this replica asks to join."""
+        """Return the member record with which this replica requests to join."""
         group = self._check_alive()
         hello = group.hello()
         return Member(
@@ -506,7 +509,7 @@ class RaftReplicator:
 
     @property
     def formed(self) -> bool:
-        """Does the store belong to a group already?"""
+        """Whether the store already belongs to a group."""
         return self._store.log.formed
 
     # links (ForwardHost)

@@ -1,14 +1,15 @@
-"""The CommitLog as Raft's log: one log, no second copy to keep in step.
+"""Adapts the CommitLog to be Raft's log, so that there is no second log to keep consistent.
 
-Two things are added to the log: the entries that the core makes itself, and a note of where membership entries stand
-(`members`), so that a start-up does not have to search the log for them. The note is written *before* the entry; one
-whose entry never came, or was cut off again, is told by its CRC and ignored. A lost note costs a scan of the log.
+This module adds two things: the entries that the core creates itself, and *notes* that record the location of the
+membership entries (the file `members`), so that startup does not have to scan the log for them. A note is written
+*before* its entry. A note whose entry was never written, or was truncated, is detected by its CRC and ignored. If the
+notes are lost, the log is scanned.
 
-`StoreWatch` syncs the store where no writer does, and ends the group when disk or dispatch fail for good.
-A failed disk is final for the open log, dispatch that ended is final for the open store; only opening it anew, with
-verification, helps. Damage in the log is neither: that is repaired (`repair`).
+`StoreWatch` syncs the store if the writer does not, and stops the group if the disk or dispatch fails permanently. A
+disk failure is final for the open log, and a dispatch failure for the open store. Both require reopening the store with
+verification. Corruption in the log is not final, and is repaired (`repair`).
 
-`ReplicatedStore` is what a replicator needs of its store (`broker.store.message_store.MessageStore` is one).
+`ReplicatedStore` is the interface that a replicator needs, which `broker.store.message_store.MessageStore` implements.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ READ_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class _Note:
-    """Where a membership entry stands, and what it says."""
+    """The id and payload of a membership entry."""
 
     index: int
     term: int
@@ -81,7 +82,7 @@ class _Note:
 
 
 class GroupEntryMaker:
-    """Makes the no-op and membership entries (`raft.core.types.EntryMaker`)."""
+    """Encodes no-op and membership entries (`raft.core.types.EntryMaker`)."""
 
     def __init__(self, commit_log: CommitLog, wall_ms: Callable[[], int]) -> None:
         self._log = commit_log
@@ -94,7 +95,7 @@ class GroupEntryMaker:
         return self._seal(EntryKind.MEMBERSHIP, prev, term, commit, encode_membership(membership, self._wall_ms()))
 
     def read_membership(self, entry: EntryLike) -> Membership:
-        """Raises MembershipDamaged: written by a newer version, the group stops."""
+        """Decode a membership entry. Raises MembershipDamaged, which stops the group, if a newer version wrote it."""
         return decode_membership(cast("Entry", entry).control)
 
     def _seal(self, kind: EntryKind, prev: CoreEntryId, term: int, commit: int, control: bytes) -> Sequence[EntryLike]:
@@ -103,14 +104,14 @@ class GroupEntryMaker:
             prev=StoredEntryId(prev.index, prev.term, prev.crc, prev.end),
             term=term,
             lineage=self._log.lineage,
-            commit_hint=min(commit, self._log.durable.index),  # a hint is proof of having been synced
+            commit_hint=min(commit, self._log.durable.index),  # a hint is taken as proof of an fsync
             segment_bytes=self._log.segment_bytes,
             control=control,
         )
 
 
 class RaftStorage:
-    """`raft.storage.LogStorage` over a CommitLog. Made by `open_raft_storage`."""
+    """Implements `raft.storage.LogStorage` on a CommitLog. Created by `open_raft_storage`."""
 
     def __init__(
         self,
@@ -132,7 +133,7 @@ class RaftStorage:
         self._committed = committed
         self._notes: list[_Note] = []
         self.parted = False
-        """The log is of another history than the group's (`suspect_log.py`): it opens, and takes no part."""
+        """Whether the log has diverged (`suspect_log.py`). It then opens, but the replica does not participate."""
 
     # the core's view
 
@@ -147,7 +148,7 @@ class RaftStorage:
     def last_index_at_most(self, term: int) -> int:
         return self._log.last_index_of_term(term)
 
-    # beginnings
+    # startup and formation
 
     @property
     def formed(self) -> bool:
@@ -190,19 +191,19 @@ class RaftStorage:
 
     @property
     def membership(self) -> Membership | None:
-        """What the newest membership entry says; None while there is none."""
+        """The membership in the latest membership entry, or None if there is none."""
         return decode_membership(self._notes[-1].payload) if self._notes else None
 
     async def form(self, lineage: int, membership: Membership, first: Sequence[EntryLike] | None) -> None:
         entry = cast("Entry", first[0]) if first else first_entry(lineage, membership, self._detail, self._wall_ms())
         detail = decode_membership(entry.control).detail
-        assert isinstance(detail, GroupDetail), "decoding gives a detail"
+        assert isinstance(detail, GroupDetail), "a decoded membership has a GroupDetail"
         await self._log.form(entry.lineage, detail.segment_bytes)
         await self._note([entry])
         await self._log.append([entry], sync=True)
 
     async def load_notes(self) -> None:
-        """Find the newest membership entries. Raises OSError, EntryDamaged."""
+        """Find the latest membership entries. Raises OSError or EntryDamaged."""
         if not self._log.formed:
             return
         try:
@@ -213,7 +214,7 @@ class RaftStorage:
             await self._search()
 
     def _holds(self, note: _Note) -> bool:
-        """Does the note's entry stand in the log? An index before the log's beginning is taken on trust (install)."""
+        """Return whether the log has the note's entry. A note from before the start of the log is trusted."""
         if note.index < self._log.first_index:
             return True
         found = self._log.entry_id(note.index)
@@ -221,12 +222,12 @@ class RaftStorage:
 
     async def _search(self) -> None:
         index = self._log.first_index
-        # Whoever writes in the term of entry 1 was never elected: a group of one, of a version before it became Raft's.
+        # Only an unelected writer uses the term of entry 1: a single replica, in a version that predates Raft for it.
         lone = self._log.last.term == FORMING_TERM
         if not lone:
             log.warning("membership notes are missing; searching the log for them")
         notes: list[_Note] = []
-        if lone and index > 1:  # entry 1 is deleted, and was the only one
+        if lone and index > 1:  # entry 1 is deleted, and was the only membership entry
             detail = replace(self._detail, lineage=self._log.lineage, segment_bytes=self._log.segment_bytes)
             payload = encode_membership(Membership((self._own,), detail=detail), self._wall_ms())
             notes.append(_Note(1, FORMING_TERM, 0, payload))
@@ -248,17 +249,17 @@ class RaftStorage:
             self._notes = [*kept, *new][-NOTES_MAX:]
             await write_whole(self._fs, MEMBERS_PATH, [_pack_notes(self._notes)])
 
-    # work
+    # writing and reading
 
     def parse(self, body: memoryview) -> Sequence[EntryLike]:
         try:
             entries = parse_entries(body)
         except EntryDamaged as error:
-            raise CodecError(f"entries from a peer are damaged: {error}") from None
+            raise CodecError(f"entries from a peer are corrupt: {error}") from None
         lineage = self._log.lineage
         for entry in entries:
             if lineage and entry.lineage != lineage:
-                raise CodecError(f"entry {entry.index} from a peer is of lineage {entry.lineage:08x}")
+                raise CodecError(f"entry {entry.index} from a peer has a different lineage, {entry.lineage:08x}")
             if entry.kind == EntryKind.MEMBERSHIP:
                 try:
                     decode_membership(entry.control)
@@ -277,12 +278,12 @@ class RaftStorage:
 
     async def write(self, entries: Sequence[EntryLike], *, sync: bool) -> None:
         mine = cast("Sequence[Entry]", entries)
-        # Who belongs to the group is never only written: a replica that forgot it could not even find the others.
+        # Always fsync a membership entry: a replica that lost it could not even find its peers.
         changes_members = any(entry.kind == EntryKind.MEMBERSHIP for entry in mine)
         if changes_members:
             await self._note(mine)
         last = self._log.last.index
-        if mine[0].index <= last:  # a try before this one ran out of space half-way
+        if mine[0].index <= last:  # an earlier attempt ran out of space partway
             mine = [entry for entry in mine if entry.index > last]
         try:
             await self._log.append(mine, sync=changes_members or sync)
@@ -320,7 +321,7 @@ class RaftStorage:
         try:
             await self._log.repair(cast("Sequence[Entry]", entries))
         except LogMismatch as error:
-            raise CodecError(f"entries from a peer do not mend the log: {error}") from error
+            raise CodecError(f"cannot repair the log with a peer's entries: {error}") from error
         except LogUnusable as error:
             raise OSError(errno.EIO, str(error)) from error
         if self._log.fault is None:
@@ -350,7 +351,7 @@ class RaftStorage:
         return cast("Sequence[EntryLike]", entries[: last - first + 1])
 
     def _span(self, first: int, last: int) -> int:
-        """Bytes from the beginning of one entry to the end of another; 1 when that is not known."""
+        """Return the size in bytes of the entries [first, last], or 1 if it is unknown."""
         start, end = self._log.entry_id(first - 1), self._log.entry_id(last)
         return end.end - start.end if start is not None and end is not None else 1
 
@@ -372,12 +373,12 @@ def _pack_notes(notes: Sequence[_Note]) -> bytes:
 
 
 def _parse_notes(data: bytes) -> list[_Note]:
-    """Raises ValueError when the file is not whole."""
+    """Decode the notes file. Raises ValueError if it is corrupt or of a newer version."""
     if len(data) < 4 or _CRC.unpack(data[-4:])[0] != zlib.crc32(data[:-4]):
-        raise ValueError("membership notes are damaged")
+        raise ValueError("membership notes are corrupt")
     version, notes = cbor2.loads(data[:-4])
     if version != 1:
-        raise ValueError("membership notes of a newer version")
+        raise ValueError("membership notes were written by a newer version")
     return [_Note(*note) for note in notes]
 
 
@@ -390,9 +391,10 @@ async def open_raft_storage(
     wall_ms: Callable[[], int],
     committed: Callable[[], int],
 ) -> RaftStorage:
-    """The open log as Raft's. `committed` gives an index that is surely committed (the snapshot's).
+    """Wrap an open CommitLog as Raft's log.
 
-    `own` is this replica, `detail` what a group formed here would be.
+    `own` is this replica, and `detail` the settings of a group that it forms. `committed` returns an index that is
+    certainly committed, such as the snapshot's.
     """
     storage = RaftStorage(commit_log, fs, own, detail, wall_ms, committed)
     await storage.load_notes()
@@ -400,12 +402,11 @@ async def open_raft_storage(
 
 
 IMPAIRED_LED_S = 1.0
-"""Seconds in place of `IMPAIRED_S` while another one leads: clients read there, and until this one is back the group is
-a replica short."""
+"""Replaces `IMPAIRED_S` while another replica leads, since clients can read there and the group is a replica short."""
 
 
 class ReplicatedStore(Protocol):
-    """A log, and a dispatcher that follows it as far as it is allowed to."""
+    """A log, and a dispatcher that applies its entries up to the allowed index."""
 
     @property
     def log(self) -> CommitLog: ...
@@ -424,19 +425,19 @@ class ReplicatedStore(Protocol):
         ...
 
     def allow(self, index: int) -> None:
-        """Entries up to `index` are committed: dispatch them as far as they are durable here."""
+        """Allow entries up to `index`, which are committed, to be dispatched once they are durable here."""
         ...
 
     async def wait_dispatched(self, index: int) -> None:
-        """Return when `dispatched` has reached `index`."""
+        """Wait until `dispatched` has reached `index`."""
         ...
 
     @property
     def failure(self) -> Exception | None:
-        """What ended dispatch for good, None while it runs."""
+        """The error that stopped dispatch permanently, or None while it runs."""
         ...
 
-    # What an installation reads (`broker.store.install.ExportSource`).
+    # Used by installations (`broker.store.install.ExportSource`).
 
     pins: list[int]
 
@@ -447,7 +448,7 @@ class ReplicatedStore(Protocol):
 
 
 class StoreWatch:
-    """One per replica."""
+    """Syncs one replica's store in the background, and detects permanent failures."""
 
     def __init__(self, group: str, store: ReplicatedStore, wants_sync: Callable[[], bool]) -> None:
         self._name = group
@@ -457,7 +458,7 @@ class StoreWatch:
         self._failed_since = math.inf
 
     async def flush(self) -> None:
-        """Where entries count as soon as they are written: sync them now and then."""
+        """Sync the log periodically while entries count without an fsync."""
         while True:
             await trio.sleep(FLUSH_INTERVAL_S)
             if self._log.formed and self._log.fault is None and not self._wants_sync():
@@ -465,21 +466,21 @@ class StoreWatch:
                     await self._log.sync()
                 except (OSError, LogUnusable) as error:
                     log.error(
-                        "the log cannot be synced", extra={"group": self._name, "error": str(error)}
-                    )  # the log is impaired by it: the writer's next write says so
+                        "cannot sync the log", extra={"group": self._name, "error": str(error)}
+                    )  # the log is now impaired, which the writer's next write reports
 
     def check(self, group: RaftGroup, now: float) -> None:
-        """In a sweep. Raises GroupFailed, or what ended dispatch: the store has to be opened anew."""
+        """Raise GroupFailed, or the error that stopped dispatch, if the store must be reopened. Runs in each sweep."""
         self._check_disk(group, now)
-        failure = self._store.failure  # of dispatch; mended before it is opened anew, if it met damage
+        failure = self._store.failure  # if corruption stopped dispatch, repair the log before reopening
         if failure is not None and self._log.fault is None:
             raise failure
 
     def _check_disk(self, group: RaftGroup, now: float) -> None:
-        """A disk that failed is final for the open log; for a while this replica still serves what is committed.
+        """Raise GroupFailed once the disk has been failed for a grace period, during which committed data is served.
 
-        The writer may not be the one that met it: files are made ahead in the background, and a core that starts on a
-        log which has failed already never writes.
+        The writer may never see the failure, because files are preallocated in the background, and a core that starts
+        on a failed log never writes.
         """
         fault, reason = group.fault
         log_fault = self._log.fault

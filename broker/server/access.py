@@ -1,16 +1,16 @@
-"""The check of every request before it is served or passed on: who asks, and may they?
+"""Authenticates and authorizes every request before it is served or forwarded.
 
-Accounts are on while the group has any, or the configuration asks for them. Then each request must be signed: no
-connection is trusted for what it sent before, or one account could speak for another, and a removed one could go on.
-What an account may do is remembered until an account changes.
+Accounts are enabled while the replica group has any, or the configuration requires them. Every request must then be
+signed. A connection is never trusted because of an earlier request, or one account could act as another, and a deleted
+account could keep working. Authorization decisions are cached until an account changes.
 
-A request is checked where its client is connected and again at the leader that serves it, by the same rules and table.
-So a handler may believe the `AccessKey` among the fields of its request (`Access.account_of`), and ask for a right that
-only shows when the message is found (`Access.require`).
+A request is checked on the replica to which its client is connected, and again on the leader that serves it, with the
+same rules and table. So a handler may trust the `AccessKey` field of its request (`Access.account_of`), and can check a
+right that is known only once the message is found (`Access.require`).
 
-A replica that starts has the tables of its last snapshot, and feeds them with what it knows to be committed while it
-serves reads already. Whether there are accounts it must know before (`scan_ahead`), or it would serve everybody. The
-marks beside the log say it, as of about a second before the end, and the entries since then are looked through.
+A starting replica has the tables of its last snapshot, and already serves reads while it applies the committed entries
+to them. It must know before then whether accounts exist (`scan_ahead`), or it would serve unauthenticated clients. The
+log's marks record this as of about a second before the end of the log, and the later entries are scanned.
 """
 
 from __future__ import annotations
@@ -59,20 +59,20 @@ __all__ = ["OWN", "Access", "scan_ahead"]
 log = logging.getLogger(__name__)
 
 OWN: Final = "0.0.0.0:0"
-"""The address in requests that replicas send to their leader themselves. No client has it."""
+"""The peer address of requests that replicas send to their leader on their own behalf. No client has it."""
 REMEMBERED_MAX: Final = 65_536
 _OLD_MARK: Final = "accounts"
-"""A file that said that there are accounts, in stores of 98b72c1. It stays, and costs nothing."""
+"""A marker file with which earlier versions recorded that accounts exist. It is never deleted."""
 
 _NAMING: Final = frozenset({"topic", "b", "consumerGroup", "group"})
-"""Fields that `read_signed` knows as well."""
+"""The fields that name a resource and that `read_signed` also extracts."""
 
 
 _Query = tuple[str, str, str, Sequence[str], str]
 
 
 class Access:
-    """Accounts at work in one replica. `accounts` is the applied table; call `changed` when it changed."""
+    """One replica's access control. `accounts` is the applied table; call `changed` after it changes."""
 
     def __init__(
         self,
@@ -87,30 +87,30 @@ class Access:
         self.on = False
         """Whether requests are checked at all."""
         self.expected = False
-        """There are accounts that the table may not have yet."""
+        """Whether the log has accounts that may not be applied to the table yet."""
         self.locked = False
-        """The cluster has accounts and this group has none yet (`broker.features.cluster_accounts`)."""
+        """Whether the cluster has accounts but this group has none yet (`broker.features.cluster_accounts`)."""
         self.neighbour: Callable[[], Access | None] = lambda: None
-        """Another replica in this process that has the cluster's accounts."""
+        """Returns another replica in this process that has the cluster's accounts, if any."""
         self.refused = 0
         self._accounts = accounts
         self._cluster = cluster
         self._required = required
         self._before_login = before_login
-        """Asks extensions about an account and its address, at every request. Raises `Refused`."""
+        """Lets extensions check the account and client address of every request. Raises `Refused`."""
         decider = Decider(cluster, trace_topic, tables)
         self.decide, self.is_stable = decider.decide, decider.is_stable
         self._remembered: dict[_Query, bool] = {}
         self._known: dict[str, dict[bytes, fast_login.Key]] = {}
-        """By address: what `read_signed` says of requests that were admitted → the account's newest secret."""
+        """Client address → `read_signed` key of an admitted request → the account's newest secret."""
         self._known_count = 0
-        """Of all addresses; those that were entered twice count twice."""
+        """Number of insertions into `_known`, for all addresses. A repeated insertion counts again."""
         self._used: dict[tuple[str, int], float] = {}
         self._complaints = ThrottledLog(log)
         self.changed()
 
     def changed(self) -> None:
-        """An account or a consumer group was created, changed or deleted."""
+        """Clear the caches after an account or a consumer group was created, changed or deleted."""
         self.on = self._required or self.locked or self.has_accounts()
         self._remembered.clear()
         self._known.clear()
@@ -121,15 +121,15 @@ class Access:
 
     @property
     def trusts_by_address(self) -> bool:
-        """Whether there is no account to check operators' requests against, so that only local ones are served."""
+        """Whether operators' requests are authorized by address, because there is no account to check them against."""
         return not self.on or (self.locked and self.neighbour() is None)
 
     # --- all requests
 
     def admitted(self, reply: ReplyTo, frames: Sequence[bytes], rights: Mapping[int, Right]) -> Sequence[bytes]:
-        """The frames that may be served, by what each request code needs. The others are answered here.
+        """Return the frames that may be served, given the right for each request code, and reject the others.
 
-        Raises `ProtocolError` for what is no frame.
+        Raises `ProtocolError` for a malformed frame.
         """
         if reply.peer == OWN:
             return frames
@@ -161,7 +161,7 @@ class Access:
         return True
 
     def _is_cacheable(self, command: Command, right: Right) -> bool:
-        """Whether every request with the same naming fields is allowed too, until `changed` is called."""
+        """Return whether all requests that name the same resources are also allowed, until `changed` is called."""
         group = command.ext.get("consumerGroup", "")
         return all(
             (need.by_fields(command) if callable(need.names) else _NAMING.issuperset(need.names))
@@ -170,7 +170,7 @@ class Access:
         )
 
     def _remember(self, command: Command, frame: bytes, address: str) -> None:
-        """The next request like this one only needs its signature looked at."""
+        """Cache the decision, so that the next equivalent request needs only a signature check."""
         account = self._accounts.get(command.ext.get(ACCESS_KEY, ""))
         read = fast_login.read_signed(frame) if COMPILED else None
         if account is not None and read is not None:
@@ -178,14 +178,14 @@ class Access:
             if self._known_count > REMEMBERED_MAX:
                 self._known.clear()
                 self._known_count = 1
-            # Whoever signs with an older secret goes the long way, which notes it.
+            # A request that is signed with an older secret takes the slow path, which records its use.
             self._known.setdefault(address, {})[read[0]] = key_of(account.secrets[0].text)
 
     def _refusal(self, command: Command, peer: str, right: Right) -> Refused | None:
         try:
             self.check(command, peer, right)
         except Refused as refusal:
-            return refusal.with_traceback(None)  # else a reference cycle keeps the request until a collection
+            return refusal.with_traceback(None)  # otherwise a reference cycle keeps the request alive until a GC run
         except ProtocolError as error:
             return Refused(ResponseCode.SYSTEM_ERROR, f"bad header or body: {error}")
         return None
@@ -203,13 +203,13 @@ class Access:
         if account.admin:
             return
         if right is ADMIN:
-            raise _refused(f"{account.name} may not do this: {code_name(command.code)} needs an admin")
+            raise _refused(f"{account.name} is not authorized: {code_name(command.code)} needs an admin")
         address = host_of(peer)
         for need in right:
             self._meet(account, need, command, address)
 
     def _check_locked(self, command: Command, peer: str, right: Right) -> None:
-        """Admit only the requests that set a group up. Without a neighbour they are guarded as in an open cluster."""
+        """Admit only the requests that set up a group. Without a neighbour, check them as if accounts were disabled."""
         if command.code in SET_UP_CODES:
             if (neighbour := self.neighbour()) is not None:
                 neighbour.check(command, peer, INSPECT if right is INSPECT else ADMIN)
@@ -220,8 +220,8 @@ class Access:
             self._login(command)
         raise Refused(
             ResponseCode.SERVICE_NOT_AVAILABLE,
-            "this replica group has no accounts yet, and serves nobody until it has: if this lasts, start all its"
-            " replicas, and run `trimq broker sync` as an admin on one of their machines",
+            "this replica group has no accounts yet and rejects requests until it has them: if this persists, "
+            "start all its replicas and run `trimq broker sync` as an admin on one of their machines",
         )
 
     def _login(self, command: Command) -> Account:
@@ -229,8 +229,8 @@ class Access:
         name = ext.get(ACCESS_KEY)
         if not name or not ext.get(SIGNATURE):
             raise _refused(
-                "the request is not signed, and accounts are on here: give the client an access key and secret"
-                " (Java: AclClientRPCHook; trimq: user and secret, or TRIMQ_USER and TRIMQ_SECRET)"
+                "the request is not signed, but accounts are enabled: give the client an access key and secret "
+                "(Java: AclClientRPCHook; trimq: user and secret, or TRIMQ_USER and TRIMQ_SECRET)"
             )
         account = self._accounts.get(name)
         if account is not None and not account.disabled:
@@ -240,7 +240,9 @@ class Access:
                         self._used[name, secret.since_ms] = trio.current_time()
                     return account
         if not self._accounts:
-            raise _refused("accounts are on here and there is none yet: set initAuthenticationUser, or import some")
+            raise _refused(
+                "accounts are enabled, but none has been created: set initAuthenticationUser, or import accounts"
+            )
         raise _refused(f"no account {name[:64]!r} with this secret, or it is disabled")
 
     def _meet(self, account: Account, need: Need, command: Command, address: str) -> None:
@@ -248,14 +250,14 @@ class Access:
         if need.kind == CLUSTER:
             names = (self._cluster,)
         elif not names and not need.optional:
-            names = ("*",)  # it means all there are, which only a pattern for all of them matches
+            names = ("*",)  # no name means all resources, which only a wildcard pattern matches
         for name in names:
             if not self._may(account, need.kind, name, need.actions, address, group):
                 decision = self.decide(account, need.kind, name, need.actions, address, group)
                 if decision.conflict:
                     raise _refused(
-                        f"{account.name} may not do this: {decision.reason}. Choose another name for the consumer"
-                        " group, or grant the rights on that one too"
+                        f"{account.name} is not authorized: {decision.reason}. Choose another name for the "
+                        "consumer group, or grant the rights on that one too"
                     )
                 if set(need.actions).issubset(MANAGE):
                     raise _refused(
@@ -267,7 +269,7 @@ class Access:
     # --- connected clients
 
     def login_of(self, command: Command) -> Login | None:
-        """The login of a request; None while accounts are off. Raises `Refused` if it has ended meanwhile."""
+        """Return a request's login, or None if accounts are disabled. Raises `Refused` if it is no longer valid."""
         if not self.on:
             return None
         account = self._login(command)
@@ -282,7 +284,7 @@ class Access:
         return account if any(each.text == login.secret for each in account.secrets) else None
 
     def may_receive(self, login: Login | None, peer: str, command: Command) -> bool:
-        """Whether the broker may send this request to a client that logged in so."""
+        """Return whether the broker may send this request to a client with this login."""
         if not self.on:
             return True
         account, right = self._account(login), TO_CLIENTS.get(command.code, ADMIN)
@@ -296,7 +298,7 @@ class Access:
         return True
 
     def may_stay(self, login: Login | None, peer: str, group: str = "", topics: Iterable[str] = ()) -> bool:
-        """Whether a login is still valid and, for a consumer, still has the rights on its group and topics."""
+        """Return whether a login is still valid and, for a consumer, still has the rights on its group and topics."""
         if not self.on:
             return True
         account, address = self._account(login), host_of(peer)
@@ -306,14 +308,14 @@ class Access:
             and all(self._may(account, TOPIC, topic, (SUB,), address, "") for topic in topics)
         )
 
-    # --- single rights
+    # --- individual rights
 
     def account_of(self, command: Command) -> Account | None:
-        """Who sent a request that was admitted; None while accounts are off."""
+        """Return the account that sent an admitted request, or None if accounts are disabled."""
         return self._accounts.get(command.ext.get(ACCESS_KEY, "")) if self.on else None
 
     def sees(self, request: Request, kind: str, name: str, actions: Sequence[str] = SEE) -> bool:
-        """Whether a list for this request may have the topic or group in it."""
+        """Return whether a listing for this request may include the topic or consumer group."""
         if not self.on:
             return True
         account = self.account_of(request.command)
@@ -332,7 +334,7 @@ class Access:
             raise _refused(f"{name} may not {verb} topic {topic}")
 
     def may_inspect(self, user: str, secret: str, peer: str) -> bool:
-        """Whether this is an account's secret, given as it is, and the account may see the state of the cluster."""
+        """Return whether `secret`, in plain text, is valid for `user` and the account may view the cluster's state."""
         account = self._accounts.get(user)
         if account is None:
             return False
@@ -345,7 +347,7 @@ class Access:
         return known and account.may(CLUSTER, self._cluster, (GET,), host_of(peer))
 
     def last_use(self, name: str, since_ms: int) -> float | None:
-        """When (`trio.current_time()`) the account last signed with its older secret here."""
+        """Return the `trio.current_time()` at which the account last used this older secret here, or None."""
         return self._used.get((name, since_ms))
 
     def _may(self, account: Account, kind: str, name: str, actions: Sequence[str], address: str, group: str) -> bool:
@@ -390,7 +392,7 @@ def _explain(account: Account, need: Need, name: str, address: str) -> str:
 async def scan_ahead(
     store: MessageStore, access: Access, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Expect accounts if the log has any, until the table has them or the entry turned out to be cut off."""
+    """Enable checks if the log has accounts, until their entry is applied to the table or has been truncated."""
     entries, marks = store.log, store.log.marks.values
     if marks.accounts or _OLD_MARK in await store.fs.listdir(""):
         found: int | None = min(marks.dispatched, entries.last.index)
@@ -406,7 +408,10 @@ async def scan_ahead(
 
 
 async def _first_account(entries: CommitLog, begin: int) -> int | None:
-    """The entry with an account; None also when entries are damaged or cut off meanwhile: the group brings others."""
+    """Return the index of the first entry that adds an account, or None.
+
+    Also return None if an entry is corrupt or truncated during the scan, because the group will replace it.
+    """
     for index in range(max(begin, entries.first_index), entries.last.index + 1):
         try:
             entry = await entries.load(index)

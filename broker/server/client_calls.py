@@ -1,20 +1,19 @@
-"""Requests from the broker to a client, wherever in this replica group that client is connected.
+"""Requests from the broker to a client that is connected to any replica of this group.
 
-**On the client's own connection** (`ClientCalls`). A connection carries requests both ways, and each side numbers its
-own, so an answer is told from a request by the response bit and belongs to the question that the broker asked with that
-number on that very connection. The asking request waits in a pool of its own; a client that is silent costs that pool's
-worker for `within_s` and nothing else. Every client that is connected here can be asked, whatever the replica's role:
-clients heartbeat to every replica. Used for 307 and 309 (what an operator's tool wants to know of a consumer); Java's
+**On the client's own connection** (`ClientCalls`). A connection carries requests in both directions, and each side
+numbers its own. A response is recognised by the response bit, and belongs to the broker's request with that number on
+that connection. The request that triggered the call waits in a separate pool, so an unresponsive client only occupies
+one of its workers for `within_s`. Any replica can call its own clients, whatever its role, because clients send
+heartbeats to every replica. This is used for codes 307 and 309 (an admin tool's queries about a consumer). RocketMQ's
 counterpart is Broker2Client.
 
-**Through another replica** (`ClientReach`). Clients are known by their heartbeats, to the replica that they are
-connected to. A consumer heartbeats to all replicas, a producer of Java's only to the leader that it knew last; so a
-reply (324) may reach a leader that has never heard of the client that waits for it, while another replica holds its
-connection. A client that is not connected here is looked for at the other members (`broker.replication.relay`):
-each asks the client on its own connection and sends the answer back.
+**Through another replica** (`ClientReach`). A replica learns of a client from its heartbeats. A consumer sends them to
+all replicas, but a Java producer only to its last known leader. So a reply (324) may reach a leader that has no record
+of the waiting client, while another replica has its connection. A request for a client that is not connected here is
+relayed to the other members (`broker.replication.relay`), which call the client and return its response.
 
-**Authorisation.** The replica that has the connection checks the client's account against `rights.TO_CLIENTS`. A client
-without the right counts as not connected.
+**Authorization.** The replica that has the connection checks the client's account against `rights.TO_CLIENTS`. A client
+without the right is treated as not connected.
 """
 
 from __future__ import annotations
@@ -36,11 +35,11 @@ __all__ = ["ClientCalls", "ClientReach", "ClientSilent", "ClientUnknown"]
 
 
 ANY_PRODUCER = ""
-"""Instead of a client's id."""
+"""A client id that matches any producer of the group."""
 
 
 class ClientSilent(Exception):
-    """The client did not answer in time, or its connection ended meanwhile."""
+    """The client did not respond in time, or its connection closed."""
 
 
 @dataclass(slots=True)
@@ -50,14 +49,14 @@ class _Call:
 
 
 class ClientCalls(Component):
-    """The open questions of one replica."""
+    """One replica's pending requests to its own clients."""
 
     def __init__(self) -> None:
         self._opaque = 0
         self._open: dict[ClientLink, dict[int, _Call]] = {}
 
     async def request(self, link: ClientLink, command: Command, *, within_s: float) -> Command:
-        """Send `command` (its opaque is ours to choose) and wait for the answer. Raises `ClientSilent`."""
+        """Send `command` with a new opaque, and wait for the response. Raises `ClientSilent`."""
         self._opaque = (self._opaque + 1) & 0x7FFFFFFF
         opaque, call = self._opaque, _Call()
         self._open.setdefault(link, {})[opaque] = call
@@ -71,11 +70,11 @@ class ClientCalls(Component):
             if not calls:
                 self._open.pop(link, None)
         if call.response is None:
-            raise ClientSilent(f"{link.peer} did not answer within {within_s:g} s, or left")
+            raise ClientSilent(f"{link.peer} did not respond within {within_s:g} s, or disconnected")
         return call.response
 
     def responded(self, link: ClientLink, command: Command) -> None:
-        """A response came on a connection; one that no caller waits for (any more) is dropped."""
+        """Deliver a response that arrived on a connection. It is dropped if no caller is waiting for it."""
         call = self._open.get(link, {}).get(command.opaque)
         if call is not None:
             call.response = command
@@ -83,17 +82,17 @@ class ClientCalls(Component):
 
     @on_connection_closed
     def closed(self, link: ClientLink) -> None:
-        """A connection ended: no answer will come on it."""
+        """Fail the pending requests of a closed connection."""
         for call in self._open.pop(link, {}).values():
             call.done.set()
 
 
 class ClientUnknown(Exception):
-    """No replica of this group that can be reached has a connection of this client that may get the request."""
+    """No reachable replica of this group has a connection to the client that is authorized for the request."""
 
 
 class ClientReach:
-    """Asks and tells clients of one replica group."""
+    """Sends requests and notifications to the clients of one replica group."""
 
     def __init__(self, clients: ClientTable, calls: ClientCalls, relay: PeerRelay, access: Access) -> None:
         self._access = access
@@ -103,43 +102,44 @@ class ClientReach:
         relay.serve = self._on_request
 
     def producers(self, group: str, command: Command) -> list[ClientLink]:
-        """The connections here of a producer group's members that may receive this request."""
+        """Return the local connections of the producer group's members that may receive this request."""
         members = self._clients.producers(group)
         return [each.link for each in members if self._access.may_receive(each.login, each.link.peer, command)]
 
     def _link(self, client_id: str, group: str, command: Command) -> ClientLink | None:
-        """The newest connection here of a client that may receive this request."""
+        """Return the client's newest local connection that may receive this request, or None."""
         if self._is_ambiguous(client_id, group):
             return None
         found = self._clients.find(client_id, group)
         return next((link for link, login in found if self._access.may_receive(login, link.peer, command)), None)
 
     def _is_ambiguous(self, client_id: str, group: str) -> bool:
-        """Clients choose their ids. Where the id alone names the receiver, it must belong to one account."""
+        """Return whether the id alone identifies the receiver and several accounts use it. Clients choose their ids."""
         return not group and self._clients.is_contested(client_id)
 
     async def request(self, client_id: str, command: Command, *, group: str = "", within_s: float) -> Command:
-        """The client's answer, from whichever replica it is connected to; `group`: as a member of this consumer group.
+        """Send a request to a client on any replica and return its response.
 
-        Raises `ClientUnknown`, or `ClientSilent` when it is connected and does not answer in time.
+        If `group` is given, the client must be a member of that consumer group. Raises `ClientUnknown`, or
+        `ClientSilent` if the client is connected but does not respond in time.
         """
         if self._is_ambiguous(client_id, group):
-            raise ClientUnknown(f"another account uses the client id {client_id} too")
+            raise ClientUnknown(f"another account also uses the client id {client_id}")
         link = self._link(client_id, group, command)
         if link is not None:
             return await self._calls.request(link, command, within_s=within_s)
         response = await self._relay.request(RelayRequest(client_id, group, within_s, encode(command)))
         if response.code == SILENT:
-            raise ClientSilent(f"client {client_id} did not answer within {within_s:g} s")
+            raise ClientSilent(f"client {client_id} did not respond within {within_s:g} s")
         if response.code == RESPONDED:
             try:
                 return decode(response.frame[4:])
             except ProtocolError as error:
-                raise ClientSilent(f"the answer of client {client_id} cannot be read: {error}") from None
+                raise ClientSilent(f"cannot decode the response of client {client_id}: {error}") from None
         raise ClientUnknown(f"client {client_id} is not connected to this replica group")
 
     def notify(self, client_id: str, command: Command, *, group: str = "") -> None:
-        """Send a request that wants no answer to the client, if a reachable replica has a connection of it."""
+        """Send a oneway request to the client, if it is connected to a reachable replica."""
         command.flag |= FLAG_ONEWAY
         link = self._link(client_id, group, command)
         if link is not None:
@@ -148,9 +148,9 @@ class ClientReach:
             self._relay.notify(RelayRequest(client_id, group, 0.0, encode(command)))
 
     async def notify_producer(self, group: str, commands: Sequence[Command]) -> bool:
-        """Send oneway requests to a producer of this group that is connected to another replica. False: none is.
+        """Send oneway requests to a producer of this group on another replica. Return False if there is none.
 
-        Only the first one waits for an answer, so all must need the same right.
+        Only the first request waits for the relay's result, so all of them must need the same right.
         """
         first, *others = (RelayRequest(ANY_PRODUCER, group, 0.0, encode(each)) for each in commands)
         if (await self._relay.request(first)).code == UNKNOWN:
@@ -160,7 +160,7 @@ class ClientReach:
         return True
 
     async def _on_request(self, request: RelayRequest) -> RelayResponse:
-        """A question of another member: is the client here, and what does it say?"""
+        """Serve another member's request: pass it to the client, if it is connected here, and return the result."""
         try:
             command = decode(request.frame[4:])
             if request.client_id == ANY_PRODUCER:

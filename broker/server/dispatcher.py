@@ -1,21 +1,20 @@
-"""The request dispatcher: which processor serves a request code, where it runs, and what the replica must be for it.
+"""The request dispatcher, which selects a request's handler, where it runs, and the role that it requires.
 
-`Dispatcher` is the one way into the broker: the listener and the peer links hand it frames, all of one read pass at
-once. Requests over a size limit are refused (`trimq.remoting.request_limits`). Where accounts are on,
-`broker.server.access` takes out what may not be served. The rest is decoded, the code looked up, and then one of these
-things happens:
+`Dispatcher` is the only entry point into the broker. The listener and the peer links pass it all frames of one read at
+once. Oversized requests are refused (`trimq.remoting.request_limits`), and if accounts are enabled,
+`broker.server.access` removes unauthorized ones. Each remaining request is decoded and handled according to its code:
 
-- a *hot* processor answers synchronously (or hands the request to the admission, which answers on commit);
-- a request only the leader may serve goes on to the leader as the raw frame;
-- the ends of transactions are served together, after the other requests of the read;
-- anything else enters its pool;
-- a request that may wait for other replica groups gets a task, as does one that is forwarded to its queue's owner;
-- an unknown code is answered REQUEST_CODE_NOT_SUPPORTED, a refusal with its own code and remark.
+- A *hot* handler responds synchronously, or passes the request to the admission, which responds on commit.
+- A leader-only request is forwarded to the leader as the raw frame.
+- Requests that end transactions are served together, after the other requests of the read.
+- A request that may wait for other replica groups, or is forwarded to its queue's owner, gets its own task.
+- Any other request is queued in its worker pool.
+- An unknown code gets REQUEST_CODE_NOT_SUPPORTED, and a `Refused` is sent with its own code and remark.
 
-A request that another replica forwarded to this one is served by the same table but never forwarded again.
+A request that another replica forwarded is routed by the same table, but is never forwarded again.
 
-Requests of RocketMQ's tools that this broker will not serve are answered like unknown codes, but with the reason and
-what to do instead: an operator who typed a command deserves better than a number. `docs/mqadmin.md` lists the commands.
+Unsupported requests of RocketMQ's tools are rejected like unknown codes, but with a reason and an alternative for the
+operator. `docs/mqadmin.md` lists the commands.
 """
 
 from __future__ import annotations
@@ -61,92 +60,94 @@ from trimq.wire.signature import SIGNATURE
 __all__ = ["REFUSALS", "Dispatcher"]
 
 
-_COLD = (
-    "reads never take memory from writes here (no page cache is shared by maps), so there is no cold data to hold back"
-)
-_CONTAINER = "containers are not supported: `trimq broker` has `create` and `remove-replica`"
-_ROCKSDB = "nothing is stored in RocksDB: configuration and offsets are entries of the log"
-_FOLLOWER = "replicas follow through the log itself: a RocketMQ slave cannot follow a broker of ours"
-_TO_CLIENTS = "brokers ask this of clients, nobody asks it of a broker"
-_NAME_SERVER = "this is a request to the name server: send it there"
+_COLD = "there is no cold data flow control: the log is not memory-mapped, so reads never take memory from writes"
+_CONTAINER = "containers are not supported: use `trimq broker create` and `trimq broker remove-replica`"
+_ROCKSDB = "nothing is stored in RocksDB: configuration and offsets are entries in the log"
+_FOLLOWER = "replicas use trimq's own replication: a RocketMQ slave cannot follow a trimq broker"
+_TO_CLIENTS = "brokers send this request to clients, and do not serve it"
+_NAME_SERVER = "this is a name server request: send it to a name server"
 
 REFUSALS: Mapping[int, str] = MappingProxyType(
     {
         **dict.fromkeys((39, 40, 220, 221, 326), _TO_CLIENTS),
         **dict.fromkeys((43, 45, 60), _FOLLOWER),
-        61: "what waits for its time is listed by `trimq message delayed`",
+        61: "use `trimq message delayed` to list delayed messages",
         **dict.fromkeys((100, 101, 102, 103, 104, 106, 205, 206, 216, 217, 219, 224), _NAME_SERVER),
         **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904, 9035, 9072), _NAME_SERVER),
-        905: "there is no acting master to tell of: each replica group elects or promotes its leader",
-        54: "no answer holds the secrets of accounts: `mqadmin listUser` and `listAcl` show the rest",
-        353: "reading cannot be forbidden per topic yet: switch consumeEnable of the group off (updateSubGroup)",
+        905: "there is no acting master: each replica group elects or promotes its leader",
+        54: "account secrets are never returned: `mqadmin listUser` and `listAcl` show everything else",
+        353: "reading cannot be forbidden per topic yet: turn off consumeEnable for the consumer group (updateSubGroup)",
         354: _ROCKSDB,
         355: _ROCKSDB,
         902: _CONTAINER,
         903: _CONTAINER,
-        908: "the flush position is not set by request: replicas find their common end by comparing terms",
+        908: "the flush position cannot be set: replicas find their common prefix by comparing terms",
         1001: "there is no controller: each Raft group elects its leader",
-        1002: "there is no controller: each Raft group elects its leader; to move it, stop the leader or hand it over",
-        1005: "there is no controller: each Raft group elects its leader; ask brokers (haStatus, getBrokerEpoch)",
-        1006: "there is no controller: ask the leader (haStatus)",
-        1009: "there is no controller, and no configuration of one",
-        1010: "there is no controller, and no configuration of one",
-        1011: "there is no controller: members of a Raft group are changed by `trimq broker`",
+        1002: "there is no controller: each Raft group elects its leader; to change it, stop the leader or transfer "
+        "leadership",
+        1005: "there is no controller: each Raft group elects its leader; query the brokers (haStatus, getBrokerEpoch)",
+        1006: "there is no controller: query the leader (haStatus)",
+        1009: "there is no controller to configure",
+        1010: "there is no controller to configure",
+        1011: "there is no controller: change the members of a Raft group with `trimq broker`",
         2001: _COLD,
         2002: _COLD,
         2003: _COLD,
         2004: _COLD,
         200072: "lite topics are acknowledged like other pops, with 200051",
         200073: _TO_CLIENTS,
-        200056: "what is popped is in the log, so nothing is to be exported or rolled back",
+        200056: "pop state is stored in the log, so there is nothing to export or roll back",
     }
 )
-"""Request code → why not, and what instead."""
+"""Request code → the reason why it is not supported, and the alternative."""
 
 
 log = logging.getLogger(__name__)
 
 POOL_TIMEOUT_S = 5.0
-"""Longest stay of a slow request in its worker: past it the client has given up (3 s, queries 5 s)."""
+"""Time limit of a request in a pool worker. By then the client has timed out (3 s, or 5 s for queries)."""
 TASK_TIMEOUT_S = 35.0
-"""The same for a request with a task of its own, which may be forwarded several times."""
+"""Time limit of a request in its own task, which may be forwarded several times."""
 TASKS_MAX = 16_384
 TASK_BYTES_MAX = 64 << 20
 READY_S = 1.5
-"""How long a request waits for this replica, which is elected already, to become a ready leader."""
+"""Time that a request waits for this replica, which is already elected, to become a ready leader."""
 
 
 def _not_supported(code: int) -> str:
-    # The words are RocketMQ's, which tools and their users know; the reason, where there is one, is ours.
+    # The wording is RocketMQ's, which its tools and users recognise. trimq adds the reason, if there is one.
     reason = REFUSALS.get(code)
     return f" request type {code} not supported" + (f": {reason}" if reason else "")
 
 
 def _busy(error: Overloaded, command: Command) -> Refused:
-    """Too few replicas in sync is RocketMQ's IN_SYNC_REPLICAS_NOT_ENOUGH: a bare SYSTEM_ERROR. Our producers, to which
-    that means an unknown outcome, hear what they wait and try again for."""
+    """Return the refusal for an overloaded replica.
+
+    With too few replicas in sync, RocketMQ responds with a plain SYSTEM_ERROR (IN_SYNC_REPLICAS_NOT_ENOUGH). trimq's
+    producers would treat that as an unknown outcome, so they get SYSTEM_BUSY, on which they back off and retry.
+    """
     if not isinstance(error, TooFewInSync):
-        return Refused(ResponseCode.SYSTEM_BUSY, f"[OVERLOAD]system busy, {error}: try again a little later")
+        return Refused(ResponseCode.SYSTEM_BUSY, f"[OVERLOAD]system busy, {error}: try again shortly")
     is_trimq = "pid" in command.ext
     return Refused(ResponseCode.SYSTEM_BUSY if is_trimq else ResponseCode.SYSTEM_ERROR, str(error))
 
 
 class LeaderlessService(Protocol):
-    """Serves what it can of the leader's requests while there is no leader."""
+    """Serves some leader-only requests provisionally while there is no leader."""
 
     @property
     def alone(self) -> bool:
         """Whether this is a slave whose master has been down for a while."""
 
     def note(self, command: Command) -> None:
-        """See a request for which no leader is known."""
+        """Observe a leader-only request that this replica cannot serve itself."""
 
     def respond(self, command: Command, outcome: WriteOutcome) -> bytes | None:
-        """A provisional response to a request that found no leader in time, if there is one."""
+        """Return a provisional response to a request that reached no leader in time, or None."""
 
 
 class Dispatcher(Component):
-    """Serves frames of one replica (a `remoting.Service` without its connection bookkeeping)."""
+    """Serves the frames of one replica. It is a `remoting.Service` without the connection tracking."""
 
     def __init__(
         self,
@@ -182,7 +183,7 @@ class Dispatcher(Component):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the requests that have tasks of their own, until cancelled."""
+        """Host the tasks of the requests that have their own, until cancelled."""
         async with trio.open_nursery() as self._tasks:
             task_status.started()
             try:
@@ -191,9 +192,10 @@ class Dispatcher(Component):
                 self._tasks = None
 
     def serve(self, reply: ReplyTo, frames: Sequence[bytes]) -> bool:
-        """Handle all frames of one read pass of a client. `ProtocolError` when one of them is no request of ours.
+        """Handle all frames of one read from a client. Raises `ProtocolError` if a frame is malformed.
 
-        False when accounts are on and none of them is a signed request: the client has not logged in.
+        Returns False if accounts are enabled and none of the frames is a signed request, so the client has not
+        authenticated.
         """
         self._gate.gather()
         try:
@@ -202,7 +204,7 @@ class Dispatcher(Component):
             self._gate.form()
 
     def screen(self, conn: Connection, head: bytes, size: int) -> bool:
-        """Refuse a large frame by its header if it is over its limit, or unsigned while accounts are on."""
+        """Refuse a large frame on its header alone, if it is oversized, or is unsigned while accounts are enabled."""
         if self._limits.refuses(conn, head, size):
             self.refused += 1
             return True
@@ -210,13 +212,13 @@ class Dispatcher(Component):
             return False
         command = decode(head)
         if command.is_response:
-            return True  # the broker asks nothing of a client that has not logged in
+            return True  # the broker sends no requests to an unauthenticated client
         return not command.ext.get(SIGNATURE) and not self._access.admitted(conn, [head], self._rights)
 
     def serve_forwarded(self, reply: ReplyTo, frames: Sequence[bytes]) -> None:
-        """Handle what another replica forwarded, or what was parked here until this replica became the leader.
+        """Handle frames that another replica forwarded, or that were parked until this replica became the leader.
 
-        These are whole frames, length word included.
+        The frames include their length prefix.
         """
         self._counters.forwarded_in += len(frames)
         self._serve(reply, [frame[4:] for frame in frames], forwarded=True)
@@ -260,7 +262,7 @@ class Dispatcher(Component):
                 self._enqueue(route, frame, reply)
 
     def _serve_together(self, code: int, reply: ReplyTo, frames: Sequence[bytes], *, forwarded: bool) -> None:
-        """Serve the other frames, which may now form longer runs, and then all with this code in one call."""
+        """Serve the frames with other codes, which may now form longer runs, then all with this code in one call."""
         route, codes = self._routes[code], list(map(peek_code, frames))
         assert route.at_once is not None
         self._route(
@@ -271,7 +273,7 @@ class Dispatcher(Component):
             self._offer(route, request)
 
     def _needed_login(self, frame: bytes) -> bool:
-        """Whether an admitted frame had its signature checked: responses and open requests are admitted without."""
+        """Return whether an admitted frame's signature was checked. Responses and open requests are not checked."""
         command = decode(frame)
         return not command.is_response and self._rights.get(command.code) is not OPEN
 
@@ -298,7 +300,7 @@ class Dispatcher(Component):
             return self._gate.admitting
         if route.needs is Needs.READY_OR_SLAVE and self._leaderless.alone:
             return True
-        # A leader that is not ready yet will be in a moment: the pool's worker waits for that.
+        # A leader that is not ready yet soon will be, and the pool's worker waits for that.
         return self._replicator.role.role is ReplicaRole.LEADER
 
     def _serve_hot(self, route: RequestRoute, frame: bytes, reply: ReplyTo) -> None:
@@ -328,7 +330,7 @@ class Dispatcher(Component):
             response = self._refused_frame(typed.opaque, typed.serialize, _busy(error, decode(frame)))
             self.busy += 1
         except Exception as error:
-            # A forwarded request is served by the task of a peer link, whose failure would stop the replica.
+            # A forwarded request runs in the task of a peer link, where an exception would stop the replica.
             log.exception("request failed", extra={"code": typed.code, "peer": reply.peer})
             failure = Refused(ResponseCode.SYSTEM_ERROR, f"{type(error).__name__}: {error}")
             response = self._refused_frame(typed.opaque, typed.serialize, failure)
@@ -336,10 +338,10 @@ class Dispatcher(Component):
             reply.send(response)
 
     def start_task(self, request: Request, handler: Slow) -> None:
-        """Serve a request in a task of its own. `handler` is called at once, so it sees requests in their order."""
+        """Serve a request in its own task. `handler` is called immediately, so it sees requests in order."""
         if self._tasks is None or self._task_count >= TASKS_MAX or self._task_bytes >= TASK_BYTES_MAX:
             self.busy += 1
-            busy = "[OVERLOAD]too many requests for logical queues wait: try again in a second"
+            busy = "[OVERLOAD]too many requests for logical queues are waiting: try again in a second"
             self._send(request, request.respond(ResponseCode.SYSTEM_BUSY, busy))
             return
         work = handler(request)
@@ -362,7 +364,7 @@ class Dispatcher(Component):
         return None
 
     def _bad_header(self, frame: bytes, reply: ReplyTo, error: ProtocolError) -> None:
-        """Fields that do not fit the code get an answer; bytes that are no frame end the connection."""
+        """Respond with an error to invalid header fields. A malformed frame raises, which closes the connection."""
         command = decode(frame)
         if command.is_response:
             self._responded(reply, command)
@@ -375,7 +377,7 @@ class Dispatcher(Component):
             self._offer(route, request)
 
     def _pooled(self, route: RequestRoute, frame: bytes, reply: ReplyTo) -> Request | None:
-        """The request for the route's pool; None if the frame is a response, or has got a task of its own."""
+        """Return the request for the route's pool, or None if the frame is a response or was given its own task."""
         command = decode(frame)
         if command.is_response:
             self._responded(reply, command)
@@ -425,14 +427,14 @@ class Dispatcher(Component):
             return self._refused(request, _busy(error, request.command))
         except OutcomeUnknown as error:
             return request.respond(
-                ResponseCode.SYSTEM_ERROR, "the outcome is unknown: ask again", leader_ext(error.hint)
+                ResponseCode.SYSTEM_ERROR, "the outcome is unknown: try again", leader_ext(error.hint)
             )
         except trio.TooSlowError:
             return request.respond(
-                ResponseCode.SYSTEM_ERROR, f"not finished within {limit_s:g} s: the outcome is unknown, ask again"
+                ResponseCode.SYSTEM_ERROR, f"timed out after {limit_s:g} s and the outcome is unknown: try again"
             )
         except Exception as error:
-            # The top of a task: one request must not end the others. What broke the group ends it elsewhere.
+            # One request must not cancel the others. An error that breaks the group stops it elsewhere.
             log.exception("request failed", extra={"code": request.command.code, "peer": request.reply.peer})
             return request.respond(ResponseCode.SYSTEM_ERROR, f"{type(error).__name__}: {error}")
         finally:
@@ -452,7 +454,7 @@ class Dispatcher(Component):
             raise NotLeading(replicator.leader)
 
     def _elsewhere(self, frame: bytes, reply: ReplyTo, *, forwarded: bool) -> None:
-        """The leader's business and we are not the leader: pass the raw frame on, once."""
+        """Forward a leader-only request to the leader as the raw frame, unless it was already forwarded."""
         request = Request(decode(frame), reply, len(frame))
         if request.command.is_response:
             self._responded(reply, request.command)
@@ -465,20 +467,23 @@ class Dispatcher(Component):
         send = send_id(request.command, born_host(reply.peer))
         if not self._forwarder.submit(whole, reply, oneway=request.oneway, send=send):
             self.busy += 1
-            busy = "[REJECTREQUEST]system busy, too much waits for the leader of this group: try again later"
+            busy = (
+                "[REJECTREQUEST]system busy, too many requests are waiting for the leader of this group: try again "
+                "later"
+            )
             self._send(request, request.respond(ResponseCode.SYSTEM_BUSY, busy, leader_ext(self._replicator.leader)))
 
     def not_available(self, error: NotLeading) -> Refused:
         hint = error.hint if error.hint.addr else self._replicator.leader
-        where = f"its leader is {hint.addr}" if hint.addr else "it has no leader at the moment"
+        where = f"the leader is {hint.addr}" if hint.addr else "which has no leader at the moment"
         return Refused(
             ResponseCode.SERVICE_NOT_AVAILABLE,
-            f"this replica does not lead its group, {where}: refresh the route and try again",
+            f"this replica is not the leader of its group, {where}: refresh the route and try again",
             leader_ext(hint),
         )
 
     def refusal(self, frame: bytes, reply: ReplyTo, outcome: WriteOutcome) -> bytes | None:
-        """The answer to a frame that could not be passed on to the leader (None for a oneway request)."""
+        """Return the response to a frame that could not be forwarded to the leader, or None if it is oneway."""
         command = decode(memoryview(frame)[4:])
         if command.is_oneway:
             return None
@@ -494,7 +499,11 @@ class Dispatcher(Component):
             code = ResponseCode.NOT_STORED if is_trimq else ResponseCode.SERVICE_NOT_AVAILABLE
             return code, ext, "this group has no leader at the moment, nothing was stored: try again"
         code = ResponseCode.OUTCOME_UNKNOWN if is_trimq else ResponseCode.SYSTEM_ERROR
-        return code, ext, "the leader was lost before it answered, the outcome is unknown: send the same message again"
+        return (
+            code,
+            ext,
+            "the leader was lost before it responded and the outcome is unknown: send the same message again",
+        )
 
     def _refused(self, request: Request, refusal: Refused) -> bytes:
         return self._refused_frame(request.command.opaque, request.serialize, refusal)

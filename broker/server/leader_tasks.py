@@ -1,8 +1,8 @@
-"""Runs the tasks that work only while this replica is the ready leader.
+"""Runs the background tasks that are active only while this replica is the ready leader.
 
-One loop follows the replicator's role events. When the replica becomes ready the tasks start; when that ends they are
-cancelled before anything of the next role begins. A task need not check its role: all its effects go through the
-admission, which refuses a replica that does not lead.
+One loop follows the replicator's role events. The tasks start when the replica becomes ready, and are cancelled before
+the next role starts. A task does not need to check its role, because all its effects go through the admission, which
+rejects writes unless the replica is the leader.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ __all__ = ["LeaderTasks"]
 log = logging.getLogger(__name__)
 
 RESTART_S = 0.2
-"""A task that was refused in the middle of a term starts again after this pause."""
+"""Delay before restarting a task whose write was refused during the term."""
 FAILED_RESTART_S = 1.0
-"""The same after an unexpected error."""
+"""Delay before restarting a task after an unexpected error."""
 
 
 class LeaderTasks(Component):
@@ -55,7 +55,7 @@ class LeaderTasks(Component):
             event = await self._lead(event, events.__anext__)
 
     async def _lead(self, event: RoleEvent, following: Callable[[], Awaitable[RoleEvent]]) -> RoleEvent:
-        """Serve one ready term; returns the event that ended it."""
+        """Run the tasks for one term as ready leader, and return the event that ended it."""
         for begin in on_term_begin.methods(self._components):
             begin()
         newer = event
@@ -79,11 +79,11 @@ class LeaderTasks(Component):
             try:
                 await task()
             except (NotLeading, Overloaded) as error:
-                log.debug("service of the leader refused", extra={"error": str(error)})
+                log.debug("a leader task was refused", extra={"error": str(error)})
             except Refused as error:
                 if str(error) != logged:
                     logged = str(error)
-                    log.warning("a service of the leader is refused, and tries again", extra={"error": logged})
+                    log.warning("a leader task was refused and will be restarted", extra={"error": logged})
             except (StoreBroken, GroupFailed):
                 raise
             except Exception as error:
@@ -91,7 +91,7 @@ class LeaderTasks(Component):
                 pause_s = FAILED_RESTART_S
                 if repr(error) != logged:
                     logged = repr(error)
-                    log.exception("a background task failed and is restarted")
+                    log.exception("a background task failed and will be restarted")
             else:
                 return
             await trio.sleep(pause_s)

@@ -1,8 +1,8 @@
-"""Metrics of one replica: counters that the hot path bumps, and rates over 10 s, 60 s and 600 s.
+"""One replica's metrics: counters that the hot path increments, and rates over 10 s, 60 s and 600 s.
 
-Counting is an integer addition on a slotted object; everything else (rates, text for mqadmin's `brokerStatus`, the page
-for Prometheus in its format 0.0.4) is made when somebody asks. Rates come from samples taken every 10 s by the
-housekeeping service, so nothing here reads a clock.
+Counting is an integer addition on a slotted object. Everything else (rates, the text for mqadmin's `brokerStatus`, the
+page in Prometheus's text format 0.0.4) is computed on demand. Rates come from samples that the housekeeping service
+takes every 10 s, so this module reads no clock.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ __all__ = ["LABELLED_MAX", "SAMPLE_S", "Counters", "Family", "Rates", "counted",
 
 SAMPLE_S = 10.0
 LABELLED_MAX = 2_000
-"""Series of one name that have a topic or a consumer group."""
+"""Maximum number of series per metric with a topic or consumer group label."""
 _LABELS_MAX = 512
-"""Characters of both names; a request may bring longer ones than can exist."""
+"""Maximum combined length of topic and consumer group. A request may contain names longer than any valid one."""
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 @dataclass(slots=True)
 class Counters:
-    """What one replica has done since it started; `_EXPORTED` says what each of them counts."""
+    """One replica's counters since it started. `_EXPORTED` describes each of them."""
 
     put_messages: int = 0
     put_bytes: int = 0
@@ -68,11 +68,11 @@ class Counters:
     task_failures: int = 0
 
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
-    """Counter → (topic, consumer group) → its share."""
+    """Counter name → (topic, consumer group) → count."""
     latencies: Latencies = field(default_factory=Latencies, compare=False)
 
     def add(self, name: str, count: int, topic: str, group: str = "") -> None:
-        """Count what RocketMQ tells by topic, or by topic and consumer group. Once per request or run."""
+        """Add to a counter that is labelled by topic, or by topic and consumer group. Call once per request or run."""
         setattr(self, name, getattr(self, name) + count)
         shares, key = self.by_topic.setdefault(name, {}), (topic, group)
         if key in shares:
@@ -96,19 +96,19 @@ class Rates:
     """Per-second rates of `Counters` fields over the last 10, 60 and 600 seconds."""
 
     SPANS = (1, 6, 60)
-    """In samples."""
+    """The three windows, in samples."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, Counters]] = deque(maxlen=max(self.SPANS) + 1)
 
         self._day = -1
         self.this_morning = Counters()
-        """The counters when this day began, or at the start of the process if that was later ..."""
+        """The counters at the start of today, or at process start if that was later."""
         self.yesterday_morning = Counters()
-        """... and the same of the day before."""
+        """The previous value of `this_morning`."""
 
     def sample(self, now: float, counters: Counters, *, day: int = 0) -> None:
-        """Remember the counters at monotonic time `now`, on day number `day`; call it every `SAMPLE_S`."""
+        """Record the counters at monotonic time `now`, on day number `day`. Call this every `SAMPLE_S`."""
         taken = counters.snapshot()
         if day != self._day and self._day >= 0:
             self.yesterday_morning, self.this_morning = self.this_morning, taken
@@ -116,7 +116,7 @@ class Rates:
         self._samples.append((now, taken))
 
     def rate(self, name: str, span: int) -> float:
-        """Per second, over the newest `span` samples (fewer right after the start)."""
+        """Return the rate per second over the last `span` samples, or over fewer just after startup."""
         if len(self._samples) < 2:
             return 0.0
         now, newest = self._samples[-1]
@@ -126,18 +126,18 @@ class Rates:
         return float(getattr(newest, name) - getattr(oldest, name)) / (now - then)
 
     def tps3(self, *names: str) -> str:
-        """Three rates, as RocketMQ's tools print them: `10s 60s 600s`."""
+        """Format the three rates as RocketMQ's tools print them: `10s 60s 600s`."""
         return " ".join(f"{sum(self.rate(name, span) for name in names):.2f}" for span in self.SPANS)
 
 
 def counted(counters: Counters) -> list[Family]:
-    """The counters for the metrics page. Names follow RocketMQ 5's where the meaning is the same."""
+    """Return the counters for the metrics page. Names follow RocketMQ 5's where the meaning is the same."""
     exported = [(_NAMES.get(name, f"trimq_{name}_total"), name) for name in _EXPORTED]
     return [Family(shown, "counter", _EXPORTED[name], _series(counters, name)) for shown, name in (*exported, *_ALSO)]
 
 
 def _series(counters: Counters, name: str) -> list[tuple[Mapping[str, str], float]]:
-    """The one without labels has what the others do not, so their sum is the counter."""
+    """Return a counter's series. The unlabelled one holds the remainder, so they add up to the counter."""
     shares = counters.by_topic.get(name, {})
     series: list[tuple[Mapping[str, str], float]] = [({}, getattr(counters, name) - sum(shares.values()))]
     for (topic, group), count in shares.items():
@@ -151,7 +151,7 @@ _ALSO: Final = (
     ("rocketmq_rollback_messages_total", "transactions_rolled_back"),
     ("rocketmq_timer_dequeue_total", "timers_delivered"),
 )
-"""RocketMQ's names for counters that users' rules know by ours."""
+"""Counters that are exported under RocketMQ's name too. They keep trimq's name, which users' rules rely on."""
 
 _NAMES: Final = {
     "put_messages": "rocketmq_messages_in_total",
@@ -162,67 +162,67 @@ _NAMES: Final = {
 }
 
 _EXPORTED: Final = {
-    "put_messages": "Messages taken.",
-    "put_bytes": "Bytes of messages taken.",
+    "put_messages": "Messages accepted from producers.",
+    "put_bytes": "Bytes of messages accepted from producers.",
     "put_refused": "Sends refused before they were stored.",
-    "get_requests_found": "Pulls answered with messages.",
-    "get_requests_missed": "Pulls answered without a message.",
-    "get_messages": "Messages given to consumers.",
-    "get_bytes": "Bytes of messages given to consumers.",
+    "get_requests_found": "Pulls that returned messages.",
+    "get_requests_missed": "Pulls that returned no message.",
+    "get_messages": "Messages delivered to consumers.",
+    "get_bytes": "Bytes of messages delivered to consumers.",
     "pulls_held": "Pulls that had to wait for a message.",
-    "send_backs": "Messages that consumers gave back for another attempt.",
-    "dead_letters": "Messages given up after their last attempt.",
+    "send_backs": "Messages that consumers sent back for a retry.",
+    "dead_letters": "Messages dead-lettered after their last attempt.",
     "delayed_delivered": "Messages delivered after a delay level.",
-    "timers_delivered": "Messages delivered at a time of their own.",
-    "timers_rolled": "Waiting messages written anew so that old segments can go.",
-    "timers_recalled": "Waiting messages that were cancelled.",
+    "timers_delivered": "Timer messages delivered at their scheduled time.",
+    "timers_rolled": "Delayed messages rewritten so that old segments can be deleted.",
+    "timers_recalled": "Delayed messages that were cancelled.",
     "transactions_committed": "Transactions committed.",
     "transactions_rolled_back": "Transactions rolled back.",
-    "transactions_checked": "Questions to producers about undecided transactions.",
-    "transactions_given_up": "Half messages whose producer never decided.",
+    "transactions_checked": "Transaction checks sent to producers.",
+    "transactions_given_up": "Half messages that their producer never committed or rolled back.",
     "offsets_committed": "Consumer offsets committed.",
     "pop_messages": "Messages popped.",
     "pop_acks": "Popped messages acknowledged.",
-    "pop_revived": "Popped messages that came back because nobody acknowledged them in time.",
+    "pop_revived": "Popped messages redelivered because they were not acknowledged in time.",
     "pops_held": "Pops that had to wait for a message.",
-    "duplicates": "Messages sent again and not stored again.",
-    "same_ids": "Messages stored although one with their unique id was stored shortly before.",
-    "forwarded_in": "Requests served for other replicas, whose clients had asked there.",
+    "duplicates": "Resent messages that were deduplicated.",
+    "same_ids": "Messages stored although a message with the same unique id was stored shortly before.",
+    "forwarded_in": "Requests forwarded by other replicas.",
     "extension_refusals": "Messages and logins that an extension refused.",
-    "extension_failures": "Calls of an extension that failed, which refuses too.",
+    "extension_failures": "Extension calls that failed, which also refuses the request.",
     "trimmed_messages": "Messages deleted by the limits of their topic, or purged.",
-    "expired_messages": "Times that a read passed over a message whose time to live was over.",
-    "compactions": "Passes over a queue of a compacted topic.",
-    "compaction_bytes": "Bytes of messages that these passes kept, and wrote anew.",
-    "compaction_refusals": "Sends that were answered as busy because compaction was behind.",
-    "quarantined_messages": "Messages that the broker could not process and made dead letters.",
+    "expired_messages": "Times that a read skipped a message whose time to live had expired.",
+    "compactions": "Compaction passes over a queue.",
+    "compaction_bytes": "Bytes of messages that compaction kept and rewrote.",
+    "compaction_refusals": "Sends rejected as busy because compaction was lagging.",
+    "quarantined_messages": "Messages dead-lettered because the broker could not process them.",
     "task_failures": "Unexpected errors in background tasks, which are retried.",
-    "replies": "Replies to requests that were taken, whether they reached their client or not.",
+    "replies": "Request-reply responses accepted, whether or not they reached their client.",
 }
 
 
 class Family(NamedTuple):
-    """All series of one name."""
+    """A metric family: all series with one name."""
 
     name: str
     kind: str
     """gauge, counter or histogram."""
     help: str
     samples: Sequence[tuple[Mapping[str, str], float]]
-    """Labels beside those that all series have, and the value; of a histogram the series are told apart by `_PART`."""
+    """(labels, value) pairs, without the common labels. `_PART` distinguishes the series of a histogram."""
 
 
 def gauge(name: str, help: str, value: float) -> Family:
-    """A single value of the moment."""
+    """Return a gauge with a single value."""
     return Family(name, "gauge", help, [({}, value)])
 
 
 _PART: Final = "\0"
-"""In the place of a label: what a histogram's series adds to the name."""
+"""A pseudo-label that holds the suffix which a histogram's series adds to the name."""
 
 
 def histogram(name: str, help: str, found: Histogram | Iterable[tuple[Mapping[str, str], Histogram]]) -> Family:
-    """One histogram, or several with their labels."""
+    """Return a family of one histogram, or of several with their labels."""
     samples: list[tuple[Mapping[str, str], float]] = []
     for labels, each in [({}, found)] if isinstance(found, Histogram) else found:
         total = 0
@@ -234,7 +234,7 @@ def histogram(name: str, help: str, found: Histogram | Iterable[tuple[Mapping[st
 
 
 def text_lines(labels: Mapping[str, str], families: Iterable[Family]) -> Iterator[str]:
-    """The page, line by line. `labels` are those of all series."""
+    """Yield the lines of the metrics page. `labels` are added to every series."""
     common = _text(labels)
     for family in families:
         yield f"# HELP {family.name} {family.help}\n# TYPE {family.name} {family.kind}\n"

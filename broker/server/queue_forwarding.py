@@ -1,4 +1,4 @@
-"""Forwards a request whose queue is served by another replica group, so that an old route does no harm."""
+"""Forwards a request for a queue that another replica group owns, so that a stale route does no harm."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["QueueForwarder"]
 
 
 class QueueForwarder:
-    """Only a leader knows whether a move is under way, so other replicas forward to their leader."""
+    """Forwards requests to a queue's owner. Followers go through their leader, which tracks moves in progress."""
 
     def __init__(self, broker_name: str, state: GroupState, replicator: Replicator, owners: Owners) -> None:
         self._name = broker_name
@@ -34,7 +34,7 @@ class QueueForwarder:
         self._account_changes += 1
 
     async def forward(self, request: Request, queue: QueueElsewhere) -> Command | None:
-        """The owner's response; None if the queue has arrived here meanwhile. Raises `Refused`, `NotLeading`."""
+        """Return the owner's response, or None if the queue has moved here. Raises `Refused` or `NotLeading`."""
         command, peer = replace(request.command, ext={**request.ext, **queue.ext}), request.reply.peer
         account_changes = self._account_changes
         if not self._replicator.proposals.admitting:
@@ -44,7 +44,7 @@ class QueueForwarder:
             if topic.physical(queue.number) is not None:
                 return None
             response = await self._owners.forward_to_owner(command, peer, topic, queue.number)
-        # Messages may have been held there, under the broker's account.
+        # The owner may have held the request for a long poll, under the broker's account.
         unread = getattr(request.reply, "closed", False) or getattr(request.reply, "queued", 0) > CROWDED_BYTES
         if response.body and (unread or account_changes != self._account_changes):
             if command.code == RequestCode.POP_MESSAGE:
@@ -53,7 +53,7 @@ class QueueForwarder:
         return response
 
     async def _release(self, pop: PopHeader, response: Command, peer: str) -> None:
-        """No consumer will see these messages, so they use no attempt. If this fails, they return after their time."""
+        """Release undelivered messages without using an attempt. On failure, they return after their invisible time."""
         owner, group = str(response.ext["home"]), pop.consumer_group
         with suppress(Refused):
             for each in read_popped(response.ext, response.body, owner, pop.topic, group):

@@ -1,9 +1,9 @@
-"""One request inside the broker, and the ways of answering it.
+"""A request inside the broker, and the ways to respond to it.
 
-Hot codes get their typed header straight from the bytes (`TypedRequest`); the rest a decoded `Command` in a `Request`.
-A processor decodes the header it needs and returns the answer's frame (or None when another part answers later: the
-admission on commit, a held pull). Errors are `Refused`: a documented code and a remark that says what to do. The
-dispatcher turns them into answers, so no processor formats errors by hand.
+Hot requests are decoded straight from the bytes into a typed header (`TypedRequest`). All others are a `Command` in a
+`Request`. A handler decodes the header that it needs and returns the response frame, or None if another component
+responds later (the admission on commit, or a held pull). It reports an error by raising `Refused`, with a documented
+code and a remark that says what to do. The dispatcher turns that into a response, so handlers never format errors.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ NO_EXT: Mapping[str, str] = {}
 
 @dataclass(frozen=True, slots=True)
 class ClientIdentity:
-    """What a client of ours said in HELLO; kept at its connection."""
+    """The identity that a trimq client sent in HELLO. It is stored on the connection."""
 
     client_id: str
     features: frozenset[str]
 
 
 def client_of(reply: ReplyTo) -> ClientIdentity | None:
-    """The client on the other end, if it said HELLO; None for foreign clients and forwarded requests."""
+    """Return the client's identity if it sent HELLO, or None for RocketMQ's clients and forwarded requests."""
     found = getattr(reply, "data", None)
     return found if isinstance(found, ClientIdentity) else None
 
@@ -72,12 +72,12 @@ _V5_3_LAST = 492
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A decoded request and where its answer goes."""
+    """A decoded request and its reply channel."""
 
     command: Command
     reply: ReplyTo
     size: int = 0
-    """Bytes of the frame, for the budgets."""
+    """Size of the frame in bytes, for the memory limits."""
 
     @property
     def ext(self) -> Mapping[str, str]:
@@ -92,7 +92,7 @@ class Request:
         return self.command.serialize
 
     def later(self, ok_frame: bytes | None = None) -> Response:
-        """Where the admission sends the answer once the request's fate is known."""
+        """Return the handle through which the admission responds once the request's outcome is known."""
         command = self.command
         return Response(
             self.reply, command.opaque, command.serialize, command.is_oneway, "pid" in command.ext, ok_frame
@@ -102,7 +102,7 @@ class Request:
         return self.respond(ResponseCode.SUCCESS, remark, ext, body=body)
 
     def relay(self, response: Command) -> bytes:
-        """Another replica group's response, as this request's."""
+        """Encode another replica group's response as the response to this request."""
         return self.respond(response.code, response.remark, response.ext, body=response.body)
 
     def respond(self, code: int, remark: str, ext: Mapping[str, str] = NO_EXT, *, body: bytes = b"") -> bytes:
@@ -118,12 +118,12 @@ _TYPES = tuple(SerializeType)
 def later(
     typed: TypedRequest[Header], reply: ReplyTo, ok_frame: bytes | None = None, *, is_trimq: bool = False
 ) -> Response:
-    """Where the admission sends the answer to a hot request once its fate is known."""
+    """Return the handle through which the admission responds to a hot request once its outcome is known."""
     return Response(reply, typed.opaque, _TYPES[typed.serialize], typed.is_oneway, is_trimq, ok_frame)
 
 
 def success(typed: TypedRequest[Header]) -> bytes:
-    """The plain "done" to a hot request."""
+    """Return an empty SUCCESS response to a hot request."""
     return encode_response(typed.opaque, typed.serialize, ResponseCode.SUCCESS, NO_EXT)
 
 
@@ -134,6 +134,6 @@ def require_local(request: Request, what: str, allowed: Sequence[str]) -> None:
         log.warning("administration refused", extra={"request": what, "peer": peer})
         raise Refused(
             ResponseCode.NO_PERMISSION,
-            f"{what} from {host_of(peer)} is refused: it destroys data or changes configuration, and is served to"
-            " this machine only; run the tool on the broker's host, or name yours in adminAllowFrom",
+            f"{what} from {host_of(peer)} is refused: it deletes data or changes configuration, which is allowed "
+            "only from the broker's host; run the tool there, or add your address to adminAllowFrom",
         )

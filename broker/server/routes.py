@@ -1,11 +1,11 @@
-"""Request routing. A handler declares its request codes, where it runs, the role it needs and who may call it:
+"""Request routing. A handler declares its request codes, where it runs, and the role and right that it requires.
 
 ```python
 @route(RequestCode.LIST_TIMERS, pool="query", right=READ)
 async def list_waiting(self, request: Request) -> bytes: ...
 ```
 
-The defaults are strict: the ready leader serves the request, and only to admins. `make_routes` collects the
+The defaults are strict: only the ready leader serves the request, and only to admins. `make_routes` collects the
 declarations of a replica's components into the dispatcher's table.
 """
 
@@ -30,42 +30,46 @@ __all__ = ["Handles", "Needs", "RequestRoute", "Slow", "hot_route", "make_routes
 log = logging.getLogger(__name__)
 
 Slow = Callable[[Request], Awaitable[bytes | None]]
-Decoder = Callable[[bytes], TypedRequest[Any]]  # Any: its own header type
+Decoder = Callable[[bytes], TypedRequest[Any]]  # Any: each decoder has its own header type
 PoolName = Literal["client", "query", "admin", "relay"]
 
 
 class Needs(enum.Enum):
-    """What a replica must be to serve a request."""
+    """The role that a replica needs to serve a request."""
 
     NOTHING = "nothing"
     """Any replica."""
     ADMITTING = "admitting"
-    """A leader that takes writes, ready or not."""
+    """A leader that accepts writes, even if it is not ready."""
     READY = "ready"
     """A ready leader."""
     READY_OR_SLAVE = "ready or slave"
-    """A ready leader; while a master is down, its slaves too."""
+    """A ready leader, or a slave while its master is down."""
 
 
 @dataclass(frozen=True, slots=True)
 class RequestRoute:
-    """How one request code is served: by a decoder and a hot handler, or by a handler in a worker pool."""
+    """The route of one request code: either a decoder and a hot handler, or a handler in a worker pool."""
 
     needs: Needs
     right: Right
-    """What an account must have for it, where accounts are on."""
-    decode: Callable[[bytes], Any] | None = None  # Any: each decoder has a header type of its own
+    """The right that an account needs, if accounts are enabled."""
+    decode: Callable[[bytes], Any] | None = None  # Any: each decoder has its own header type
     hot: Callable[[Any, ReplyTo], bytes | None] | None = None
     take: Callable[[ReplyTo, Sequence[bytes], int], int] | None = None
-    """Serves as many of the frames from a number on as it can at once, and returns how many. If it raises,
-    it has served none, and the rest of the read is served one by one."""
+    """Serves as many frames as it can in one batch, starting at the given index, and returns their number.
+
+    If it raises, it has served none, and the rest of the read is served one by one.
+    """
     slow: Slow | None = None
     pool: WorkerPool | None = None
     detach: Callable[[Any], Slow | None] | None = None  # Any: the request that the handler would get
-    """Returns another handler for a request that may wait for other replica groups, to be run in a task of its own."""
+    """Returns another handler, to run in its own task, for a request that may wait for other replica groups."""
     at_once: Callable[[Sequence[Request]], Sequence[Request]] | None = None
-    """Gets this route's requests of one read together, after the others. Serves those that have nothing to wait for,
-    and returns the rest for the pool."""
+    """Receives all of this route's requests from one read, after the other requests.
+
+    It serves those that need not wait, and returns the rest for the pool.
+    """
 
 
 @dataclass(frozen=True)
@@ -99,7 +103,7 @@ def hot_route(*codes: int, decoder: Decoder, needs: Needs, right: Right) -> Hand
 def make_routes(
     components: Iterable[Component], pools: WorkerPools, access: Access, admin_allow: Sequence[str]
 ) -> dict[int, RequestRoute]:
-    """The routes that these components declare, by request code."""
+    """Return the routes that these components declare, by request code."""
     routes: dict[int, RequestRoute] = {}
     for declared, handler in marked(components, Handles):
         if declared.decoder is not None:
@@ -114,7 +118,7 @@ def make_routes(
 
 
 def _local_only(handler: Slow, access: Access, allowed: Sequence[str]) -> Slow:
-    """For a forwarded request, the addresses are those of the client's connection."""
+    """Restrict a handler to local and allowed addresses. A forwarded request has those of its client's connection."""
 
     async def serve(request: Request) -> bytes | None:
         name = code_name(request.command.code)

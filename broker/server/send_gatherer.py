@@ -1,8 +1,8 @@
-"""Gathers the plain sends that many connections bring in one pass of the scheduler, and admits them as one run.
+"""Gathers the plain sends that arrive on many connections in one scheduler pass, and admits them as one run.
 
-Admitting a run costs about as much for one send as for ten, and a client with one send in flight never brings more than
-one. Gathered sends wait for the next pass, or until their connection brings something else, so a connection's requests
-keep their order. The wait costs a pass, so gathering pauses when it finds no second connection.
+Admitting a run costs about as much for one send as for ten, and a client with one send in flight never delivers more
+than one per read. Gathered sends wait for the next pass, or until another request arrives on their connection, so a
+connection's requests keep their order. The wait costs a pass, so gathering pauses when it finds no second connection.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ __all__ = ["SendGatherer"]
 log = logging.getLogger(__name__)
 
 FRAMES_MAX: Final = 8
-"""A read with more frames is a run by itself."""
+"""A read with more frames than this is admitted as its own run."""
 PAUSE_READS: Final = 16
 
 
 class SendGatherer:
     def __init__(self, plain: PlainSends, gate: Gate, route: Callable[[ReplyTo, Sequence[bytes]], None]) -> None:
-        """`route` serves frames in the ordinary way; it gets the sends that a run does not take."""
+        """`route` serves frames in the ordinary way. It receives the sends that a run does not accept."""
         self._plain = plain
         self._gate = gate
         self._route = route
@@ -40,7 +40,10 @@ class SendGatherer:
         self._pause = 0
 
     def offer(self, reply: ReplyTo, frames: Sequence[bytes], tasks: trio.Nursery | None) -> bool:
-        """Take the frames of one read. False: the caller serves them, and no earlier send of `reply` is waiting."""
+        """Gather the frames of one read, or return False for the caller to serve them.
+
+        After False, no earlier send of `reply` is still waiting.
+        """
         if isinstance(reply, Connection):
             previous, self._previous = self._previous, reply.id
             if self._pause:

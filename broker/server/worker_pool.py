@@ -1,8 +1,8 @@
-"""A worker pool: a bounded queue with a few workers, for requests that may wait.
+"""Worker pools: bounded queues with a few workers each, for requests that may wait.
 
-Hot requests (send, pull, offset updates) never come here: they are answered in the pass that reads them. Everything
-else shares a few small pools, so that a slow query neither holds up heartbeats nor makes a task per request. The
-queue is bounded in requests and in bytes; a full pool answers SYSTEM_BUSY at once, and says which limit is reached.
+Hot requests (send, pull, offset updates) are served in the scheduler pass that reads them. All others share a few small
+pools, so that a slow query neither delays heartbeats nor needs its own task. Each queue is limited in requests and in
+bytes. A full pool responds with SYSTEM_BUSY immediately, and names the limit that was reached.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ log = logging.getLogger(__name__)
 MIB = 1 << 20
 
 Work = Callable[[], Awaitable[None]]
-"""Serves one request to its end, answer included."""
+"""Serves one request, including sending its response."""
 
 
 class WorkerPool(Component):
-    """`workers` tasks over one queue of at most `requests_max` requests and `bytes_max` bytes."""
+    """`workers` tasks that share a queue of at most `requests_max` requests and `bytes_max` bytes."""
 
     def __init__(self, name: str, *, workers: int, requests_max: int, bytes_max: int) -> None:
         self.name = name
@@ -46,12 +46,12 @@ class WorkerPool(Component):
 
     @property
     def full(self) -> str:
-        """What to say to a request that was not taken."""
+        """The remark for a request that was rejected because the pool is full."""
         most = f"{self._requests_max:,} requests" if self.queued >= self._requests_max else f"{self._bytes_max:,} bytes"
-        return f"[OVERLOAD]{most} wait already, the limit of the {self.name} pool: try again in a second"
+        return f"[OVERLOAD]the {self.name} pool has reached its limit of {most}: try again in a second"
 
     def offer(self, work: Work, size: int) -> bool:
-        """Queue the work of a request of `size` bytes; False when the pool is full."""
+        """Queue the work for a request of `size` bytes. Return False if the pool is full."""
         if self.queued >= self._requests_max or self._bytes + size > self._bytes_max:
             self.refused += 1
             return False
@@ -61,7 +61,7 @@ class WorkerPool(Component):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Work until cancelled."""
+        """Run the workers until cancelled."""
         async with trio.open_nursery() as nursery:
             for _ in range(self._workers):
                 nursery.start_soon(self._work)
@@ -75,25 +75,25 @@ class WorkerPool(Component):
             try:
                 await work()
             except Exception:
-                # The top of a task: one request must not end the pool for all others.
+                # One failed request must not stop the pool.
                 log.exception("request failed", extra={"pool": self.name})
             del work  # an idle worker must not keep its last request
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerPools:
-    """The pools for requests that may wait. Workers are tasks, not threads: they bound how much waits at once."""
+    """The pools for requests that may wait. Workers are tasks, not threads, and only limit concurrency."""
 
     client: WorkerPool
     """Heartbeats, offsets, locks, send-back."""
     query: WorkerPool
     disk: WorkerPool
-    """Pulls of what is not in the cache."""
+    """Pulls that miss the cache."""
     admin: WorkerPool
     relay: WorkerPool
-    """What waits for a client's answer: replies."""
+    """Requests that wait for a client's response, such as replies."""
     remote: WorkerPool
-    """Reads of messages that other replica groups store. Apart, so that two groups never wait for each other."""
+    """Reads of messages that other replica groups store. A separate pool keeps two groups from deadlocking."""
 
     @classmethod
     def of(cls, requests_max: int) -> WorkerPools:

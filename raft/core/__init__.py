@@ -1,6 +1,6 @@
-"""The sans-I/O consensus core. Imports nothing of the rest of this repository, and no Trio.
+"""The sans-I/O consensus core. It imports neither Trio nor anything else from this repository.
 
-Start reading at `raft.py` (the state machine), then `messages.py` and `types.py` (what goes in and out).
+Start with `raft.py` (the state machine), then read `messages.py` and `types.py` (its inputs and outputs).
 """
 
 from raft.core.messages import (

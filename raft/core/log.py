@@ -1,15 +1,16 @@
-"""The core's view of the log: what is on disk (the `LogView`), then the entries whose write has not finished.
+"""The core's view of the log: the entries on disk (the `LogView`), followed by those whose write is pending.
 
-`durable` divides the two. Up to it the view answers, above it the list of pending entries does, and the view is not
-even looked at: it may still show a tail that a queued truncation removes, or one that a later batch will bring back.
-The three movements:
+`durable` is the boundary. Lookups up to it use the view, and lookups above it use only the pending entries, because the
+view may still show a tail that a queued truncation removes or that a later batch restores. Three operations change the
+log:
 
-- `append` adds to the end and checks the chain: index, header CRC of the entry before, byte position, terms that never
-  fall (S15: a position is a function of the log's prefix);
-- `truncate_after` lowers `durable` at once, long before the disk follows;
-- `written` raises it, to what the write queue says (see `writes.py` for the ABA race this avoids).
+- `append` adds entries and validates the chain: index, previous header CRC, byte position, and non-decreasing terms
+  (invariant S15: a position is a function of the log's prefix).
+- `truncate_after` lowers `durable` immediately, before the disk is truncated.
+- `written` raises `durable` to the index that the write queue reports (`writes.py` describes the ABA race that this
+  avoids).
 
-Every id is computed from the log as it is now, so no cached term of a durable index can outlive a truncation.
+Every id is computed from the current log, so no cached term of a durable index can survive a truncation.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = ["RaftLog", "check_chain"]
 
 
 def check_chain(prev: EntryIdLike, entries: Sequence[EntryLike]) -> None:
-    """Raise InvariantBroken (S15) unless the entries follow `prev` and each other exactly."""
+    """Raise InvariantBroken (S15) unless the entries form an unbroken chain after `prev`."""
     for entry in entries:
         if entry.index != prev.index + 1 or entry.prev_crc != prev.crc or entry.position != prev.end:
             raise InvariantBroken(
@@ -36,7 +37,7 @@ def check_chain(prev: EntryIdLike, entries: Sequence[EntryLike]) -> None:
 
 
 class RaftLog:
-    """The log as this replica sees it. `last` is its end, durable or not."""
+    """This replica's log. `last` is its last entry, durable or not."""
 
     __slots__ = ("_pending", "durable", "last", "view")
 
@@ -44,7 +45,7 @@ class RaftLog:
         self.view = view
         self.last: EntryId = EntryId.of(view.last)
         self.durable: int = self.last.index
-        """The newest index that is known to be on stable storage together with all before it."""
+        """The highest index up to which all entries are known to be on stable storage."""
         self._pending: list[EntryLike] = []
 
     @property
@@ -52,7 +53,7 @@ class RaftLog:
         return self.view.first_index
 
     def entry_id(self, index: int) -> EntryId | None:
-        """Id of an entry; None outside [first_index - 1, last.index]."""
+        """Return the id of an entry, or None if `index` is outside [first_index - 1, last.index]."""
         if index >= self.last.index:
             return self.last if index == self.last.index else None
         if index > self.durable:
@@ -63,16 +64,16 @@ class RaftLog:
         return None if found is None else EntryId.of(found)
 
     def term_at(self, index: int) -> int | None:
-        """Term of an entry; None where `entry_id` is None."""
+        """Return the term of an entry, or None if `entry_id` returns None."""
         found = self.entry_id(index)
         return None if found is None else found.term
 
     def last_index_at_most(self, index: int, term: int) -> int:
-        """The largest own index <= `index` whose term is <= `term`: where two logs can still agree, without I/O."""
+        """Return the largest index <= `index` with a term <= `term`, the last possible match of two logs. No I/O."""
         index = min(index, self.last.index)
         pending = self._pending
         low, high = 0, max(0, index - self.durable)
-        while low < high:  # how many of the pending ones have a term that is small enough
+        while low < high:  # count the pending entries with a term <= `term`
             middle = (low + high) // 2
             if pending[middle].term <= term:
                 low = middle + 1
@@ -83,7 +84,7 @@ class RaftLog:
         return min(index, self.durable, self.view.last_index_at_most(term))
 
     def pending(self, first: int, last: int) -> list[EntryLike]:
-        """The entries of [first, last] whose write has not finished: a suffix of the range."""
+        """Return the entries of [first, last] whose write is pending. They are a suffix of the range."""
         start = max(first, self.durable + 1)
         return self._pending[start - self.durable - 1 : max(0, last - self.durable)]
 
@@ -93,11 +94,11 @@ class RaftLog:
         self.last = EntryId.of(entries[-1])
 
     def truncate_after(self, index: int) -> EntryId:
-        """Forget everything after `index`; returns its id, onto which the disk has to be cut."""
+        """Discard the entries after `index`, and return the id of the entry to which storage must be truncated."""
         kept = self.entry_id(index)
         if kept is None:
             raise InvariantBroken(
-                "S10", f"cannot cut after {index}: the log holds {self.first_index}..{self.last.index}"
+                "S10", f"cannot truncate after index {index}: the log contains {self.first_index}..{self.last.index}"
             )
         if index < self.durable:
             self.durable = index
@@ -108,22 +109,22 @@ class RaftLog:
         return kept
 
     def written(self, index: int) -> None:
-        """Everything up to `index` is on disk, and no queued batch will change it."""
+        """Record that all entries up to `index` are on disk, and that no queued batch will change them."""
         if index <= self.durable:
             return
         entry = self.entry_id(index)
         shown = self.view.entry_id(index)
         if entry is None or shown is None or shown.crc != entry.crc or shown.term != entry.term:
-            raise InvariantBroken("S11", f"entry {index} was reported written, but the log on disk does not show it")
+            raise InvariantBroken("S11", f"entry {index} was reported as written, but is not in the log on disk")
         del self._pending[: index - self.durable]
         self.durable = index
 
     def fit(self, before: EntryId, max_bytes: int) -> EntryId:
-        """Id of the last entry of a run that follows `before` and takes at most `max_bytes`, or has one entry."""
+        """Return the last id of the longest run after `before` that fits in `max_bytes`, with at least one entry."""
         limit = before.end + max_bytes
         if self.last.end <= limit:
             return self.last
-        low, high = before.index + 1, self.last.index  # the answer lies in [low, high)
+        low, high = before.index + 1, self.last.index  # the result is in [low, high)
         while high - low > 1:
             middle = (low + high) // 2
             found = self.entry_id(middle)
@@ -132,5 +133,5 @@ class RaftLog:
             else:
                 high = middle
         end = self.entry_id(low)
-        assert end is not None, "between first and last"
+        assert end is not None, "the index is between first and last"
         return end

@@ -1,17 +1,18 @@
-"""Messages between the replicas of one group, and `Ready`: everything that the core asks its driver to do.
+"""Messages between the replicas of a group, and `Ready`, the core's output to its driver.
 
-Every message has `term`, `sender` and `to`. Cluster, group and lineage are the transport's business: it refuses frames
-that do not match before they get here. Two lanes: everything except `AppendRequest` is small and goes ahead of bulk
-data (`is_bulk`); requests to one peer must stay in order for speed, never for safety. Any message may be lost,
-doubled, delayed or reordered.
+Every message has `term`, `sender` and `to`. The transport checks cluster, group and lineage, and drops mismatched
+frames before they reach the core. There are two priorities: all messages except `AppendRequest` are small, and are sent
+ahead of bulk data (`is_bulk`). Requests to one peer should stay in order for performance, but safety never depends on
+it. Any message may be lost, duplicated, delayed or reordered.
 
-Heartbeats (`Heartbeat`) of many groups between two nodes travel in one frame: the driver collects those that one tick
-of all its cores put out for a node, writes (group, term, commit, round, echo) of each, and hands them to the cores over
-there one by one; the `HeartbeatReply`s go back alike. A core sends heartbeats to all its peers in the same tick, so a
-driver that ticks all cores together gets one frame per node and interval.
+Heartbeats of all groups between two nodes are coalesced. The driver collects those that one tick of all its cores
+produces for a node, and sends (group, term, commit, round, echo) of each in one frame. The receiver passes them to its
+cores one by one, and the `HeartbeatReply` messages return in the same way. A core sends heartbeats to all its peers in
+the same tick, so a driver that ticks all cores together sends one frame per node and interval.
 
-The driver calls `RaftCore.ready()` once after a turn of `step`/`tick`/`propose`/`append_done` calls and carries out the
-result; taking it clears it. There is no `advance`: each write reports itself through `append_done`.
+The driver calls `RaftCore.ready()` once after each turn of `step`, `tick`, `propose` and `append_done` calls, and
+carries out the result. The call clears the pending output. Unlike in etcd there is no `advance`: each completed write
+is reported through `append_done`.
 """
 
 from __future__ import annotations
@@ -44,43 +45,46 @@ __all__ = [
 
 
 class VoteRequest(Struct, frozen=True, gc=False):
-    """Ask for a vote, or with `pre` whether one would be given (no state changes on either side)."""
+    """RequestVote, or PreVote if `pre` is set. A pre-vote changes no persistent state on either side."""
 
     term: int
-    """The term to be elected in: for a pre-vote the sender's term + 1."""
+    """The term of the election. For a pre-vote, the sender's term + 1."""
     sender: NodeId
     to: NodeId
     last: EntryId
-    """End of the sender's log, durable when a real request leaves."""
+    """The sender's last entry. It is durable before a real vote request is sent."""
     nonce: int
-    """Random per round; the answer echoes it, so no answer reaches another round or another life of the sender."""
+    """Random for each round and echoed in the reply, so that no reply counts in another round or incarnation."""
     pre: bool
     transfer: bool = False
-    """The leader asked for this election: stickiness does not apply."""
+    """Whether the leader requested this election, which overrides leader stickiness."""
     resumes: bool = False
-    """Not Raft's (`Rules.resumes`): of the term of its last entry nothing counts that the sender's log lacks."""
+    """Whether the sender has every acknowledged or committed entry of its last entry's term.
+
+    This is an extension to Raft (`Rules.resumes`).
+    """
 
 
 class VoteReply(Struct, frozen=True, gc=False):
-    """A grant (durable before it leaves, unless `pre`) or a refusal."""
+    """A granted or rejected vote. A granted vote is durable before it is sent, unless `pre` is set."""
 
     term: int
-    """The term of the answering replica, after the request."""
+    """The voter's term after it processed the request."""
     sender: NodeId
     to: NodeId
     nonce: int
     pre: bool
     granted: bool
     sticky: bool = False
-    """Refused only because a leader was heard from: worth asking again soon."""
+    """Whether the vote was rejected while leader stickiness applied, so that a retry may soon succeed."""
 
 
 class AppendRequest(Struct, frozen=True, gc=False):
-    """The leader's entries (prev.index, last.index], possibly none.
+    """AppendEntries for the range (prev.index, last.index], which may be empty.
 
-    On the way out `entries` is empty: the driver fills in the range, what is not yet durable from `RaftCore.pending`,
-    the rest from the log's cache or disk. If what it read does not end in `last` (index, term, crc), leadership was
-    lost meanwhile: it drops the request, as if lost on the network.
+    The core emits it with empty `entries`. The driver fills in the range: from `RaftCore.pending` for entries that are
+    not durable yet, and from the log's cache or disk for the rest. If the entries read do not end with `last` (index,
+    term and CRC), leadership was lost in the meantime, and the driver drops the request as if the network had lost it.
     """
 
     term: int
@@ -88,45 +92,45 @@ class AppendRequest(Struct, frozen=True, gc=False):
     to: NodeId
     prev: EntryId
     last: EntryId
-    """The last entry of the range; equal to `prev` when the request is empty."""
+    """The last entry of the range. Equal to `prev` if the request is empty."""
     commit: int
     echo: int
-    """The newest incarnation of the receiver that the leader knows of (0: none yet)."""
+    """The receiver's latest incarnation that the leader has seen, or 0 if none."""
     entries: Sequence[EntryLike] = ()
 
 
 class AppendReply(Struct, frozen=True, gc=False):
-    """To an append: the verified, durable prefix; or a rejection with a hint where to look next."""
+    """The reply to an `AppendRequest`: either the verified, durable prefix, or a rejection with a hint."""
 
     term: int
     sender: NodeId
     to: NodeId
     match: int
-    """Accepted: everything up to here equals the leader's log and is durable. Rejected: 0."""
+    """Index up to which the log matches the leader's and is durable, or 0 in a rejection."""
     rejected: int
-    """Rejected: the `prev.index` that did not match. Accepted: -1."""
+    """The `prev.index` that did not match, or -1 if the request was accepted."""
     hint_index: int
-    """Rejected: the largest own index <= prev.index whose term is <= prev.term ..."""
+    """In a rejection, the sender's largest index <= prev.index whose term is <= prev.term."""
     hint_term: int
-    """... and its term."""
+    """In a rejection, the term of the entry at `hint_index`."""
     first_index: int
     """The oldest entry that the sender still stores."""
     health: Health
-    """Not OK: `match` steers the flow only, it is not an acknowledgement and counts for nothing."""
+    """The sender's health. Unless it is OK or FULL, `match` is used only for flow control and not for commitment."""
     incarnation: int
-    """`HardState.starts` of the sender: what an earlier life of it said is ignored."""
+    """The sender's `HardState.starts`. The leader ignores replies from earlier incarnations."""
 
 
 class Heartbeat(Struct, frozen=True, gc=False):
-    """A leader's heartbeat. It never waits for a disk or for bulk data."""
+    """A leader's heartbeat. It never waits for a disk write or for bulk data."""
 
     term: int
     sender: NodeId
     to: NodeId
     commit: int
-    """Capped at what this peer is known to hold."""
+    """The leader's commit index, capped at the receiver's match index."""
     round: int
-    """Grows with each round of beats in a term; answers to it confirm leadership for reads."""
+    """Increases with each round of heartbeats in a term. Replies echo it, which confirms leadership for reads."""
     echo: int
 
 
@@ -140,7 +144,7 @@ class HeartbeatReply(Struct, frozen=True, gc=False):
 
 
 class CampaignNow(Struct, frozen=True, gc=False):
-    """Transfer: the leader asks this caught-up voter to campaign at once, without pre-vote."""
+    """TimeoutNow: in a leadership transfer, makes an up-to-date voter campaign immediately, without PreVote."""
 
     term: int
     sender: NodeId
@@ -151,71 +155,73 @@ Message: TypeAlias = VoteRequest | VoteReply | AppendRequest | AppendReply | Hea
 
 
 def is_bulk(message: Message) -> bool:
-    """Whether it belongs to the data lane; all others go ahead of it."""
+    """Return whether the message is bulk data. All other messages are sent ahead of it."""
     return type(message) is AppendRequest
 
 
 @dataclass(slots=True)
 class AppendBatch:
-    """One storage write, processed strictly in order of `seq`.
+    """One storage write. Batches are processed strictly in order of `seq`.
 
-    The writer does, each step durable before the next: hard state, truncation, entries. It may join several batches
-    into one write and one sync as long as the order of hard states and truncations holds, and then reports the last
-    `seq`. A batch without any of the three is a place in the queue: nothing to write, but it is reported in its turn.
+    The writer saves the hard state, then truncates, then appends the entries, and makes each step durable before the
+    next. It may merge several batches into one write and one fsync, provided that hard states and truncations keep
+    their order, and then reports the last `seq`. A batch with none of the three writes nothing, but is still reported
+    in order.
 
-    `release` are the messages that become true with this write. They are listed for reading: the **core** keeps them
-    and puts them into the next `Ready.send` when `append_done(seq)` comes. The driver must not send them itself.
+    `release` lists the messages that wait for this write, for inspection only. The driver must not send them: the
+    **core** adds them to the next `Ready.send` after `append_done(seq)`.
     """
 
     seq: int
     """Increases by one within an incarnation."""
     hard_state: HardState | None = None
     truncate_to: EntryId | None = None
-    """Cut, durably, everything after this entry before writing."""
+    """If set, durably truncate the log after this entry before appending."""
     entries: list[EntryLike] = field(default_factory=list)
     release: list[Message] = field(default_factory=list)
 
     @property
     def sync(self) -> bool:
-        """Whether anything has to be on disk before `append_done`."""
+        """Whether the batch has anything to make durable before `append_done`."""
         return bool(self.entries) or self.hard_state is not None or self.truncate_to is not None
 
 
 @dataclass(frozen=True, slots=True)
 class RoleChange:
-    """Role, term or known leader changed. A leader is not *ready* yet: see `Status.noop_index`."""
+    """A change of role, term or known leader. A new leader is not *ready* yet (see `Status.noop_index`)."""
 
     role: Role
     term: int
     leader: NodeId
     noop_index: int
-    """Leader: the index of its no-op (a filler may stand before it); else 0."""
+    """Index of the leader's no-op entry, which a filler may precede. 0 in other roles."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadGrant:
-    """A barrier's end. With an index: reads see everything acknowledged before once that index is dispatched."""
+    """The result of a read barrier. Once `index` is dispatched, reads see all previously acknowledged writes."""
 
     token: int
     index: int | None
-    """None: leadership was lost, ask again elsewhere."""
+    """The read index, or None if leadership was lost and the read must be retried on another replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class InstallNeeded:
-    """A peer needs entries that this leader no longer has: segments must be shipped to it.
+    """A request to send segments to a peer that needs entries which this leader has deleted.
 
-    Said when it is found out, and again with every answered beat while it lasts: whoever ships ignores what it is at.
+    It is emitted on detection, and again after every heartbeat reply until the peer has caught up. The driver ignores
+    duplicates for an installation that is in progress.
     """
 
     peer: NodeId
     next: int
-    """The first index that the peer lacks, as far as known."""
+    """The first index that the peer is believed to lack."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransferEnd:
-    """A transfer of leadership ended. After an abort proposals are taken again."""
+    """The result of a leadership transfer. After an aborted transfer, the leader accepts proposals again."""
 
     target: NodeId
     done: bool
@@ -223,26 +229,28 @@ class TransferEnd:
 
 
 class Ready(Struct):
-    """Everything to do after one turn."""
+    """The work that the driver must carry out after one turn."""
 
     send: Sequence[Message] = ()
-    """May leave now. `AppendRequest`s have yet to be filled with their entries."""
+    """Messages that may be sent immediately. The driver must fill in the entries of each `AppendRequest`."""
     appends: Sequence[AppendBatch] = ()
     committed: tuple[int, int] | None = None
-    """(first, last) newly known committed, inclusive. May run ahead of what is durable here."""
+    """The inclusive range (first, last) of newly committed entries. They may not be durable locally yet."""
     role: RoleChange | None = None
     reads: Sequence[ReadGrant] = ()
     installs: Sequence[InstallNeeded] = ()
     transfer: TransferEnd | None = None
     acknowledged: int = 0
-    """Entries up to here may now be answered "stored"; 0: no news."""
+    """Highest index that may now be acknowledged to clients, or 0 if it is unchanged."""
     rewind: EntryId | None = None
-    """The leader's log leaves ours after this entry, below what is committed here: the host has to take the store back.
-    Said once; the core takes nothing more of that leader until it is started anew."""
+    """If set, the host must rewind the store to this entry, after which committed entries conflict with the leader's.
+
+    Reported once. The core accepts no more entries from that leader until it is restarted.
+    """
     parted: str = ""
-    """This log is of another history than the group's, and this shows it. Said once; the core takes part no more."""
+    """Evidence that this log has diverged from the group's history. Reported once; the core stops participating."""
     membership: tuple[int, Membership] | None = None
-    """The membership in force changed (appended or truncated away): (its index, itself)."""
+    """The new effective (index, membership), if an append or a truncation changed it."""
 
     def __bool__(self) -> bool:
         return bool(

@@ -1,11 +1,12 @@
-"""A leader's record of one follower: where the logs match, and which entries to send next.
+"""The leader's replication progress for one follower: where the logs match, and which entries to send next.
 
-PROBE: where the logs meet is unknown; one request at a time, `next` moves down by the peer's hints. REPLICATE:
-`match` is known, requests are pipelined inside a small window and `next` runs ahead. INSTALL: what comes next is no
-longer in the leader's log; segments are shipped by the driver until the peer's answers connect to that log again.
+- PROBE: the match index is unknown. One request is in flight at a time, and the peer's hints move `next` down.
+- REPLICATE: `match` is known. Requests are pipelined within a small window, and `next` advances optimistically.
+- INSTALL: the next entry is no longer in the leader's log. The driver sends segments until the peer's replies connect
+  to that log again.
 
-`match < next` always, and `match` only rises, from positive acknowledgements of this term (S22). The one exception is a
-peer that came back having lost bytes: that is a new replica as far as counting goes, and starts at 0.
+`match < next` always holds, and `match` only increases, through acknowledgements in the current term (invariant S22).
+The one exception is a peer that returns after losing data. It is counted like a new replica, starting at 0.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _TAKING = (Health.OK, Health.SUSPECT)
 
 
 class Progress:
-    """One peer, as seen by the leader of one term."""
+    """The state of one peer, as tracked by the leader of one term."""
 
     __slots__ = (
         "catch_up_from_ms",
@@ -55,37 +56,37 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.in_flight: deque[tuple[int, int]] = deque()
-        """(last index, bytes) of requests without an answer, oldest first."""
+        """(last index, bytes) of each unacknowledged request, oldest first."""
         self.in_flight_bytes = 0
         self.paused = False
-        """A probe is under way, ..."""
+        """Whether probing is paused, normally because a probe is in flight."""
         self.paused_round = 0
-        """... sent after this round of beats: an answer to a later one says that it went lost."""
+        """The last heartbeat round before that probe. A reply to a later round means that the probe was lost."""
         self.responded = True
-        """An acknowledgement came since the last answer to a beat: the flow is alive."""
+        """Whether an acknowledgement has arrived since the last heartbeat reply, so replication is not stalled."""
         self.heard_ms = now_ms
         self.health = Health.OK
         self.incarnation = 0
         self.first_index = 1
         self.denials = 0
-        """Rejections, without an acceptance between, of what it had acknowledged itself."""
+        """Number of consecutive rejections of entries that the peer had acknowledged."""
         self.losses = 0
-        """How often it turned out to lack what it had acknowledged, without saying so: its storage lies."""
+        """Number of times that the peer silently lost acknowledged entries, which means its storage is unreliable."""
         self.round = 0
-        """The newest round of beats that it has answered."""
+        """The latest heartbeat round to which the peer has responded."""
         self.steady_from_ms = -1
-        """Since when it has been healthy and caught up; -1: it is not."""
+        """Time since which the peer has been healthy and caught up, or -1 if it is not."""
         self.steady_to = 0
         self.catch_up_to = 0
-        """A learner's current round: the end of our log when the round began, ..."""
+        """The target of a learner's current catch-up round: the leader's last index when the round started."""
         self.catch_up_from_ms = now_ms
-        """... when that was, ..."""
+        """Start time of the current catch-up round."""
         self.catch_up_ok = False
-        """... and whether the round before took less than one election timeout."""
+        """Whether the previous catch-up round completed within one election timeout."""
 
     @property
     def counted(self) -> int:
-        """The index up to which it counts for commitment."""
+        """The index up to which this peer counts towards commitment."""
         return self.match if self.health in _COUNTED else 0
 
     @property
@@ -111,13 +112,13 @@ class Progress:
         self._forget_flights()
 
     def lost_bytes(self, next_index: int) -> None:
-        """It returned without something that it may have acknowledged: nothing it ever said counts."""
+        """Discard all progress, because the peer may have lost entries that it acknowledged."""
         self.match = 0
         self.denials = 0
         self.probe(next_index)
 
     def sent(self, last: int, size: int, heartbeat_round: int) -> None:
-        """A request that ends in `last` is on its way, sent after this round of beats."""
+        """Record a request that ends at index `last` and was sent after the given heartbeat round."""
         if self.state == PeerState.PROBE:
             self.paused = True
             self.paused_round = heartbeat_round
@@ -127,13 +128,13 @@ class Progress:
         self.next = last + 1
 
     def capacity(self, requests: int, window_bytes: int) -> int:
-        """Bytes that may be sent now; 0 when the window is full."""
+        """Return the number of bytes that may be sent now, or 0 if the window is full."""
         if len(self.in_flight) >= requests:
             return 0
         return max(0, window_bytes - self.in_flight_bytes)
 
     def accepted(self, match: int) -> bool:
-        """Take an acknowledgement; True if it told anything new."""
+        """Process an acknowledgement, and return whether it advanced `match`."""
         self.denials = 0
         while self.in_flight and self.in_flight[0][0] <= match:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
@@ -145,7 +146,7 @@ class Progress:
         return True
 
     def is_stale_rejection(self, rejected: int) -> bool:
-        """Whether a rejection answers something older than what we know by now."""
+        """Return whether a rejection belongs to a request that newer information has superseded."""
         if self.state == PeerState.PROBE:
             return rejected != self.next - 1
         if self.state == PeerState.REPLICATE:
@@ -153,9 +154,11 @@ class Progress:
         return False
 
     def check(self, last: int) -> None:
-        """S22, after each step that moved it."""
+        """Check invariant S22. Called after each change of `match` or `next`."""
         if not self.match < self.next <= last + 1:
-            raise InvariantBroken("S22", f"peer {self.id}: match {self.match}, next {self.next}, our last {last}")
+            raise InvariantBroken(
+                "S22", f"peer {self.id}: match {self.match}, next {self.next}, leader's last index {last}"
+            )
 
     def _forget_flights(self) -> None:
         self.in_flight.clear()

@@ -1,56 +1,64 @@
-"""The consensus core: one replica's share of one group, as a pure state machine.
+"""The Raft state machine of one replica of one group, without I/O.
 
-In: messages, ticks, proposals, finished writes, faults. Out: one `Ready` per pass. The driver's loop is
+The inputs are messages, ticks, proposals, completed writes and storage faults. The output is one `Ready` per turn. The
+driver's loop is
 
-    drain the inbox -> step / propose / append_done for each thing in it -> tick if it is time -> ready() -> route it
+    drain the inbox -> step / propose / append_done for each item -> tick if one is due -> ready() -> route it
 
-with no `await` between draining and routing. Messages in `Ready.send` may leave at once, also before the writes of the
-same `Ready` are done: a message that may not leave before a write rides on that write (`writes.py`). Keep the messages
-of two Readies to one peer in order; nothing depends on it but speed.
+with no `await` between draining and routing. Messages in `Ready.send` may be sent immediately, even before the writes
+of the same `Ready` complete, because a message that depends on a write is held back until that write is durable
+(`writes.py`). The driver should keep the messages to one peer in order across turns, but only performance depends on
+it.
 
-An `InvariantBroken` that comes out of a method ends this core: the group stops on this replica and is reopened from
-disk, never continued from memory.
+S1 to S22 are the safety invariants listed in `docs/simulation.md`. An `InvariantBroken` from any method is fatal for
+this core: the group stops on this replica and is reopened from disk, never resumed from memory.
 
-Time is logical: `_advance` adds what the driver's clock moved, but two ticks at most in one step, so a replica that was
-stalled (and drains its sockets before it ticks) does not take its own pause for the death of the leader.
+Time is logical. `_advance` follows the driver's clock, but by at most two ticks per call. So a replica that was stalled
+(and drains its sockets before it ticks) does not mistake its own pause for a leader failure. Below, E is the minimum
+election timeout and H is the heartbeat interval.
 
-**Election** (Raft thesis 3.4, 4.2.3, 9.6): PreVote, votes, and what keeps elections rare.
+**Leader election** (Raft thesis 3.4, 4.2.3, 9.6).
 
-- PreVote (L1): ask at term + 1 without changing anything; only a quorum of pre-grants starts a real election.
-- Stickiness (L3): a voter that heard a leader within E refuses; a transfer overrides. A pre-vote refused for this
-  reason is asked again after H/2.
-- A replica with a long apply backlog delays its campaign by one election timeout, unless its log is newer.
-- Of two pre-candidates that meet, one gives way: see `_yields_to`.
-- A candidate persists its term and own vote first: the requests ride on that write, with the durable end of its log,
-  and its own vote counts when the write is done. A random nonce per round keeps late answers away from other rounds
-  and lives.
-- A grant leaves when the vote is durable. The vote stays until the term changes, whatever happens to the role.
-- Learners, and replicas that may have been promoted without knowing it, grant votes (L11). Rank never refuses one.
+- PreVote: a replica first requests pre-votes for term + 1, which changes no state. Only a quorum of granted pre-votes
+  starts a real election.
+- Leader stickiness: a voter that received a message from a leader within the last E rejects votes and pre-votes, except
+  in a leadership transfer. A pre-vote that is rejected for this reason is retried after H/2.
+- A replica with a long apply backlog delays its campaign by one election timeout, unless its log is more up to date.
+- When the requests of two pre-candidates cross, one of them withdraws (`_yields_to`).
+- A candidate persists its term and its own vote first. Its vote requests wait for that write, so the last entry that
+  they name is durable, and its own vote counts only once the write completes. A random nonce per round keeps a late
+  response from counting in another round or incarnation.
+- A vote is sent only when it is durable. It is kept until the term changes, regardless of role changes.
+- Learners grant votes, because a learner may have been promoted by an entry that it has not received yet. Rank is never
+  a reason to reject a vote.
 
-**Following** (3.5, with the lessons of others' bugs): an append request is judged in exactly this order.
+**Followers** (thesis 3.5, with precautions against known bugs of other implementations). An append request is processed
+in exactly this order:
 
-1. Term; reset the election timer on receipt, before any disk work.
-2. What is committed here must be what the leader has there. One place proves it, since equal CRCs mean equal prefixes:
-   the last one that the request and our committed log share. If it differs, the group went on without entries that were
-   committed here, and this log is of another history: take nothing, say nothing, never vote again (`_part`).
-   If it agrees and `prev` lies below `commit`: acknowledge what is proven and touch nothing.
-3. The term at `prev` differs: reject with the largest own (index, term) that could still agree.
-4. Terms agree but the header CRC does not: as another history. Never truncate.
-5. Skip what is there with the same term; truncate only at the first *differing* term; append the rest. An empty request
-   never truncates; one that lies wholly inside the log is acknowledged as the old duplicate that it is.
-6. commit = min(leader's commit, last index verified by this request).
+1. Check the term, and reset the election timer on receipt, before any disk I/O.
+2. Check that the entries committed here match the leader's. Equal CRCs imply equal prefixes, so one comparison is
+   enough, at the last index that the request and the local committed log share. If they differ, the group continued
+   without entries that were committed here, and this log has diverged: accept no entries, send no reply, and never vote
+   again (`_part`). If they match and `prev` is below `commit`, acknowledge what is verified and change nothing.
+3. If the term at `prev` differs, reject the request. The hint is the largest local (index, term) that could still
+   match.
+4. If the terms match but the header CRCs differ, treat the log as diverged. Never truncate.
+5. Skip the entries that exist with the same term, truncate only at the first *conflicting* term, and append the rest.
+   An empty request never truncates. A request that lies entirely within the log is a stale duplicate and is just
+   acknowledged.
+6. Set commit = min(leader's commit, last index verified by this request).
 
-All answers wait for the writes before them: an acknowledgement says "durable", and a rejection may depend on state
-that is not on disk yet. Answers to heartbeats do not wait: they promise nothing.
+Every append reply waits for the writes queued before it: an acknowledgement promises durability, and a rejection may
+depend on state that is not on disk yet. Heartbeat replies promise nothing, so they do not wait.
 
-**Leading**. Entries are committed only by counting those of the leader's own term; older ones follow implicitly (S8,
-figure 8 of the paper). The leader counts itself like any other replica, by what its own disk has finished, so an entry
-may commit on the followers' disks first, and a group of one commits only after its own sync.
+**Leaders**. A leader commits by counting replicas only for entries of its own term. Older entries commit indirectly
+(invariant S8, figure 8 of the Raft paper). The leader counts itself like any other replica, by its durable index. So an
+entry may commit on the followers' disks first, and a single-replica group commits only after its own fsync.
 
-Append requests name a range of the log, and the driver fills in the bytes; `progress.py` describes the pipeline of a
-follower. Heartbeats find whatever was lost: a follower that answers them and leaves requests unanswered gets an empty
-request at `next - 1`, which it accepts if everything arrived and rejects with a hint if not (L10). No timer per request
-exists.
+An append request names a range of the log, and the driver fills in the bytes. `progress.py` describes the flow control
+for each follower. Requests have no timers, because heartbeats detect lost ones: a follower that responds to heartbeats
+but not to its in-flight requests is sent an empty request at `next - 1`. It accepts that request if everything arrived,
+and otherwise rejects it with a hint. So replication resumes even if a whole window was lost.
 """
 
 from __future__ import annotations
@@ -113,20 +121,22 @@ __all__ = ["TRUST_TERMS", "RaftCore"]
 _DENIALS_MAX = 3
 _PROMISES = (VoteRequest, VoteReply, AppendReply)
 _HAND_OVER_PAUSE_MS = 60_000
-"""At most one hand-over because of a slow disk in this time: a cluster that is slow everywhere must not flap.
+"""Minimum time between transfers caused by a slow disk, so that leadership does not flap if all disks are slow.
 
-A write that hangs is another matter: whoever takes over has just written everything that this leader has.
+The limit does not apply to a hung write, because the target has just written every entry that this leader has.
 """
 TRUST_TERMS = 4096
-"""An order to trust a log skips so many terms: the entries of the history that begins with it are newer than any that
-it gives up, on whatever replica these return."""
+"""Number of terms to skip when an operator forces a suspect log to be trusted.
+
+Entries of the new history then have higher terms than all abandoned entries, whichever replica returns with those.
+"""
 
 
 class RaftCore:
-    """One replica's share of consensus. `now_ms` is any monotonic clock in milliseconds.
+    """The Raft state machine of one replica. `now_ms` arguments are readings of any monotonic clock, in milliseconds.
 
-    The driver may read what has no underscore at any time, and write `retired`, `behind` and `alone`. Everything runs
-    synchronously in one owner's hands; nothing is locked because nothing else can run.
+    The driver may read public attributes at any time, and may set `retired`, `behind` and `alone`. All methods are
+    synchronous and the core has a single owner, so it needs no locks.
     """
 
     def __init__(
@@ -147,7 +157,7 @@ class RaftCore:
         self.log = RaftLog(log)
         self.memberships = Memberships(recovered.memberships)
         self.plain = rules.plain(self.memberships)
-        """Nothing but Raft's own rules can be in force."""
+        """Whether the standard Raft rules apply until the membership changes (`Rules.plain`)."""
 
         hard = recovered.hard
         self.health = recovered.health
@@ -160,88 +170,90 @@ class RaftCore:
         self.commit = recovered.commit
         if not self.commit <= self.log.last.index:
             raise InvariantBroken(
-                "S10", f"recovered commit {self.commit} lies behind the log's end {self.log.last.index}"
+                "S10", f"recovered commit index {self.commit} is past the last index {self.log.last.index}"
             )
 
         self.role = Role.FOLLOWER if self._is_voter else Role.LEARNER
         self.leader: NodeId = NOBODY
         self.noop_index = 0
-        """Leader: the index of this term's no-op."""
+        """Index of this term's no-op entry. Leader only."""
         self.writes = WriteQueue()
 
-        # Time.
+        # Timers.
         self._now_ms = now_ms
         self._clock_ms = 0
         self._silent_since_ms: int | None = None
-        """The last contact with a leader that fell silent before its process was found gone."""
+        """Time of the last message from a leader that was already silent when its process was found dead."""
         self._contact_ms: int | None = None
-        """When the leader was last heard, for stickiness; None: not, or its link is known to be down."""
+        """Time of the last message from the leader, for leader stickiness. None if unknown or if its link is down."""
         self._deadline_ms = 0
-        """When this replica campaigns, unless it hears from a leader before."""
+        """Time at which this replica campaigns, unless a message from a leader arrives first."""
         self._rank_delay_ms = 0
         self._campaign_held = False
-        """Storage is stalled: no campaign until it recovers."""
+        """Whether campaigns are suspended until stalled storage recovers."""
         self.retired = False
-        """Set by the driver: a peer told of a later membership without this replica. It does not campaign any more."""
+        """Set by the driver when the latest known membership excludes this replica, which then stops campaigning."""
         self.behind = False
-        """Set by the driver: much of what is committed is not applied here yet. As leader it would keep everybody
-        waiting, so it lets others campaign first, for one election timeout."""
+        """Set by the driver while many committed entries are not applied yet.
+
+        As leader this replica would delay all clients, so it lets others campaign first, for one election timeout.
+        """
         self.alone = False
-        """Set by the driver: there is no other replica that could lead, so this one campaigns at the next tick."""
+        """Set by the driver if no other replica could lead. This replica then campaigns at the next tick."""
         self._no_space = False
-        """Storage is full: no entries are taken until it recovers."""
+        """Whether storage is full. No entries are accepted until it recovers."""
 
-        # Following.
+        # Follower state.
         self._verified = 0
-        """The last index that the leader of this term has verified here (S9)."""
+        """Last index known to match the log of this term's leader (invariant S9)."""
         self.leader_commit = 0
-        """The commit index that a leader last announced. For status only: no decision depends on it."""
+        """Latest commit index received from a leader. Used only for status, never for decisions."""
         self.proven = self.commit == 0
-        """A leader's log has agreed with all that is committed here, in this life: it may be shown."""
+        """Whether all locally committed entries have matched a leader's log in this incarnation and may be served."""
         self.parted = ""
-        """What shows that this log is of another history than the group's (`_part`); "" nothing."""
+        """Evidence that this log has diverged from the group's history (`_part`), or "" if there is none."""
         self.parted_at = ZERO
-        """Our entry in whose place the group has another."""
+        """The local entry that conflicts with the group's history."""
         self._shunned = -1
-        """A term whose leader contradicted itself."""
+        """A term whose leader contradicted its own entries. Its appends and heartbeats are ignored."""
         self._steered = False
-        """The newest acknowledgement names more than is proven, to show the leader where to go on."""
+        """Whether the latest acknowledgement exceeds the verified index, only to move the leader's probe forward."""
         self._clear_at = -1
-        """Suspect: the leader's commit index up to which the log must be whole again; -1: not known."""
+        """The leader's commit index that a suspect replica must reach to be trusted again, or -1 if unknown."""
 
-        # Campaigning.
+        # Candidate state.
         self._nonce = 0
         self._votes: dict[NodeId, bool] = {}
         self.outvoted_by: set[NodeId] = set()
-        """Candidate: who refused for good (a newer log, its vote given away), not because it hears a leader."""
+        """Voters that rejected this candidate definitively (newer log, vote already cast), not for stickiness."""
         self._resend_ms = 0
         self.campaign = Campaign.ELECTION
-        """Why this replica is a candidate, while it is one."""
+        """Reason for the current campaign. Meaningful only on a candidate."""
         self.transfer_from: NodeId = NOBODY
-        """Campaign by transfer: the leader that asked for it."""
+        """The leader that requested the campaign, in a leadership transfer."""
         self.gone: set[NodeId] = set()
-        """Whose process is known to have died (its port refuses): there is no answer to wait for."""
+        """Peers whose process is known to be dead (connection refused), so no response is expected from them."""
         self.unheard: frozenset[NodeId] = frozenset()
-        """Candidate: who let the whole pre-vote pass without an answer."""
+        """Voters that did not respond during this campaign's pre-vote."""
 
-        # Leading.
+        # Leader state.
         self.peers: dict[NodeId, Progress] = {}
-        """Sorted by id; empty unless leader."""
+        """Replication progress of each peer, sorted by id. Empty unless this replica is the leader."""
         self.reads = ReadIndex()
         self._round = 0
         self._next_heartbeat_ms = 0
         self.transfer_to: NodeId = NOBODY
         self._leaving = False
-        """The removal of this leader is committed: it takes nothing more, and goes when all it took is committed."""
+        """Whether this leader's removal is committed, so that it rejects proposals and drains its pending entries."""
         self.successor: NodeId = NOBODY
-        """The replica to which a removed leader handed leadership."""
+        """The replica to which this leader transferred leadership after its removal."""
         self._transfer_deadline_ms = 0
         self._last_hand_over_ms: int | None = None
 
         self.acknowledged = self.commit
-        """Clients may be told "stored" up to here; under Raft the same as `commit`."""
+        """Highest index that may be acknowledged to clients. Equal to `commit` under the Raft rules."""
 
-        # Outbox, emptied by `ready`.
+        # Pending output, drained by `ready`.
         self._out: list[Message] = []
         self._grants: list[ReadGrant] = []
         self._installs: list[InstallNeeded] = []
@@ -254,12 +266,12 @@ class RaftCore:
         self._reported_membership: tuple[int, Membership | None] = (self.memberships.index, self.memberships.current)
 
         self._note_rank()
-        self._persist()  # a new incarnation; also settles a term that only the log remembers
+        self._persist()  # records the new incarnation, and a term that was found only in the log
         self._reset_election_timer()
 
     @property
     def last(self) -> EntryId:
-        """The end of the log in memory, durable or not: what the next entry is sealed onto."""
+        """The last entry of the in-memory log, durable or not. The next entry is chained to it."""
         return self.log.last
 
     @property
@@ -268,7 +280,7 @@ class RaftCore:
 
     @property
     def membership(self) -> Membership | None:
-        """The membership in force: the newest in the log, committed or not."""
+        """The effective membership: the latest in the log, committed or not."""
         return self.memberships.current
 
     @property
@@ -277,34 +289,36 @@ class RaftCore:
 
     @property
     def own_term_committed(self) -> bool:
-        """Leader: an entry of this term is committed, so `commit` is as new as anything ever acknowledged."""
+        """Whether this leader has committed an entry of its term, so `commit` covers every acknowledged entry."""
         return self.role == Role.LEADER and 0 < self.noop_index <= self.commit
 
     @property
     def transferring(self) -> bool:
-        """Leader: it takes nothing more, and goes."""
+        """Whether this leader rejects proposals because it is transferring leadership or was removed."""
         return self.transfer_to != NOBODY or self._leaving
 
     @property
     def _hears_leader(self) -> bool:
-        """Stickiness (L3): a leader was heard within the minimum election timeout, or this is it."""
+        """Whether leader stickiness applies: this replica leads, or received a leader's message within the last E."""
         if self.role == Role.LEADER:
             return True
         return self._contact_ms is not None and self._clock_ms - self._contact_ms < self.config.election_ms
 
     @property
     def silence_ms(self) -> int | None:
-        """For how long the last leader has been silent; None: it went by a transfer, its process ended, or there was
-        none."""
+        """Time since the last message from the last leader.
+
+        None if that leader transferred leadership, if its process exited, or if there was no leader.
+        """
         since_ms = self._silent_since_ms if self._contact_ms is None else self._contact_ms
         if since_ms is None or self.campaign is Campaign.TRANSFER:
             return None
         return self._clock_ms - since_ms
 
-    # -- what the driver reports --------------------------------------------------------------------------------------
+    # -- inputs from the driver ----------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        """Time passes: call every `config.tick_ms`, after draining what has arrived."""
+        """Advance the timers. Call this every `config.tick_ms`, after draining the received messages."""
         self._advance(now_ms)
         if self.role == Role.LEADER:
             self._tick_leader()
@@ -312,14 +326,16 @@ class RaftCore:
             self._tick_others()
 
     def step(self, message: Message, now_ms: int) -> None:
-        """Take a message of a peer. Old, doubled and foreign ones do no harm; InvariantBroken is fatal."""
+        """Process a peer's message. Stale, duplicate and misaddressed ones are harmless; InvariantBroken is fatal."""
         self._advance(now_ms)
         if message.to == self.id:
             _STEPS[type(message)](self, message)
 
     def append_done(self, seq: int, now_ms: int) -> None:
-        """All batches up to `seq` are durable, and the `LogView` shows them. What they made true leaves with
-        `ready`."""
+        """Record that all batches up to `seq` are durable and visible in the `LogView`.
+
+        Messages that were waiting for these batches go into the next `Ready`.
+        """
         self._advance(now_ms)
         if self.health == Health.IMPAIRED:
             return
@@ -329,14 +345,14 @@ class RaftCore:
             if message.to == self.id:
                 self.step(message, now_ms)
             elif not (type(message) is AppendReply and message.term < self.term and message.match > self.log.durable):
-                self._send(message)  # but no acknowledgement of entries that a later leader has replaced meanwhile
+                self._send(message)  # the condition drops acknowledgements of entries that a later leader has replaced
         if self.role == Role.LEADER:
             self._count()
         else:
             self._maybe_clear_suspicion()
 
     def hard_state_done(self, seq: int, now_ms: int) -> None:
-        """The disk is full, but the hard states up to batch `seq` are durable: votes leave, nothing else."""
+        """Record that the hard states up to batch `seq` are durable although the disk is full. Releases only votes."""
         self._advance(now_ms)
         if self.health == Health.IMPAIRED:
             return
@@ -344,7 +360,7 @@ class RaftCore:
             self._send(message)
 
     def storage_failed(self, fault: StorageFault, now_ms: int) -> None:
-        """Storage cannot do its part, see `StorageFault`: a leader stops leading, at once or by transfer (L6)."""
+        """Handle a `StorageFault`. A leader steps down, or transfers leadership if its disk is only slow or hung."""
         self._advance(now_ms)
         match fault:
             case StorageFault.SLOW | StorageFault.HUNG:
@@ -362,7 +378,8 @@ class RaftCore:
                 self._stand_aside()
                 self.health = Health.IMPAIRED
                 self.writes.abandon()
-                self._out = [each for each in self._out if type(each) not in _PROMISES]  # S19: also of this turn
+                # Invariant S19: also drop the vote messages and append replies that were queued in this turn.
+                self._out = [each for each in self._out if type(each) not in _PROMISES]
 
     def _stand_aside(self) -> None:
         if self.role == Role.LEADER:
@@ -371,7 +388,7 @@ class RaftCore:
             self._become_follower(self.term, NOBODY)
 
     def storage_recovered(self, now_ms: int) -> None:
-        """The end of FULL, SLOW, HUNG or STALLED. Nothing ends FAILED but a new core on a reopened store."""
+        """Clear a FULL, SLOW, HUNG or STALLED fault. Only a new core on a reopened store clears FAILED."""
         self._advance(now_ms)
         self._campaign_held = False
         self._no_space = False
@@ -379,15 +396,18 @@ class RaftCore:
             self.health = Health.OK
 
     def link_down(self, node: NodeId, now_ms: int) -> None:
-        """The connection to the node was reset and a reconnect refused: a hint, which PreVote keeps harmless."""
+        """Record that the connection to `node` was reset and a reconnect was refused.
+
+        This is only a hint that the node is dead. PreVote makes a wrong hint harmless.
+        """
         self._advance(now_ms)
         self.gone.add(node)
         if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and self.id in self._votes:
-            self._tally()  # one voter less to wait for
+            self._tally()  # one voter fewer to wait for
         peer = self.peers.get(node)
         if peer is not None and peer.state == PeerState.REPLICATE:
             self._resume(peer)
-            peer.paused = True  # until the link is up or a beat is answered
+            peer.paused = True  # until the link is up or a heartbeat reply arrives
         if node == self.leader and self.role in (Role.FOLLOWER, Role.LEARNER):
             config = self.config
             if self._contact_ms is not None and self._clock_ms - self._contact_ms > 2 * config.beat_ms:
@@ -397,7 +417,7 @@ class RaftCore:
             self._deadline_ms = min(self._deadline_ms, self._clock_ms + soon + self._apply_delay_ms)
 
     def link_up(self, node: NodeId, now_ms: int) -> None:
-        """Connected (again): what was in flight is lost, go on from what is known."""
+        """Record that `node` has (re)connected. Requests in flight are lost, so resume from its known progress."""
         self._advance(now_ms)
         self.gone.discard(node)
         if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and self.id in self._votes and node not in self._votes:
@@ -410,10 +430,10 @@ class RaftCore:
         peer.paused = False
         self._feed(peer)
 
-    # -- what the driver takes ----------------------------------------------------------------------------------------
+    # -- outputs to the driver -----------------------------------------------------------------------------------------
 
     def ready(self) -> Ready:
-        """Everything to do since the last call. Falsy if there is nothing."""
+        """Return the work that has accumulated since the last call. The result is falsy if there is none."""
         out = Ready(send=self._out, appends=self.writes.take(), reads=self._grants, installs=self._installs)
         self._out, self._grants, self._installs = [], [], []
         out.rewind, self._rewind = self._rewind, None
@@ -438,29 +458,29 @@ class RaftCore:
         return out
 
     def pending(self, first: int, last: int) -> list[EntryLike]:
-        """The entries of [first, last] that are not durable here yet: a suffix of the range, the rest is in the log."""
+        """Return the entries of [first, last] that are not durable yet. They are a suffix; storage has the rest."""
         return self.log.pending(first, last)
 
     def entry_id(self, index: int) -> EntryId | None:
-        """Id of an entry of the in-memory log, durable or not; None outside [first - 1, last]."""
+        """Return the id of an entry, durable or not, or None if `index` is outside [first_index - 1, last]."""
         return self.log.entry_id(index)
 
     def may_install(self, end: EntryId) -> bool:
-        """Whether this log may be replaced by another replica's, of which everything up to `end` is *committed*.
+        """Return whether this log may be replaced by another replica's log that is *committed* up to `end`.
 
-        Asked in the turn that switches, not when the shipping begins: meanwhile another leader may have fed this
-        replica. If our log holds that very `end` (or has committed beyond it), it may go on after it with entries
-        that we acknowledged: the switch would lose them, and is not needed. If it does not, all that we acknowledged
-        and that can be committed lies before `end`.
+        Call this in the turn that switches logs, not when the transfer starts, because another leader may replicate to
+        this replica in between. If the local log contains `end` itself (or is committed past it), it may continue with
+        entries that this replica acknowledged. The switch would lose them, and is unnecessary. Otherwise, every entry
+        that this replica acknowledged and that can still be committed precedes `end`.
         """
         if self.health == Health.DAMAGED:
-            return False  # of another history: that is given up by an operator's word only
+            return False  # a diverged log is discarded only on an operator's command
         if not self.rules.keeps_committed(self):
             return self.log.entry_id(end.index) != end
         return end.index > self.commit and self.log.entry_id(end.index) != end
 
     def status(self) -> Status:
-        """A picture for status commands, metrics and tests."""
+        """Return a snapshot of the state, for status commands, metrics and tests."""
         now = self._clock_ms
         voting = self.config.election_ms
         peers = tuple(
@@ -497,7 +517,7 @@ class RaftCore:
             peers=peers,
         )
 
-    # -- time ---------------------------------------------------------------------------------------------------------
+    # -- timers --------------------------------------------------------------------------------------------------------
 
     def _advance(self, now_ms: int) -> None:
         passed = now_ms - self._now_ms
@@ -505,7 +525,7 @@ class RaftCore:
         self._clock_ms += max(0, min(passed, 2 * self.config.tick_ms))
 
     def _reset_election_timer(self) -> None:
-        """Draw a new timeout from [E, 2E) (L4), plus the delay of our rank."""
+        """Restart the election timer with a new random timeout from [E, 2E), plus the rank and backlog delays."""
         timeout = self.config.election_ms
         self._deadline_ms = self._clock_ms + timeout + self._rng.randrange(timeout) + self._rank_delay_ms
         self._deadline_ms += self._apply_delay_ms
@@ -515,7 +535,7 @@ class RaftCore:
         return self.config.election_ms if self.behind else 0
 
     def _note_rank(self) -> None:
-        """The preferred replica campaigns first: the delay is rank x E/8, at most E/2."""
+        """Set the campaign delay to rank x E/8, at most E/2, so that the preferred leader campaigns first."""
         member = self.membership.member(self.id) if self.membership is not None else None
         timeout = self.config.election_ms
         self._rank_delay_ms = min(member.rank * timeout // 8, timeout // 2) if member is not None else 0
@@ -523,11 +543,11 @@ class RaftCore:
     # -- outbox -------------------------------------------------------------------------------------------------------
 
     def _send(self, message: Message) -> None:
-        if self.health != Health.IMPAIRED:  # S19
+        if self.health != Health.IMPAIRED:  # invariant S19
             self._out.append(message)
 
     def _send_after_writes(self, message: Message) -> None:
-        """Send a message that promises or depends on state: after all writes that are under way (S3, S11)."""
+        """Send a message that depends on durable state, after all pending writes (invariants S3 and S11)."""
         if self.health == Health.IMPAIRED:
             return
         if self.writes.idle and message.to != self.id:
@@ -542,10 +562,12 @@ class RaftCore:
     # -- role, log, commit index --------------------------------------------------------------------------------------
 
     def _become_follower(self, term: int, leader: NodeId) -> None:
-        """Follow in `term`, which is this one or a later one. The vote of this term stays (it is per term, not
-        role)."""
+        """Become a follower in `term`, which is the current term or a later one.
+
+        If the term is unchanged the vote is kept, because it belongs to the term and not to the role.
+        """
         if term < self.term:
-            raise InvariantBroken("S3", f"the term would go back from {self.term} to {term}")
+            raise InvariantBroken("S3", f"the term would decrease from {self.term} to {term}")
         was = self.role
         if was == Role.LEADER:
             self._stop_leading(deposed=term > self.term)
@@ -568,12 +590,12 @@ class RaftCore:
         self.peers = {}
         self._grants.extend(self.reads.lost())
         if self.transfer_to:
-            reason = "another term began" if deposed else "this leader stepped down before the target was elected"
+            reason = "a new term started" if deposed else "this leader stepped down before the target was elected"
             self._end_transfer(done=deposed, reason=reason)
         self._contact_ms = self._silent_since_ms = None
 
     def _append(self, entries: Sequence[EntryLike], truncate_to: EntryId | None = None) -> None:
-        """Put entries after the log's end (already cut to `truncate_to`) and queue their write."""
+        """Append entries to the log (already truncated to `truncate_to`) and queue their write."""
         self.log.append(entries)
         self.writes.entries(entries, truncate_to)
         for entry in entries:
@@ -582,14 +604,17 @@ class RaftCore:
                 self._membership_changed()
 
     def _truncate_after(self, index: int) -> EntryId:
-        """Cut the log in memory; the returned id goes into the batch that brings what follows."""
+        """Truncate the in-memory log. Return the new last id, for the batch that writes the replacement entries."""
         if self.role == Role.LEADER:
-            raise InvariantBroken("S5", f"a leader would cut its own log after {index}")
+            raise InvariantBroken("S5", f"a leader would truncate its own log after index {index}")
         if index < self.commit:
-            raise InvariantBroken("S10", f"a cut after {index} would remove committed entries (commit {self.commit})")
+            raise InvariantBroken(
+                "S10", f"truncating after index {index} would remove committed entries (commit index {self.commit})"
+            )
         if index < self._verified:
             raise InvariantBroken(
-                "S9", f"a cut after {index} would remove what this leader verified ({self._verified})"
+                "S9",
+                f"truncating after index {index} would remove entries verified by this leader (up to {self._verified})",
             )
         kept = self.log.truncate_after(index)
         if self.memberships.truncated_after(index):
@@ -597,11 +622,11 @@ class RaftCore:
         return kept
 
     def _commit_to(self, index: int) -> None:
-        """The one place where `commit` moves (S10)."""
+        """Advance the commit index. No other method changes it (invariant S10)."""
         if index < self.commit:
-            raise InvariantBroken("S10", f"commit would go back from {self.commit} to {index}")
+            raise InvariantBroken("S10", f"the commit index would decrease from {self.commit} to {index}")
         if index > self.log.last.index:
-            raise InvariantBroken("S9", f"commit {index} behind the log's end {self.log.last.index}")
+            raise InvariantBroken("S9", f"commit index {index} is past the last index {self.log.last.index}")
         self.commit = index
         if self.role == Role.LEADER:
             self.proven = True
@@ -612,12 +637,15 @@ class RaftCore:
 
     @property
     def _may_campaign(self) -> bool:
-        """Healthy, and a voter, also while its own removal is not committed (its vote does not count then)."""
+        """Whether this replica is a healthy voter that may campaign.
+
+        It may also campaign while its own removal is uncommitted, but its own vote does not count then.
+        """
         needed = self.memberships.is_needed(self.id, self.commit)
         return needed and self.health == Health.OK and not (self._campaign_held or self.retired)
 
     def _tick_others(self) -> None:
-        """Follower or candidate: has the timer run out?"""
+        """Check the election timer of a replica that is not the leader."""
         if self.alone or self._clock_ms >= self._deadline_ms:
             role, term = self.role, self.term
             if role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and self.id in self._votes:
@@ -625,7 +653,7 @@ class RaftCore:
                 if (self.role, self.term) != (role, term):
                     return
             if self.role == Role.CANDIDATE and self.id not in self._votes:
-                self._reset_election_timer()  # our own vote is still being written: another term would not be faster
+                self._reset_election_timer()  # the own vote is still being written, so a new term would not be faster
             elif self._may_campaign and self.rules.elects(self):
                 self._campaign(pre=True)
             else:
@@ -637,35 +665,36 @@ class RaftCore:
             self._request_votes()
 
     def campaign_by_order(self, now_ms: int, *, force: bool) -> None:
-        """An operator makes this replica ask for leadership, whatever its timer says; `votes` shows how it goes.
+        """Start a campaign on an operator's command, regardless of the election timer. `votes` shows the progress.
 
-        Raises Refused where this replica cannot lead. Without enough grants it is a follower again after one timeout.
+        Without enough votes, the replica reverts to follower after one election timeout. Raises RaftRefused if this
+        replica cannot lead.
         """
         self._advance(now_ms)
         if self.role == Role.LEADER:
             return
         if not self._may_campaign:
-            raise RaftRefused(f"{self.id} cannot lead: {self._why_not()}")
+            raise RaftRefused(f"{self.id} cannot become leader: {self._why_not()}")
         if force:
             self._campaign(pre=False, why=Campaign.FORCED)
         else:
-            self._campaign(pre=True, why=Campaign.ORDERED)  # a living leader is not disturbed by asking
+            self._campaign(pre=True, why=Campaign.ORDERED)  # a pre-vote does not disrupt a live leader
 
     def _why_not(self) -> str:
         if self.health != Health.OK:
             return f"its storage is {self.health.name.lower()}"
-        return "it has no vote in its group" if not self._campaign_held else "its disk is stalled"
+        return "it is not a voter in its replica group" if not self._campaign_held else "its disk is stalled"
 
     @property
     def votes(self) -> dict[NodeId, bool]:
-        """Candidate: the answers so far, by voter."""
+        """The responses that this candidate has received so far, by voter."""
         return dict(self._votes)
 
     def _campaign(self, *, pre: bool, why: Campaign = Campaign.ELECTION) -> None:
         self._nonce = self._rng.getrandbits(63)
         heard, self._votes = self._votes, {}
         self.outvoted_by = set()
-        # Whoever let the pre-vote of this very campaign pass is not waited for again.
+        # Do not wait again for voters that did not respond to this campaign's pre-vote.
         self.unheard = frozenset()
         if self.role == Role.PRE_CANDIDATE and not pre and self.membership is not None:
             self.unheard = frozenset(self.membership.voter_ids).difference(heard)
@@ -687,7 +716,10 @@ class RaftCore:
         self._send_after_writes(VoteReply(self.term, self.id, self.id, self._nonce, False, True))
 
     def _request_votes(self) -> None:
-        """Ask all voters that have not answered this round. A real request waits until our own vote is durable."""
+        """Request votes from all voters that have not responded in this round.
+
+        A real request, unlike a pre-vote, is sent only after this candidate's own vote is durable.
+        """
         pre = self.role == Role.PRE_CANDIDATE
         self._resend_ms = self._clock_ms + self.config.election_ms // 2
         term = self.rules.next_term(self) if pre else self.term
@@ -732,13 +764,14 @@ class RaftCore:
         if not (reply.granted or reply.sticky):
             self.outvoted_by.add(reply.sender)
         if reply.sticky and reply.pre:
-            # Whoever heard the leader lately refuses; if the leader is dead, that passes soon. The vote may stay open
-            # for long (a dead voter never answers), so the next round does not wait for its end.
+            # A voter that recently had contact with the leader rejects the pre-vote. If the leader is dead, that
+            # stickiness expires soon. This round may stay undecided for long (a dead voter never responds), so start
+            # the next one without waiting for it.
             self._deadline_ms = min(self._deadline_ms, self._clock_ms + self.config.beat_ms // 2)
         self._tally()
 
     def _on_campaign_now(self, order: CampaignNow) -> None:
-        """The leader hands over to us: no pre-vote, and the others' stickiness does not count."""
+        """Campaign at once for a leadership transfer, skipping PreVote and overriding leader stickiness."""
         if order.term != self.term or self.leader not in (NOBODY, order.sender):
             return
         if self.role in (Role.FOLLOWER, Role.LEARNER, Role.PRE_CANDIDATE) and self._may_campaign:
@@ -757,7 +790,7 @@ class RaftCore:
             if granted and self.role == Role.PRE_CANDIDATE and self._yields_to(request):
                 self._become_follower(self.term, NOBODY)
             if self.behind and not (granted or sticky) and not self._is_up_to_date(request.last):
-                self._deadline_ms = self._clock_ms  # nobody can lead before this one, however much it has to apply
+                self._deadline_ms = self._clock_ms  # campaign now despite the apply backlog: the sender's log is older
             return
         if request.term > self.term and not sticky:
             self._become_follower(request.term, NOBODY)
@@ -772,7 +805,11 @@ class RaftCore:
         )
 
     def _would_grant(self, request: VoteRequest) -> bool:
-        """Health (S19), one vote per term (S2), and a log at least as new as ours (S6), or the rules' word for it."""
+        """Return whether this replica may vote for the sender, ignoring leader stickiness.
+
+        It must be healthy (invariant S19) and must not have voted for another candidate in that term (invariant S2).
+        The sender's log must be at least as up to date (invariant S6), unless `Rules.yields_tail` waives that.
+        """
         if self.health not in (Health.OK, Health.FULL) or self.membership is None:
             return False
         if request.term < self.term:
@@ -782,13 +819,14 @@ class RaftCore:
         return self._is_up_to_date(request.last) or self.rules.yields_tail(self, request)
 
     def _yields_to(self, request: VoteRequest) -> bool:
-        """Two pre-candidates whose requests cross would split the vote: one of them steps back, both agree which.
+        """Return whether this pre-candidate should withdraw in favour of the sender.
 
-        The newer log goes first, then the preferred rank. Nothing is refused by it.
+        Two pre-candidates whose requests cross would split the vote, so both apply the same tie-breaker: the more
+        up-to-date log wins, then the preferred rank. This never causes a vote to be rejected.
         """
         own = self.log.last
         if (request.last.term, request.last.index) != (own.term, own.index):
-            return True  # we have granted it, so its log is the newer one
+            return True  # the pre-vote was granted, so the sender's log is more up to date
         membership = self.membership
         other = membership.member(request.sender) if membership is not None else None
         me = membership.member(self.id) if membership is not None else None
@@ -798,12 +836,12 @@ class RaftCore:
         own = self.log.last
         return (last.term, last.index) >= (own.term, own.index)
 
-    # -- following ----------------------------------------------------------------------------------------------------
+    # -- follower ------------------------------------------------------------------------------------------------------
 
     def _follow(self, term: int, leader: NodeId) -> None:
-        """A message of the leader of `term` (this or a newer one) arrived."""
+        """Record contact with the leader of `term`, which is the current term or a later one."""
         if term == self.term and self.leader not in ("", leader):
-            raise InvariantBroken("S1", f"{self.leader} and {leader} both lead term {term}")
+            raise InvariantBroken("S1", f"{self.leader} and {leader} are both leaders of term {term}")
         if term > self.term or self.leader != leader or self.role not in (Role.FOLLOWER, Role.LEARNER):
             self._become_follower(term, leader)
         self._contact_ms, self._silent_since_ms = self._clock_ms, None
@@ -811,14 +849,15 @@ class RaftCore:
 
     def _on_append(self, request: AppendRequest) -> None:
         if request.term < self.term:
-            self._reject(request)  # L5: it learns our term from the answer
+            # Send the higher term to the stale leader, or PreVote and stickiness could lock this replica out forever.
+            self._reject(request)
             return
         if request.term == self._shunned:
             return
         self._follow(request.term, request.sender)
         self.leader_commit = request.commit
         if self.health not in (Health.OK, Health.SUSPECT) or self._no_space:
-            return  # S19; a full disk takes no entries either
+            return  # invariant S19; a full disk accepts no entries either
         if request.prev.index <= self.commit and self.rules.keeps_committed(self) and self._knows(request):
             return
         if not self._agrees(request):
@@ -837,7 +876,10 @@ class RaftCore:
         self._maybe_clear_suspicion()
 
     def _knows(self, request: AppendRequest) -> bool:
-        """Rule 2. True: answered, or another history; nothing is left to do."""
+        """Compare the request with the committed log (step 2 in the module docstring).
+
+        Return True if the request needs no further processing, because it was answered or a divergence was found.
+        """
         prev, shared = request.prev, min(self.commit, request.last.index)
         own = self.log.entry_id(shared)
         if own is not None:
@@ -853,27 +895,28 @@ class RaftCore:
         elif own is not None:
             self._accept(request, shared)
         else:
-            # All of it is gone here by retention. This answer only steers the leader to what can be compared.
+            # Retention has deleted the whole range here. This reply only moves the leader on to entries that can be
+            # compared.
             self._steered = True
             self._accept(request, max(request.last.index, min(request.commit, self.commit)))
         return True
 
     def _verify(self, index: int) -> None:
-        """Up to here our log is the leader's."""
+        """Record that the local log matches the leader's up to `index`."""
         self._verified = max(self._verified, index)
         if self._verified >= self.commit:
             self.proven = True
             self._steered = False
 
     def _part(self, own: EntryId, theirs: EntryId, leader: NodeId) -> None:
-        """This log is of another history than the group's. From here on it neither takes, answers nor votes.
+        """Mark this log as diverged from the group's history. The replica stops appending, acknowledging and voting.
 
-        Unless the leader contradicts what it wrote itself in this very term: then it is the one that went back (a
-        snapshot of its running machine), and is followed no more.
+        The exception is a leader that contradicts an entry that it wrote itself in the current term. Then it is the
+        leader that was rolled back (to a snapshot of its running machine), and this replica only stops following it.
         """
         difference = (
-            f"entry {own.index} is of term {own.term} here (CRC {own.crc:08x}), on leader {leader} of term"
-            f" {theirs.term} ({theirs.crc:08x})"
+            f"entry {own.index} has term {own.term} here (CRC {own.crc:08x}), but on leader {leader} it has term "
+            f"{theirs.term} (CRC {theirs.crc:08x})"
         )
         if not self.rules.keeps_committed(self):
             raise InvariantBroken("S4", difference)
@@ -888,7 +931,7 @@ class RaftCore:
         self._persist()
 
     def _agrees(self, request: AppendRequest) -> bool:
-        """Whether our entry at `prev` is the leader's."""
+        """Return whether the local entry at `request.prev` matches the leader's."""
         own = self.log.entry_id(request.prev.index)
         if own is None or own.term != request.prev.term:
             return False
@@ -898,8 +941,11 @@ class RaftCore:
         return True
 
     def _take(self, entries: Sequence[EntryLike]) -> bool:
-        """Rule 5. False: another history; or a conflict below `commit`, for which the store has to be taken back
-        (`Ready.rewind`)."""
+        """Append the new entries, truncating any that conflict (step 5 in the module docstring).
+
+        Return False if the log has diverged, or if a conflict at or below `commit` requires rewinding the store
+        (`Ready.rewind`).
+        """
         skip = 0
         for entry in entries:
             own = self.log.entry_id(entry.index)
@@ -913,7 +959,9 @@ class RaftCore:
         if not fresh:
             return True
         if fresh[-1].term > self.term:
-            raise InvariantBroken("S4", f"entry {fresh[-1].index} of term {fresh[-1].term} in term {self.term}")
+            raise InvariantBroken(
+                "S4", f"entry {fresh[-1].index} has term {fresh[-1].term}, above the current term {self.term}"
+            )
         truncate_at = None
         if fresh[0].index <= self.log.last.index:
             after = fresh[0].index - 1
@@ -925,10 +973,10 @@ class RaftCore:
         return True
 
     def _note_commit(self, index: int) -> None:
-        """Take over what the leader knows, never beyond what this leader has verified here (S9)."""
+        """Adopt the leader's commit index, which must not exceed the index that it has verified (invariant S9)."""
         if index > self.commit:
             if index > self._verified:
-                raise InvariantBroken("S9", f"commit {index} beyond the verified index {self._verified}")
+                raise InvariantBroken("S9", f"commit index {index} is past the verified index {self._verified}")
             self._commit_to(index)
 
     def _accept(self, request: AppendRequest, match: int) -> None:
@@ -958,7 +1006,7 @@ class RaftCore:
 
     @property
     def _reported_health(self) -> Health:
-        """Not counted while the newest acknowledgement only steers."""
+        """The health to put in replies. SUSPECT keeps the leader from counting an unverified acknowledgement."""
         return Health.SUSPECT if self._steered and self.health == Health.OK else self.health
 
     def _on_heartbeat(self, beat: Heartbeat) -> None:
@@ -971,29 +1019,31 @@ class RaftCore:
                 self._note_commit(min(beat.commit, self._verified))
         self._send(HeartbeatReply(self.term, self.id, beat.sender, beat.round, self._reported_health, self.starts))
 
-    # -- following: a log in doubt ------------------------------------------------------------------------------------
+    # -- follower: suspect log -----------------------------------------------------------------------------------------
 
     def _maybe_clear_suspicion(self) -> None:
-        """A suspect replica is trusted again once it durably holds all that it can ever have acknowledged.
+        """Trust a suspect replica again once it durably holds every entry that it can ever have acknowledged.
 
-        That is everything up to a commit index that the leader told *after* it had begun to ignore what the earlier
-        life of this replica said (it echoes our incarnation), and that lies in the leader's own term (so it covers
-        all older commitments too). No leader can have been elected with our vote meanwhile: a suspect grants none.
+        It must hold everything up to a commit index that meets two conditions. The leader sent it *after* it started to
+        ignore replies from this replica's earlier incarnation, which it shows by echoing the current one. And it is in
+        the leader's own term, so it also covers all earlier commits. No leader can have been elected with this
+        replica's vote in the meantime, because a suspect replica does not vote.
         """
         if self.health != Health.SUSPECT or self._clear_at < 0:
             return
         if self.log.durable < self._clear_at or self._verified < self._clear_at:
             return
         if self.log.term_at(self._clear_at) != self.term:
-            self._clear_at = -1  # a commit of an older term proves nothing: wait for the next one
+            self._clear_at = -1  # a commit index in an older term proves nothing, so wait for the next one
             return
         self._trust()
 
     def doubt(self, starts: int, now_ms: int) -> None:
-        """A member remembers more of this replica than it holds: its store is an old copy, once started `starts` times.
+        """Mark this replica as suspect because its store is an old copy of one that was started `starts` times.
 
-        It is suspect until a leader has shown it what is committed. With a number of starts that was never used, its
-        answers are told from those of the life that is gone.
+        The driver calls this when a peer remembers a later state of the store. The replica stays suspect until it has
+        caught up with a leader's commit index. It switches to an unused incarnation number, so that its replies can be
+        distinguished from those of the lost incarnation.
         """
         self._advance(now_ms)
         self.starts = max(self.starts, starts) + 1
@@ -1006,21 +1056,22 @@ class RaftCore:
         self._persist()
 
     def remember(self, now_ms: int) -> None:
-        """Something is to be written with the hard state."""
+        """Queue a hard state write, to persist other data that is stored with it."""
         self._advance(now_ms)
         self._persist()
 
     def trust_by_order(self, now_ms: int) -> None:
-        """An operator takes this suspect replica's log as it is: whatever it lacks, the group may elect without.
+        """Trust this suspect replica's log as it is, on an operator's command.
 
-        Raises Refused where that is not needed.
+        The group may then elect a leader without the entries that this log lacks. Raises RaftRefused if the log is not
+        suspect, or if there is a leader to catch up from.
         """
         self._advance(now_ms)
         if self.health != Health.SUSPECT:
             raise RaftRefused(f"the log of {self.id} is {self.health.name.lower()}, not suspect")
         if self._hears_leader:
-            raise RaftRefused(f"{self.leader} leads, and makes the log of {self.id} good")
-        # Whoever returns with entries that are given up by this must not win an election with them.
+            raise RaftRefused(f"{self.leader} is the leader and will bring the log of {self.id} up to date")
+        # A replica that returns with the abandoned entries must not win an election with them.
         self.term += TRUST_TERMS
         self.vote = self.leader = NOBODY
         self._verified = 0
@@ -1028,16 +1079,16 @@ class RaftCore:
 
     def _trust(self) -> None:
         if not self.vote:
-            self.vote = self.leader  # an old copy does not know for whom it voted in this term
+            self.vote = self.leader  # an old copy has no record of its vote in this term
         self.health = Health.OK
         self._suspect = False
         self._clear_at = -1
         self._persist()
 
-    # -- leading ------------------------------------------------------------------------------------------------------
+    # -- leader --------------------------------------------------------------------------------------------------------
 
     def _start_leading(self) -> None:
-        """The vote is won. The no-op goes out at once: older entries commit with it (L8)."""
+        """Become the leader, and append a no-op at once so that older entries commit without waiting for traffic."""
         self.role = Role.LEADER
         self.leader = self.id
         self._sync_peers()
@@ -1051,7 +1102,7 @@ class RaftCore:
 
     def _tick_leader(self) -> None:
         if not self._reaches_quorum():
-            self._become_follower(self.term, NOBODY)  # L2: CheckQuorum
+            self._become_follower(self.term, NOBODY)  # CheckQuorum: no contact with a quorum for E
             return
         if self._leaving and self._clock_ms >= self._transfer_deadline_ms:
             self._leave()
@@ -1070,16 +1121,16 @@ class RaftCore:
         return self.rules.leads_on(self, alive)
 
     def propose(self, entries: Sequence[EntryLike], now_ms: int) -> None:
-        """Append entries that were sealed onto `last` in this term; an empty sequence does nothing.
+        """Append entries of the current term that are chained to `last`. An empty sequence does nothing.
 
-        Raises NotLeader, Transferring (nothing was changed), InvariantBroken (they do not chain).
+        Raises NotLeader or Transferring without changing anything, and InvariantBroken if the entries do not chain.
         """
         self._advance(now_ms)
         self._require_admission()
         for entry in entries:
             if entry.term != self.term or entry.kind == KIND_MEMBERSHIP:
                 raise InvariantBroken(
-                    "S17", f"entry {entry.index} of term {entry.term}, kind {entry.kind} is no proposal"
+                    "S17", f"entry {entry.index} (term {entry.term}, kind {entry.kind}) is not a valid proposal"
                 )
         if entries:
             self._append(entries)
@@ -1089,16 +1140,19 @@ class RaftCore:
         if self.role != Role.LEADER:
             raise NotLeader(self.leader)
         if self.transferring:
-            raise Transferring(f"leadership is going to {self.transfer_to or 'another: this leader was removed'}")
+            raise Transferring(
+                "leadership is being transferred to "
+                f"{self.transfer_to or 'another replica because this leader was removed'}"
+            )
 
     def _count(self) -> None:
-        """Advance `commit` to what a quorum holds on disk, if that is an entry of this term."""
+        """Advance `commit` to the highest index that is durable on a quorum, if that entry is of the current term."""
         reached = {p.id: p.counted for p in self.peers.values()}
         reached[self.id] = self.log.durable
         members = self.memberships.current
         if self.plain and members is not None:
             held = sorted([reached.get(node, 0) for node in members.voter_ids])
-            index = held[(len(held) - 1) // 2]  # a majority holds at least so much
+            index = held[(len(held) - 1) // 2]  # the highest index that a majority holds
         else:
             index = self.rules.committed(self, reached)
         moves = index > self.commit and self.log.term_at(index) == self.term
@@ -1113,20 +1167,20 @@ class RaftCore:
             self._leave()
 
     def recount(self, now_ms: int) -> None:
-        """The rules may see it differently now."""
+        """Recompute the commit and acknowledged indexes after the state of the rules has changed."""
         self._advance(now_ms)
         if self.role == Role.LEADER:
             self._count()
 
     def _check_own_term(self, index: int) -> None:
         if self.log.term_at(index) != self.term:
-            raise InvariantBroken("S8", f"entry {index} of an older term would be committed by counting")
+            raise InvariantBroken("S8", f"entry {index} of an older term would be committed by counting replicas")
 
     def _leave(self) -> None:
-        """This leader's own removal is committed: take nothing more, let what was taken commit, hand over and go.
+        """Step down after this leader's removal commits: reject proposals, let pending entries commit, then transfer.
 
-        Nobody would tell it afterwards what became of entries that it took: no later leader speaks to it. So it stays
-        for them, but not longer than a transfer may last.
+        No later leader contacts a removed replica, so it would never learn the outcome of the entries that it accepted.
+        It therefore waits for them to commit, but no longer than a transfer may take.
         """
         best = self._best_successor()
         if best is not None and not self._leaving:
@@ -1140,19 +1194,19 @@ class RaftCore:
         self._become_follower(self.term, NOBODY)
 
     def _is_implausible_term(self, term: int) -> bool:
-        """An answer of another term than the one led: a newer one ends the leadership, an older one says nothing."""
+        """Return whether to ignore a reply because it is not for the term being led. Step down on a higher term."""
         if term > self.term:
             self._become_follower(term, NOBODY)
         return term != self.term or self.role != Role.LEADER
 
-    # -- leading: feeding followers -----------------------------------------------------------------------------------
+    # -- leader: log replication ---------------------------------------------------------------------------------------
 
     def _feed_all(self) -> None:
         for peer in self.peers.values():
             self._feed(peer)
 
     def _feed(self, peer: Progress) -> None:
-        """Send what the peer's state and window allow."""
+        """Send as many append requests as the peer's state and in-flight window allow."""
         if not peer.takes_entries:
             return
         config = self.config
@@ -1167,7 +1221,10 @@ class RaftCore:
                     return
 
     def _request(self, peer: Progress, max_bytes: int, *, empty: bool = False) -> bool:
-        """One request from `next` on. False if the log does not reach back that far: the peer needs an install."""
+        """Send one append request that starts at `peer.next`, and return whether it was sent.
+
+        If the log no longer reaches back that far, request an installation for the peer instead.
+        """
         prev = self.log.entry_id(peer.next - 1)
         if prev is None:
             peer.install()
@@ -1177,7 +1234,7 @@ class RaftCore:
         if not empty and peer.next <= self.log.last.index:
             end = self.log.fit(prev, max_bytes)
             if peer.in_flight and end.end - prev.end > max_bytes:
-                return False  # an entry larger than the rest of the window waits until it can go alone
+                return False  # an entry that exceeds the remaining window waits until it can be sent alone
         request = AppendRequest(self.term, self.id, peer.id, prev, end, self.commit, peer.incarnation)
         self._send(request)
         if not empty or peer.state == PeerState.PROBE:
@@ -1190,13 +1247,13 @@ class RaftCore:
         if peer is None or self._is_implausible_term(reply.term):
             return
         if self._on_append_reply(reply, peer):
-            if reply.match > min(self.commit, self.acknowledged):  # else it was the slower half, and changes nothing
+            if reply.match > min(self.commit, self.acknowledged):  # otherwise the reply cannot advance either index
                 self._count()
             if self.transferring and self.transfer_to == peer.id:
                 self._push_transfer()
 
     def _on_append_reply(self, reply: AppendReply, peer: Progress) -> bool:
-        """True if more may be committed now."""
+        """Update the peer's progress, and return True if the commit index may now advance."""
         if not self._heard(peer, reply.health, reply.incarnation):
             return False
         peer.first_index = reply.first_index
@@ -1204,7 +1261,7 @@ class RaftCore:
             self._on_rejection(reply, peer)
             return False
         if reply.match > self.log.last.index:
-            return False  # what it holds for committed this group does not: it counts for nothing, and stops nobody
+            return False  # the peer has committed entries that this group lacks: ignore the reply, and keep leading
         news = peer.accepted(reply.match)
         if peer.state == PeerState.PROBE and reply.match >= peer.next - 1:
             peer.replicate()
@@ -1221,7 +1278,7 @@ class RaftCore:
             return
         meet = self.log.last_index_at_most(min(reply.hint_index, reply.rejected), reply.hint_term)
         if peer.state == PeerState.INSTALL and self.log.entry_id(meet) is None:
-            return  # still needs what is gone
+            return  # the peer still needs deleted entries
         if meet < peer.match:
             self._on_denial(peer, meet)
             return
@@ -1230,10 +1287,11 @@ class RaftCore:
         self._feed(peer)
 
     def _on_denial(self, peer: Progress, meet: int) -> None:
-        """It rejects what it acknowledged: an old message that comes late, or storage that lost synced bytes unnoticed.
+        """Handle a peer's rejection of entries that it had acknowledged.
 
-        Going on at once could repeat itself at the speed of the link, so the next try waits for a beat; after several
-        it is fed from where it really is.
+        Either the rejection is a delayed message, or the peer's storage silently lost synced data. An immediate retry
+        could loop at network speed, so the next attempt waits for a heartbeat reply. After several such rejections,
+        replication restarts from the position that the peer reports.
         """
         peer.probe(peer.match + 1)
         peer.paused = True
@@ -1245,7 +1303,7 @@ class RaftCore:
             self._feed(peer)
 
     def _heard(self, peer: Progress, health: Health, incarnation: int) -> bool:
-        """Note a sign of life. False for what an earlier life of the peer said: it may have lost that since."""
+        """Record contact with a peer. Return False for a reply from an earlier incarnation, whose data may be lost."""
         if incarnation < peer.incarnation:
             return False
         peer.heard_ms = self._clock_ms
@@ -1257,24 +1315,25 @@ class RaftCore:
         return True
 
     def _restarted(self, peer: Progress, health: Health) -> None:
-        """What was in flight is lost; what it acknowledged is there, unless it says that it lost bytes."""
+        """Handle a peer's restart. Its acknowledged entries still count, unless it reports that it lost data."""
         if health in (Health.OK, Health.FULL):
             self._resume(peer)
         else:
             peer.lost_bytes(self.log.last.index + 1)
 
     def _resume(self, peer: Progress) -> None:
-        """Probe after the peer's last acknowledged entry; where there is none, or it is gone here, at this log's end.
+        """Probe after the peer's match index, or at the end of this log if the match is unknown or deleted here.
 
-        Gone says nothing about the peer: it may never have told this leader how much it has, or have been installed.
+        A deleted match entry does not mean that the peer lags: it may never have reported its progress to this leader,
+        or may have completed an installation.
         """
         known = peer.match > 0 and self.log.entry_id(peer.match) is not None
         peer.probe(peer.match + 1 if known else self.log.last.index + 1)
 
-    # -- leading: heartbeats ------------------------------------------------------------------------------------------
+    # -- leader: heartbeats --------------------------------------------------------------------------------------------
 
     def _send_heartbeats(self) -> None:
-        """One round of beats to every peer. Nothing on the way to it waits for a disk (L9)."""
+        """Send a round of heartbeats to all peers. Heartbeats never wait for a disk write or for bulk data."""
         self._round += 1
         self._next_heartbeat_ms = self._clock_ms + self.config.beat_ms
         for peer in self.peers.values():
@@ -1291,7 +1350,7 @@ class RaftCore:
             self._confirm_reads()
 
     def _on_heartbeat_reply(self, reply: HeartbeatReply, peer: Progress) -> bool:
-        """True if more may be committed now (the peer's health returned)."""
+        """Update the peer's progress, and return True if the commit index may now advance (the peer recovered)."""
         counted = peer.counted
         if not self._heard(peer, reply.health, reply.incarnation):
             return False
@@ -1304,7 +1363,11 @@ class RaftCore:
         return peer.counted > counted
 
     def _reopen(self, peer: Progress, heartbeat_round: int) -> None:
-        """L10: a flow without an answer since the last beat gets an empty request, which tells where it stands."""
+        """Resume stalled replication after a heartbeat reply, even if every in-flight request was lost.
+
+        A peer that has acknowledged nothing since its previous heartbeat reply is sent an empty request. The reply
+        shows where its log ends.
+        """
         if peer.state == PeerState.PROBE:
             if heartbeat_round > peer.paused_round:
                 peer.paused = False
@@ -1312,19 +1375,19 @@ class RaftCore:
             self._probe(peer)
             return
         elif (peer.in_flight and not peer.responded) or peer.health == Health.SUSPECT:
-            # A suspect peer needs to hear the uncapped commit index, which beats do not carry.
+            # A suspect peer needs the uncapped commit index, which heartbeats do not carry.
             self._request(peer, 0, empty=True)
         peer.responded = False
         self._feed(peer)
 
     def _probe(self, peer: Progress) -> None:
-        """An empty request at our end: the answer shows whether an install has connected the peer's log to ours."""
+        """Send an empty request at the end of the log, to find out whether the peer's installation has completed."""
         last = self.log.last
         self._send(AppendRequest(self.term, self.id, peer.id, last, last, self.commit, peer.incarnation))
         self._installs.append(InstallNeeded(peer.id, peer.next))
 
     def _watch_steadiness(self, peer: Progress) -> None:
-        """Healthy and at least at our end of one beat ago: how long without a break."""
+        """Track how long the peer has continuously been healthy and at most one heartbeat interval behind."""
         if peer.health != Health.OK or peer.match < peer.steady_to:
             peer.steady_from_ms = -1
         elif peer.steady_from_ms < 0:
@@ -1332,17 +1395,17 @@ class RaftCore:
         peer.steady_to = self.log.last.index
 
     def _watch_catch_up(self, peer: Progress) -> None:
-        """A learner's rounds: each one must reach our end as it was when the round began."""
+        """Track a learner's catch-up rounds. A round ends at the index that was the leader's last when it started."""
         if peer.voter or peer.match < peer.catch_up_to or peer.state != PeerState.REPLICATE:
             return
         peer.catch_up_ok = self._clock_ms - peer.catch_up_from_ms <= self.config.election_ms
         peer.catch_up_to = self.log.last.index
         peer.catch_up_from_ms = self._clock_ms
 
-    # -- leading: reads -----------------------------------------------------------------------------------------------
+    # -- leader: ReadIndex ---------------------------------------------------------------------------------------------
 
     def barrier(self, token: int, now_ms: int) -> None:
-        """Ask for a read point; it comes in `Ready.reads` under this token. Raises NotLeader."""
+        """Request a read index, which is returned in `Ready.reads` with this token. Raises NotLeader."""
         self._advance(now_ms)
         if self.role != Role.LEADER:
             raise NotLeader(self.leader)
@@ -1356,7 +1419,7 @@ class RaftCore:
             self._confirm_reads()
 
     def _confirm_reads(self) -> None:
-        """Finish the current ReadIndex round once a quorum has answered; start one for requests that arrived since."""
+        """Finish the current ReadIndex round if a quorum has responded, and start another for newer requests."""
         wanted = self.reads.round
         if not wanted:
             return
@@ -1366,25 +1429,26 @@ class RaftCore:
             self._grants.extend(self.reads.confirmed())
             self._start_reads()
 
-    # -- leading: transfer --------------------------------------------------------------------------------------------
+    # -- leader: leadership transfer -----------------------------------------------------------------------------------
 
     def transfer(self, target: NodeId | None, now_ms: int) -> NodeId:
-        """Hand leadership to `target`, or to the best follower. Returns its id; ends in `Ready.transfer` within E.
+        """Start a leadership transfer to `target`, or to the best follower if it is None. Return the target's id.
 
-        Proposals are refused meanwhile. Raises NotLeader, TransferRefused.
+        Proposals are rejected during the transfer. Its result appears in `Ready.transfer` within one election timeout.
+        Raises NotLeader or TransferRefused.
         """
         self._advance(now_ms)
         if self.role != Role.LEADER:
             raise NotLeader(self.leader)
         if self._leaving:
-            raise TransferRefused("this leader was removed and is going")
+            raise TransferRefused("this leader was removed and is stepping down")
         if self.transferring:
             if target in (None, self.transfer_to):
                 return self.transfer_to
-            raise TransferRefused(f"a transfer to {self.transfer_to} is under way")
+            raise TransferRefused(f"a transfer to {self.transfer_to} is in progress")
         peer = self._best_successor() if target is None else self.peers.get(target)
         if target == self.id:
-            raise TransferRefused(f"{target} leads already")
+            raise TransferRefused(f"{target} is already the leader")
         self._check_target(peer, target)
         assert peer is not None, "checked"
         self.transfer_to = peer.id
@@ -1394,30 +1458,29 @@ class RaftCore:
 
     def _check_target(self, peer: Progress | None, target: NodeId | None) -> None:
         if peer is None:
-            raise TransferRefused("no healthy follower" if target is None else f"{target} is no member")
+            raise TransferRefused("no healthy follower" if target is None else f"{target} is not a member")
         if not peer.voter:
             raise TransferRefused(f"{peer.id} is a learner")
         if peer.health != Health.OK:
             raise TransferRefused(f"{peer.id} is {peer.health.name.lower()}")
         if self._clock_ms - peer.heard_ms >= self.config.election_ms:
-            raise TransferRefused(f"{peer.id} has been silent for {self._clock_ms - peer.heard_ms} ms")
+            raise TransferRefused(f"{peer.id} has not responded for {self._clock_ms - peer.heard_ms} ms")
         held = self.log.entry_id(peer.match)
         if held is None or self.log.last.end - held.end > self.config.transfer_lag_bytes:
-            raise TransferRefused(f"{peer.id} is too far behind: it holds {peer.match} of {self.log.last.index}")
+            raise TransferRefused(f"{peer.id} is too far behind: it is at index {peer.match} of {self.log.last.index}")
 
     def _push_transfer(self) -> None:
-        """Tell the target to campaign as soon as it holds everything; repeated with the beats, since it may get
-        lost."""
+        """Send CampaignNow if the target has the whole log. Repeated with each heartbeat, since it may be lost."""
         if self._leaving:
-            return  # it is told when everything taken is committed
+            return  # `_leave` sends it once all pending entries are committed
         peer = self.peers.get(self.transfer_to)
         if peer is None or peer.health != Health.OK:
-            self._end_transfer(done=False, reason="the target is not able any more")
+            self._end_transfer(done=False, reason="the target is no longer healthy")
         elif peer.match == self.log.last.index:
             self._send(CampaignNow(self.term, self.id, peer.id))
 
     def _best_successor(self) -> Progress | None:
-        """The healthy voter that holds most, the preferred one among equals."""
+        """Return the healthy, responsive voter with the highest match index, preferring the lower rank on a tie."""
         membership = self.membership
         assert membership is not None, "a leader has a membership"
         horizon = self._clock_ms - self.config.election_ms
@@ -1435,14 +1498,14 @@ class RaftCore:
         self.transfer_to = NOBODY
 
     def _give_up_leading(self) -> None:
-        """Stop leading in this very turn; the best placed follower may campaign at once."""
+        """Step down in this turn, and let the best successor campaign at once if the rules allow it."""
         best = self._best_successor() if self.rules.hands_over(self) else None
         if best is not None:
             self._send(CampaignNow(self.term, self.id, best.id))
         self._become_follower(self.term, NOBODY)
 
     def _try_hand_over(self, *, even_again: bool) -> None:
-        """The own disk is slow: hand over if another replica can take over, else go on."""
+        """Transfer leadership because the local disk is slow. Keep leading if no other replica can take over."""
         last = self._last_hand_over_ms
         if not even_again and last is not None and self._clock_ms - last < _HAND_OVER_PAUSE_MS:
             return
@@ -1457,9 +1520,9 @@ class RaftCore:
     # -- membership ---------------------------------------------------------------------------------------------------
 
     def change_membership(self, membership: Membership, now_ms: int, *, allow_two: bool = False) -> int:
-        """Propose a membership; it is in force at once. Returns the index of its entry.
+        """Propose a membership, which takes effect immediately, and return the index of its entry.
 
-        A voter that was no member before has to be a learner first. Raises NotLeader, Transferring, ChangeRefused.
+        A new voter must first catch up as a learner. Raises NotLeader, Transferring or ChangeRefused.
         """
         self._advance(now_ms)
         self._require_admission()
@@ -1490,9 +1553,9 @@ class RaftCore:
         silent = self._clock_ms - peer.heard_ms >= self.config.election_ms
         late = self._clock_ms - peer.catch_up_from_ms > self.config.election_ms and peer.match < peer.catch_up_to
         if silent or late or not peer.catch_up_ok or peer.health != Health.OK or peer.state != PeerState.REPLICATE:
-            held = f"it holds {peer.match} of {self.log.last.index}"
+            held = f"it is at index {peer.match} of {self.log.last.index}"
             if silent:
-                held += f" and has been silent for {self._clock_ms - peer.heard_ms} ms"
+                held += f" and has not responded for {self._clock_ms - peer.heard_ms} ms"
             raise ChangeRefused(f"{node} has not caught up yet: {held}", later=True)
 
     def _membership_changed(self) -> None:
@@ -1520,7 +1583,7 @@ class RaftCore:
             self.peers[node] = peer
 
 
-# Any: each function takes exactly the message type it is listed under.
+# Typed Any because each handler accepts only the message type that is its key.
 _STEPS: Mapping[type[object], Callable[[RaftCore, Any], None]] = MappingProxyType(
     {
         AppendRequest: lambda core, m: core._on_append(m),

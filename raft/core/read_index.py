@@ -1,10 +1,12 @@
-"""ReadIndex: linearizable read points (*barriers*) without a log entry.
+"""ReadIndex: linearizable reads (read *barriers*) without a log entry.
 
-The commit index at the time of the request is a read point once leadership has been confirmed *after* the request, by a
-round of heartbeats that a quorum answered (Raft thesis 6.4, without leases: link hints and transfers bypass stickiness
-on purpose). One round is shared by all waiters: a request that arrives while a round is under way waits for the next
-one, which starts when that one ends. A leader that has not committed an entry of its term yet does not know the commit
-index: its waiters are held until it does.
+The commit index at the time of a request is a valid read index once leadership is confirmed *after* the request, by a
+round of heartbeats to which a quorum responds (Raft thesis 6.4). Leader leases are not used, because link-down hints
+and leadership transfers deliberately bypass leader stickiness.
+
+Requests share rounds. A request that arrives during a round waits for the next one, which starts when the current one
+ends. A leader does not know the commit index until it has committed an entry of its own term, so requests are held
+until then.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ __all__ = ["ReadIndex"]
 
 
 class ReadIndex:
-    """The waiters of one leader."""
+    """The pending read requests of one leader."""
 
     __slots__ = ("_index", "_round", "_running", "_waiting")
 
@@ -30,28 +32,28 @@ class ReadIndex:
 
     @property
     def wants_round(self) -> bool:
-        """Somebody waits and no round is under way."""
+        """Whether requests are waiting and no round is in progress."""
         return bool(self._waiting) and not self._running
 
     @property
     def round(self) -> int:
-        """The round under way; 0 if none is."""
+        """The number of the round in progress, or 0."""
         return self._round if self._running else 0
 
     def start(self, round_number: int, commit: int) -> None:
-        """A round of heartbeats with this number leaves now: it serves all present waiters."""
+        """Assign all waiting requests to the heartbeat round that is being sent now."""
         self._running, self._waiting = self._waiting, []
         self._round = round_number
         self._index = commit
 
     def confirmed(self) -> list[ReadGrant]:
-        """A quorum answered the round under way."""
+        """Return the grants of the current round, to which a quorum has responded."""
         grants = [ReadGrant(token, self._index) for token in self._running]
         self._running = []
         return grants
 
     def lost(self) -> list[ReadGrant]:
-        """Leadership is gone."""
+        """Fail all pending requests, because leadership was lost."""
         grants = [ReadGrant(token, None) for token in (*self._running, *self._waiting)]
         self._running, self._waiting = [], []
         return grants

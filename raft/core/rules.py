@@ -1,15 +1,15 @@
-"""Quorum rules: when an entry is committed or acknowledged, who may campaign, how many votes make a leader.
+"""Quorum rules: when an entry is committed or acknowledged, which replicas campaign, and how elections are won.
 
-The core moves entries, terms and votes, and asks the rules whenever more than one answer is possible. `Rules` gives
-Raft's answers: a majority for everything. A host that replicates under another regime passes its own
-(`broker.replication.master_slave.rules`), and a group may change its regime while it runs, since the core asks the
-rules anew each time, or, while they are `plain`, after each change of members.
+The core handles entries, terms and votes, and delegates policy decisions to the rules. `Rules` implements standard
+Raft, which requires a majority for everything. A host with another replication strategy passes a subclass
+(`broker.replication.master_slave.rules`). A group can change its strategy at run time, because the core consults the
+rules for every decision or, while they are `plain`, after every membership change.
 
-Whatever the rules say, the core's own promises hold: one vote per term, terms never fall, logs match by (index, term),
-an entry is never replaced but by a newer term's.
+The core's own guarantees hold under any rules: one vote per term, terms never decrease, logs match by (index, term),
+and an entry is only ever replaced by an entry of a later term.
 
-A quorum is a tuple of voter sets, and a decision needs a majority in *every* set. Single-server changes need one set
-only; joint consensus would be two, and no caller would notice.
+A quorum is a tuple of voter sets, and a decision needs a majority in *every* set. Single-server changes need only one
+set. Joint consensus would use two, without any change to the callers.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ __all__ = [
 
 
 Quorum: TypeAlias = tuple[tuple[NodeId, ...], ...]
-"""Each inner tuple sorted. An empty inner set can never decide anything."""
+"""Voter sets, each sorted. An empty set never has a majority."""
 
 
 class VoteResult(Enum):
@@ -51,12 +51,12 @@ def quorum_of(membership: Membership | None) -> Quorum:
 
 
 def majority(size: int) -> int:
-    """How many of `size` are more than half."""
+    """Return the smallest number that is more than half of `size`."""
     return size // 2 + 1
 
 
 def tally(quorum: Quorum, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """The state of a vote: won when every set has a majority of yes, lost when some set cannot get one any more."""
+    """Return WON if every set has a majority of grants, LOST if some set no longer can, and otherwise PENDING."""
     result = VoteResult.WON
     for voters in quorum:
         need = majority(len(voters))
@@ -70,7 +70,7 @@ def tally(quorum: Quorum, votes: Mapping[NodeId, bool]) -> VoteResult:
 
 
 def agreed(quorum: Quorum, reached: Mapping[NodeId, int]) -> int:
-    """The largest value that a majority of every set has reached; a missing member counts as 0."""
+    """Return the largest value that a majority of every set has reached. A missing member counts as 0."""
     lowest: int | None = None
     for voters in quorum:
         if not voters:
@@ -81,12 +81,12 @@ def agreed(quorum: Quorum, reached: Mapping[NodeId, int]) -> int:
 
 
 def holds(quorum: Quorum, nodes: Container[NodeId]) -> bool:
-    """Whether `nodes` contain a majority of every set."""
+    """Return whether `nodes` contains a majority of every set."""
     return all(sum(1 for v in voters if v in nodes) >= majority(len(voters)) for voters in quorum)
 
 
 class CoreView(Protocol):
-    """What rules may read of the core that asks them."""
+    """The state of the core that rules may read."""
 
     id: NodeId
     role: Role
@@ -111,66 +111,69 @@ class CoreView(Protocol):
 
 
 class Rules:
-    """Raft's. The core asks them synchronously; they change nothing of it."""
+    """The standard Raft rules. The core calls them synchronously, and they never modify it."""
 
     def plain(self, memberships: Memberships) -> bool:
-        """Are the answers Raft's until the memberships change? Then the core does not ask for them entry by entry."""
+        """Return whether standard Raft applies until the membership changes, so the core can skip per-entry calls."""
         return True
 
     def wants_sync(self, core: CoreView) -> bool:
-        """Does a write count only when it is on the disk?"""
+        """Return whether a write counts only after an fsync."""
         return True
 
     def elects(self, core: CoreView) -> bool:
-        """May this replica campaign because its timer ran out?"""
+        """Return whether this replica may campaign when its election timer expires."""
         return True
 
     def resumes(self, core: CoreView) -> bool:
-        """Candidate: is nothing acknowledged or committed, of the term of its last entry, that its own log lacks?"""
+        """Return whether this candidate has every acknowledged or committed entry of its last entry's term."""
         return False
 
     def yields_tail(self, core: CoreView, request: VoteRequest) -> bool:
-        """Voter: may the sender lead although this log is longer? What it lacks is then cut off here."""
+        """Return whether to vote for the sender although the local log is longer. The extra tail is then truncated."""
         return False
 
     def next_term(self, core: CoreView) -> int:
-        """The term a candidate asks to lead."""
+        """Return the term in which to campaign."""
         return core.term + 1
 
     def tally(self, core: CoreView, votes: Mapping[NodeId, bool], *, over: bool) -> VoteResult:
-        """The state of the vote under way (`core.campaign` says what kind it is); `over`: its time has run out."""
+        """Return the state of the current vote, whose kind is `core.campaign`. `over` means that it has timed out."""
         return tally(_quorum(core), votes)
 
     def committed(self, core: CoreView, reached: Mapping[NodeId, int]) -> int:
-        """The index up to which entries are committed, by what each replica (this one included) holds."""
+        """Return the commit index, given the index that each replica (including this one) has reached."""
         return agreed(_quorum(core), reached)
 
     def acknowledged(self, core: CoreView, reached: Mapping[NodeId, int]) -> int:
-        """The index up to which clients may be told "stored", asked after `committed` was taken over."""
+        """Return the highest index that may be acknowledged to clients. Called after `core.commit` is updated."""
         return core.commit
 
     def leads_on(self, core: CoreView, alive: set[NodeId]) -> bool:
-        """Does a leader that hears from these (itself included) go on leading? (CheckQuorum)"""
+        """Return whether a leader in contact with `alive` (which includes itself) stays leader (CheckQuorum)."""
         return holds(_quorum(core), alive)
 
     def confirms(self, core: CoreView, responded: set[NodeId]) -> bool:
-        """Do these answers to a round of beats prove that nobody else leads? (barrier reads)"""
+        """Return whether these responses to a heartbeat round prove that there is no other leader (ReadIndex)."""
         return holds(_quorum(core), responded)
 
     def hands_over(self, core: CoreView) -> bool:
-        """May a leader in trouble ask another replica to take over, without anybody's word?"""
+        """Return whether a leader with a storage fault may transfer leadership without an operator's command."""
         return True
 
     def refuses(self, core: CoreView, message: Message) -> str:
-        """What is wrong with a peer's message, so that its link is to be closed; "" nothing. Raft trusts its members:
-        what cannot be true is a bug of ours, and stops the group."""
+        """Return the reason to reject a peer's message and close its link, or "" to accept it.
+
+        Raft trusts its members, so an impossible message indicates a bug and stops the group.
+        """
         return ""
 
     def keeps_committed(self, core: CoreView) -> bool:
-        """Is what this replica knows to be committed in the log of every later leader?
+        """Return whether Leader Completeness holds: every later leader has the entries that are committed here.
 
-        Where it is not (an acknowledgement of one replica alone, and another was made the master), the core asks for a
-        `Ready.rewind` instead of taking a conflict below `commit` for a broken invariant.
+        This fails if a single replica acknowledged an entry and another was then promoted to master. The core then
+        handles a conflict in the committed log by requesting a `Ready.rewind`, instead of treating it as a broken
+        invariant.
         """
         return True
 

@@ -1,16 +1,19 @@
 """Values, protocols and errors that the consensus core shares with its driver.
 
-The core (`raft/core`) is a pure, synchronous state machine: no await, no clock, no I/O, no global randomness. What it
-needs from outside is named here: entries are opaque (`EntryLike`: a header's worth of attributes and a buffer), stable
-storage answers questions about positions and terms (`LogView`), and whichever package owns the entry format makes the
-few entries that the core itself appends (`EntryMaker`). Positions are bytes in the log, times are milliseconds of any
-monotonic clock, intervals of indexes are inclusive unless a name ends in `_end`.
+The core (`raft/core`) is a pure, synchronous state machine, with no `await`, clock, I/O or global randomness. This
+module defines its dependencies. Entries are opaque (`EntryLike`: header attributes and a buffer). Stable storage
+provides positions and terms (`LogView`). The package that owns the entry format encodes the few entries that the core
+appends itself (`EntryMaker`).
 
-Errors. `InvariantBroken` means that this replica's picture of the world contradicts itself: the group stops, its driver
-answers waiters "unknown" and goes on only from disk, with full verification. The others (`RaftRefused`) refuse a
-request: nothing has changed.
+Positions are byte offsets in the log, and times are milliseconds on any monotonic clock. Index ranges are inclusive
+unless a name ends in `_end`.
 
-Source: Raft thesis ch. 3, 4, 6 and 9.6; the shape (effects out, asynchronous storage writes) is that of etcd's library.
+`InvariantBroken` means that this replica's state is inconsistent. The group stops, its driver reports an unknown
+outcome to pending requests, and the replica restarts only from disk, with full verification. All other errors
+(`RaftRefused`) reject a request without changing anything.
+
+The algorithm follows the Raft thesis, chapters 3, 4 and 6 and section 9.6. The interface (effects as output,
+asynchronous storage writes) follows etcd's raft library.
 """
 
 from __future__ import annotations
@@ -55,16 +58,16 @@ __all__ = [
 
 
 class InvariantBroken(Exception):
-    """A safety invariant does not hold. Fatal for the group on this replica, never caught inside the core."""
+    """A safety invariant was violated. Fatal for the group on this replica, and never caught inside the core."""
 
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(f"{invariant}: {detail}")
         self.invariant = invariant
-        """Its number in the list of safety invariants, `S1` to `S22`."""
+        """The invariant's label in `docs/simulation.md`, `S1` to `S22`."""
 
 
 class RaftRefused(Exception):
-    """A request that cannot be served now; nothing was changed."""
+    """The request cannot be served now. Nothing was changed."""
 
 
 class NotLeader(RaftRefused):
@@ -74,37 +77,37 @@ class NotLeader(RaftRefused):
 
 
 class Transferring(RaftRefused):
-    """Leadership is being handed over: no proposals until that ends, one election timeout at most."""
+    """A leadership transfer is in progress. Proposals are rejected until it ends, for at most one election timeout."""
 
 
 class TransferRefused(RaftRefused):
-    """The target cannot take over: unknown, learner, unhealthy, silent or too far behind."""
+    """The target cannot take over: it is unknown, a learner, unhealthy, unresponsive or too far behind."""
 
 
 class ChangeRefused(RaftRefused):
-    """A membership change that one of the guards forbids."""
+    """A membership change was rejected because it does not meet one of the conditions."""
 
     def __init__(self, reason: str, *, later: bool = False) -> None:
         super().__init__(reason)
         self.later = later
-        """Only time is missing: an entry has to commit, a learner has to catch up."""
+        """Whether a retry may succeed, after an entry has committed or a learner has caught up."""
 
 
 NodeId = str
-"""A replica's id inside its group, as in `dLegerSelfId` (`n0`). Peers are always walked in sorted order."""
+"""A replica's id within its group, as in `dLegerSelfId` (`n0`). Peers are always iterated in sorted order."""
 
 NOBODY: NodeId = ""
-"""No vote given, no leader known."""
+"""The node id that means no vote or no known leader."""
 
 KIND_MEMBERSHIP = 3
-"""The entry kind (a number of the on-disk format) that the core must understand: it changes who counts."""
+"""The kind of a membership entry in the on-disk format. The core must recognise it because it changes the quorum."""
 
 KIND_NOOP = 4
 """The kind of the entry that a new leader appends first."""
 
 
 class EntryIdLike(Protocol):
-    """What names one place in one log. Equal (index, term) on two replicas means equal entry and equal prefix."""
+    """The identity of a log entry. Equal (index, term) on two replicas implies equal entries and equal prefixes."""
 
     @property
     def index(self) -> int: ...
@@ -112,7 +115,7 @@ class EntryIdLike(Protocol):
     def term(self) -> int: ...
     @property
     def crc(self) -> int:
-        """CRC of the entry's header, which covers the header CRC of the entry before: equal CRC, equal prefix."""
+        """CRC of the entry's header. It covers the previous header's CRC, so equal CRCs imply equal prefixes."""
         ...
 
     @property
@@ -128,29 +131,29 @@ class EntryLike(EntryIdLike, Protocol):
     def kind(self) -> int: ...
     @property
     def commit_hint(self) -> int:
-        """What the leader that made the entry knew to be committed and had on its own disk."""
+        """An index that was committed, and durable on the leader, when the leader created this entry."""
         ...
 
     @property
     def prev_crc(self) -> int: ...
     @property
     def position(self) -> int:
-        """Byte position of the entry: the `end` of the entry before."""
+        """Byte position of the entry, which is the `end` of the previous entry."""
         ...
 
     @property
     def size(self) -> int:
-        """Bytes it takes in the log: `end - position`."""
+        """Size in the log, in bytes: `end - position`."""
         ...
 
     @property
     def data(self) -> bytes:
-        """What is sent and written (for a filler, its header only)."""
+        """The bytes that are sent and written. For a filler, only its header."""
         ...
 
 
 class EntryId(Struct, frozen=True, gc=False):
-    """The core's own `EntryIdLike`. `ZERO` stands before the first entry of every log."""
+    """The core's implementation of `EntryIdLike`. `ZERO` precedes the first entry of every log."""
 
     index: int
     term: int
@@ -159,7 +162,7 @@ class EntryId(Struct, frozen=True, gc=False):
 
     @staticmethod
     def of(entry: EntryIdLike) -> EntryId:
-        """The id of an entry, or another package's id as ours (so that they compare)."""
+        """Convert an entry or another package's id to an `EntryId`, so that ids can be compared."""
         if type(entry) is EntryId:
             return entry
         return EntryId(entry.index, entry.term, entry.crc, entry.end)
@@ -174,102 +177,102 @@ class Role(IntEnum):
     CANDIDATE = 2
     LEADER = 3
     LEARNER = 4
-    """Follows, never counts, never campaigns. It grants votes: it may have been promoted without knowing it yet."""
+    """Replicates the log, but never counts or campaigns. It grants votes, since it may be unaware of its promotion."""
 
 
 class Campaign(Enum):
-    """Why a replica asks for votes."""
+    """The reason for a campaign."""
 
     ELECTION = "election"
-    """Its timer ran out."""
+    """The election timer expired."""
     TRANSFER = "transfer"
-    """The leader asked it to take over."""
+    """The leader is transferring leadership to this replica."""
     ORDERED = "ordered"
-    """An operator's word; the rules say how many grants that takes."""
+    """An operator's command. The rules determine how many votes it needs."""
     FORCED = "forced"
-    """An operator's word, against the rules: acknowledged entries may be lost."""
+    """An operator's command that overrides the rules. Acknowledged entries may be lost."""
 
 
 class Health(IntEnum):
-    """What this replica's storage allows it to do. Replies carry it, so that the leader knows which replicas count."""
+    """The condition of a replica's storage. Replies carry it, so that the leader can decide which replicas count."""
 
     OK = 0
     SUSPECT = 1
-    """Bytes that it may have acknowledged are gone: follows, but neither votes nor counts until it has caught up."""
+    """Acknowledged data may be lost. The replica follows, but neither votes nor counts until it has caught up."""
     DAMAGED = 2
-    """The log needs repair by the driver: takes no entries, no votes, no campaign."""
+    """The driver must repair the log. The replica does not accept entries, vote or campaign."""
     IMPAIRED = 3
-    """A write or sync failed: final for this incarnation. Only a reopened store (a new core) helps."""
+    """A write or fsync failed. Permanent for this incarnation: only a new core on a reopened store recovers."""
     FULL = 4
-    """No space: takes no entries and does not lead, but hard state still works, so it votes and answers beats."""
+    """The disk is full. The replica neither accepts entries nor leads, but still votes and responds to heartbeats."""
 
 
 class StorageFault(Enum):
-    """What the driver's storage reports through `RaftCore.storage_failed`."""
+    """A fault that the driver reports through `RaftCore.storage_failed`."""
 
     FAILED = "failed"
-    """A write or sync raised: final. Leader steps down at once; nothing is acknowledged or granted any more."""
+    """A write or fsync failed. Permanent: a leader steps down, and no acknowledgement or vote is sent again."""
     FULL = "full"
-    """No space for entries (hard state still can be written). Leader hands over and steps down. Revocable."""
+    """No space for entries, but the hard state is writable. A leader hands over and steps down. Recoverable."""
     SLOW = "slow"
-    """The oldest unfinished write is older than 2 E: leader tries a transfer, and leads on if that fails. Revocable."""
+    """The oldest pending write is older than 2 E. A leader tries a transfer, and stays if that fails. Recoverable."""
     HUNG = "hung"
-    """Older than 3 E: leader tries (again), even if it has handed over for a slow disk a moment ago. Revocable."""
+    """It is older than 3 E. A leader tries a transfer even if it recently made one for a slow disk. Recoverable."""
     STALLED = "stalled"
-    """Older than 5 s: leader steps down, nobody campaigns here until `storage_recovered`."""
+    """It is older than 5 s. A leader steps down, and the replica does not campaign until `storage_recovered`."""
 
 
 class PeerState(IntEnum):
-    """How the leader feeds a peer."""
+    """The leader's replication mode for a peer."""
 
     PROBE = 0
-    """Where the logs meet is not known: one request at a time."""
+    """The match index is unknown, so one request is sent at a time."""
     REPLICATE = 1
-    """A window of requests in flight."""
+    """Requests are pipelined within a window."""
     INSTALL = 2
-    """What the peer needs next is no longer in the leader's log: the driver ships segments."""
+    """The peer's next entry is no longer in the leader's log, so the driver sends segments."""
 
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What must be on disk before any promise of it leaves: written as a whole, never in parts."""
+    """The state that must be durable before any message that depends on it is sent. It is written atomically."""
 
     term: int = 0
-    """Never goes down."""
+    """The current term. It never decreases."""
     vote: NodeId = NOBODY
-    """The candidate that this replica voted for in `term`; stays until the term changes, whatever the role."""
+    """The candidate that this replica voted for in `term`. Kept until the term changes, regardless of role."""
     suspect: bool = False
-    """See `Health.SUSPECT`: survives restarts, cleared by the core only."""
+    """See `Health.SUSPECT`. The flag survives restarts, and only the core clears it."""
     starts: int = 0
-    """Incarnation: how often a core was started on this store. The core raises it itself in its first batch."""
+    """The incarnation: the number of times a core was started on this store. The core's first batch increments it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One replica of the group as the membership entry lists it. The core uses `id` and `rank` only."""
+    """One replica, as listed in a membership entry. The core uses only `id` and `rank`."""
 
     id: NodeId
     rank: int = 0
-    """0 is the preferred leader; a higher rank waits longer before it campaigns. Never a reason to refuse a vote."""
+    """0 is the preferred leader. A higher rank waits longer before it campaigns. Rank never affects granting a vote."""
     address: str = ""
     """Peer address, host:port."""
     client_address: str = ""
     uuid: str = ""
-    """The store's uuid, drawn at first format."""
+    """The store's uuid, generated when the store was first formatted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Voters, and learners that only get a copy. In force from the moment it is appended; reverts when truncated."""
+    """The voters and learners of a group. It takes effect when its entry is appended, and is reverted on truncation."""
 
     voters: tuple[Member, ...]
     """Sorted by id."""
     learners: tuple[Member, ...] = ()
     """Sorted by id; disjoint from voters."""
     detail: object = None
-    """The rest of the membership entry (lineage, strategy, segment size ...): carried along, never looked at."""
+    """The rest of the membership entry (lineage, strategy, segment size, ...), which is opaque to the core."""
     voter_ids: tuple[NodeId, ...] = field(init=False, repr=False, compare=False)
-    """Asked several times for every message."""
+    """Precomputed, because it is read several times per message."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "voter_ids", tuple(m.id for m in self.voters))
@@ -289,41 +292,41 @@ class Membership:
 
 
 class LogView(Protocol):
-    """What the core asks of stable storage, synchronously and often: answered from memory.
+    """The core's read access to stable storage. Calls are synchronous and frequent, so they are served from memory.
 
-    The view shows what is *on disk*: it moves only when a write of an `AppendBatch` finished, before the driver
-    reports `append_done`. The core looks nothing up above its own `durable`, so a view that still shows (or already
-    dropped) a tail that a queued batch truncates does no harm.
+    The view shows what is *on disk*. It changes only when the write of an `AppendBatch` has completed, before the
+    driver calls `append_done`. The core never looks up an index above its own `durable`, so it does not matter whether
+    the view still shows a tail that a queued batch truncates.
     """
 
     @property
     def first_index(self) -> int:
-        """The oldest entry still stored (`last.index + 1` when none is); only grows."""
+        """Index of the oldest stored entry, or `last.index + 1` if there is none. It never decreases."""
         ...
 
     @property
     def last(self) -> EntryIdLike:
-        """The newest entry on disk."""
+        """The last entry on disk."""
         ...
 
     def entry_id(self, index: int) -> EntryIdLike | None:
-        """Id of an entry from `first_index - 1` to `last.index`; None outside. Index 0 is `ZERO` while it is inside."""
+        """Return an entry's id, or None outside [first_index - 1, last.index]. Index 0, if in range, is `ZERO`."""
         ...
 
     def last_index_at_most(self, term: int) -> int:
-        """The largest index whose entry has a term at or below `term`; `first_index - 1` (or less) if there is none."""
+        """Return the largest index with a term <= `term`, or at most `first_index - 1` if there is none."""
         ...
 
 
 class EntryMaker(Protocol):
-    """Encodes the entries that the core itself appends. May put a filler in front where a segment ends."""
+    """Encodes the entries that the core appends itself. At the end of a segment, a filler entry may come first."""
 
     def noop(self, prev: EntryId, term: int, commit: int) -> Sequence[EntryLike]:
-        """The first entry of a new leader: [filler?] + no-op, chained onto `prev`."""
+        """Return a new leader's no-op entry, chained to `prev` and preceded by a filler if necessary."""
         ...
 
     def membership(self, prev: EntryId, term: int, commit: int, membership: Membership) -> Sequence[EntryLike]:
-        """[filler?] + a membership entry."""
+        """Return a membership entry, chained to `prev` and preceded by a filler if necessary."""
         ...
 
     def read_membership(self, entry: EntryLike) -> Membership:
@@ -333,53 +336,69 @@ class EntryMaker(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What recovery found, beside the log itself (`LogView`)."""
+    """The state that recovery found, apart from the log itself (`LogView`)."""
 
     hard: HardState
     commit: int
-    """A lower bound of the commit index (snapshot, marks, commit hints): at most `LogView.last.index`."""
+    """A lower bound of the commit index (from snapshot, marks and commit hints), at most `LogView.last.index`."""
     memberships: Sequence[tuple[int, Membership]]
-    """(index, membership) of the newest membership entries at or below the log's end, oldest first: the last two are
-    used, one is enough when it is at or below `commit`. Empty: not formed, the core stays silent."""
+    """(index, membership) of the latest membership entries in the log, oldest first.
+
+    The last two are used, and one is enough if it is at or below `commit`. If there are none, the group is not formed
+    and the core sends nothing.
+    """
     health: Health = Health.OK
-    """OK, SUSPECT or DAMAGED, recovery's verdict. `hard.suspect` makes it SUSPECT whatever is said here."""
+    """The result of recovery: OK, SUSPECT or DAMAGED. `hard.suspect` turns OK into SUSPECT."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """Timing and windows. H <= E/4; RTT + sync well below H; the worst stall of the loop below E - 2H."""
+    """Timeouts and flow control limits.
+
+    H must be at most E/4. A round trip plus an fsync should take much less than H, and the longest stall of the event
+    loop less than E - 2H.
+    """
 
     node_id: NodeId
     beat_ms: int = 100
-    """H."""
+    """The heartbeat interval, H."""
     election_ms: int = 400
-    """E: the timeout is drawn from [E, 2E) at every reset; also stickiness, CheckQuorum and the bound of a transfer."""
+    """The minimum election timeout, E. Every reset draws a new timeout from [E, 2E).
+
+    E is also the period of leader stickiness and CheckQuorum, and the time limit of a leadership transfer.
+    """
     tick_ms: int = 20
-    """How often the driver ticks. A tick (or message) that comes late counts as two ticks at most, so a stalled
-    replica does not take its own pause for the leader's death."""
+    """The interval between the driver's ticks.
+
+    A late tick or message advances time by at most two ticks, so a stalled replica does not mistake its own pause for a
+    leader failure.
+    """
     link_down_min_ms: int = 20
     link_down_max_ms: int = 120
-    """What is left of the election timeout after the leader's node refused a reconnect."""
+    """The range to which the remaining election timeout is shortened when the leader's node refuses a reconnect."""
     window_requests: int = 2
     window_bytes: int = 4 << 20
-    """Per peer in flight. One larger entry alone is allowed."""
+    """In-flight limits per peer. A larger entry is allowed if it is the only one in flight."""
     request_bytes: int = 2 << 20
-    """Entries of one append request stay below it, unless the first one alone is larger."""
+    """Maximum size of the entries in one append request, unless its first entry alone is larger."""
     probe_bytes: int = 64 << 10
-    """The same while probing."""
+    """Like `request_bytes`, for a peer that is being probed."""
     transfer_lag_bytes: int = 8 << 20
-    """A transfer to a peer that lacks more than this is refused."""
+    """Maximum lag of the target of a leadership transfer."""
 
     def __post_init__(self) -> None:
         if self.beat_ms * 4 > self.election_ms:
-            raise ValueError(f"beat interval {self.beat_ms} ms must be at most a quarter of {self.election_ms} ms")
+            raise ValueError(
+                f"heartbeat interval {self.beat_ms} ms must be at most a quarter of the election timeout "
+                f"{self.election_ms} ms"
+            )
         if self.window_requests < 1 or self.request_bytes > self.window_bytes:
             raise ValueError("the window must hold at least one request")
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What a leader knows of one peer."""
+    """The leader's view of one peer."""
 
     id: NodeId
     voter: bool
@@ -391,16 +410,16 @@ class PeerStatus:
     health: Health
     in_flight: int
     silent_ms: int
-    """Since anything of this term was heard from it."""
+    """Time since the peer's last reply in this term."""
     steady_ms: int
-    """How long it has been healthy and caught up without a break: what a rebalancer waits for (30 s)."""
+    """How long the peer has continuously been healthy and caught up. Leader rebalancing waits for 30 s."""
     losses: int
-    """How often it turned out to lack what it had acknowledged, without saying so: its storage lies."""
+    """Number of times that the peer silently lost acknowledged entries, which means its storage is unreliable."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A picture of the core for status commands, metrics and tests."""
+    """A snapshot of the core's state, for status commands, metrics and tests."""
 
     id: NodeId
     role: Role
@@ -413,9 +432,9 @@ class Status:
     last: EntryId
     first_index: int
     noop_index: int
-    """Leader: index of this term's no-op, else 0. The driver is *ready* when it is committed and dispatched."""
+    """Index of the leader's no-op, or 0 in other roles. The leader is *ready* once it is committed and dispatched."""
     transfer_to: NodeId
     membership: Membership | None
     membership_index: int
     peers: tuple[PeerStatus, ...] = field(default=())
-    """Sorted by id; filled on a leader only."""
+    """Sorted by id. Empty unless this replica is the leader."""

@@ -1,13 +1,14 @@
-"""The queue of storage writes: no promise leaves before the write that makes it true.
+"""The queue of storage writes, which holds back each message until the state that it depends on is durable.
 
-A promise (acknowledgement, grant, refusal) rides on the write that makes it true and comes out of `done` when that
-write is finished, in order. What needs no write of its own but may depend on state that is still on its way takes an
-empty place in the queue. So durability is a matter of structure, not of care.
+An acknowledgement, vote or rejection is attached to the write that it depends on, and `done` releases it, in order,
+when that write completes. A message that needs no write of its own but may depend on a pending one is attached to an
+empty batch. Durability is thus enforced by the structure, and not by each caller.
 
-The ABA race. Entry 5 of term 1 is being written; a newer leader replaces it by 5 of term 2 (queued second); an older
-leader's 5 of term 1 returns (queued third). When the first write finishes, memory agrees with what it wrote, yet the
-disk is about to change twice. Hence: **a finished write advances `durable` at most to the lowest truncation point among
-the writes still queued** (`done`). The counterpart, a truncation lowers `durable` at once, is `RaftLog.truncate_after`.
+There is an ABA race to avoid. Entry 5 of term 1 is being written. A newer leader replaces it with entry 5 of term 2
+(the second batch), and then the older leader's entry 5 of term 1 is replicated again (the third batch). When the first
+write completes, memory matches what it wrote, yet the disk is about to change twice. Therefore **a completed write
+advances `durable` at most to the lowest truncation point among the writes still queued** (`done`). Conversely, a
+truncation lowers `durable` immediately (`RaftLog.truncate_after`).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = ["WriteQueue"]
 
 
 class WriteQueue:
-    """Batches that are being formed, waiting to be taken, or taken and not yet reported."""
+    """The batches that are open, waiting for the writer, or being written."""
 
     __slots__ = ("_open", "_taken", "_waiting", "seq")
 
@@ -34,30 +35,30 @@ class WriteQueue:
 
     @property
     def idle(self) -> bool:
-        """Nothing is on its way: what is true in memory is true on disk."""
+        """Whether no write is pending, so the state in memory is durable."""
         return self._open is None and not self._waiting and not self._taken
 
     def hard_state(self, state: HardState) -> None:
         self._batch().hard_state = state
 
     def entries(self, entries: Sequence[EntryLike], truncate_to: EntryId | None) -> None:
-        """Queue entries, after cutting the log to `truncate_to` if given."""
+        """Queue entries, preceded by a truncation to `truncate_to` if it is given."""
         if truncate_to is not None:
-            # What the open batch already holds comes before the cut, and its messages speak of those entries.
+            # The contents of the open batch precede the truncation, and its messages refer to those entries.
             if self._open is not None and (self._open.entries or self._open.truncate_to or self._open.release):
                 self._seal()
             self._batch().truncate_to = truncate_to
         self._batch().entries.extend(entries)
 
     def release(self, message: Message) -> None:
-        """Send it once everything queued so far is durable."""
+        """Hold a message until everything that is queued so far is durable."""
         release = self._batch().release
         if release and _same_ack(release[-1], message):
             release.pop()
         release.append(message)
 
     def take(self) -> list[AppendBatch]:
-        """Batches for the writer, oldest first; each is returned once."""
+        """Return the batches for the writer, oldest first. Each is returned once."""
         if self._open is None and not self._waiting:
             return []
         self._seal()
@@ -66,10 +67,9 @@ class WriteQueue:
         return taken
 
     def done(self, seq: int) -> tuple[int, list[Message]]:
-        """All batches up to `seq` are finished: how far the log is durable by them (0: no change), and what is true
-        now."""
+        """Complete all batches up to `seq`. Return the new durable index (0 if unchanged) and the released messages."""
         if not self._taken or not self._taken[0].seq <= seq <= self._taken[-1].seq:
-            raise InvariantBroken("S11", f"batch {seq} was reported written, but it is not being written")
+            raise InvariantBroken("S11", f"batch {seq} was reported as written, but is not being written")
         reached = 0
         released: list[Message] = []
         while self._taken and self._taken[0].seq <= seq:
@@ -80,10 +80,10 @@ class WriteQueue:
         return self._capped(reached), released
 
     def hard_state_done(self, seq: int) -> list[Message]:
-        """The hard states up to batch `seq` are durable while entries before it are not: votes for others are true.
+        """Release the votes for other replicas, when the hard states up to batch `seq` are durable but entries are not.
 
-        Nothing else leaves: an acknowledgement, a refusal of entries and an own candidacy speak of a log that is not on
-        the disk.
+        All other messages stay queued. Acknowledgements, append rejections and this replica's own candidacy refer to a
+        log that is not on disk yet.
         """
         released: list[Message] = []
         for batch in self._taken:
@@ -94,7 +94,7 @@ class WriteQueue:
         return released
 
     def abandon(self) -> None:
-        """Storage failed: nothing that is queued will ever be true."""
+        """Drop all batches and their messages, because storage has failed."""
         self._open = None
         self._waiting.clear()
         self._taken.clear()
@@ -122,7 +122,7 @@ def _is_vote_for_another(message: Message) -> bool:
 
 
 def _same_ack(old: Message, new: Message) -> bool:
-    """Whether `new` says all that `old` says: one acknowledgement answers all requests of one turn."""
+    """Return whether `new` supersedes `old`, so that one acknowledgement covers all requests of a turn."""
     return (
         type(old) is AppendReply
         and type(new) is AppendReply

@@ -1,12 +1,12 @@
-"""Master-slave replication (`sync`, `async`) as a regime of the group that Raft drives too.
+"""Master-slave replication (`sync`, `async`), implemented as alternative rules for the Raft core.
 
-The log, its matching by term boundaries, truncation, links, repair and installation are the same under every strategy
-(package `raft`); an epoch *is* a term. What master-slave decides otherwise is here, and nothing else:
+The log, log matching by term boundaries, truncation, links, repair and installation are the same under every strategy
+(package `raft`), and an epoch *is* a term. This package contains only the differences:
 
-- `rules`: when an entry counts, who may lead, how many grants make a master; also while a group moves between
-  strategies, when the old and the new regime hold together. Pure.
-- `master`: a master's duties: the in-sync set, RocketMQ's put statuses for producers, admitting slaves.
-- `suspect_log`: whether a replica's log can be trusted, and taking a store back whose acknowledged tail was given up.
+- `rules`: when an entry is committed, which replica may lead, and how many votes make a master. While a group changes
+  its strategy, the old and the new rules both apply. No I/O.
+- `master`: the master's duties: the in-sync set, RocketMQ's put statuses for producers, and admitting slaves.
+- `suspect_log`: whether a replica's log can be trusted, and rewinding a store whose acknowledged tail was abandoned.
 
-`broker.replication.promotion` lets an operator make a slave the master, or move the group to another strategy.
+`broker.replication.promotion` lets an operator promote a slave to master, or change the group's strategy.
 """

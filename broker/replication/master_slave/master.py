@@ -1,27 +1,27 @@
-"""A master's duties: the in-sync set, and admitting slaves.
+"""A master's duties: maintaining the in-sync set, admitting slaves, and determining put statuses.
 
-Work is done in the group's turns and in its sweeps; nothing here waits.
+All work is synchronous, and runs in the group's turns and sweeps.
 
-**Membership entries** are placed one after the other, each when the one before is committed: the master's own name and
-settings first, then slaves that ask to join (as learners), then learners that have caught up (as voters, whose grants
-and acknowledgements count).
+**Membership entries** are appended one at a time, each after the previous one is committed. First come the master's own
+id and settings, then slaves that request to join (as learners), then learners that have caught up (as voters, whose
+votes and acknowledgements count).
 
-**In sync** (`InSyncTracker`, pure: the master asks once per sweep and says what it sees) are slaves that are connected,
-heard from, and not too far back. A slave enters when it holds everything up to the confirmed end, so that adding it
-takes nothing back from consumers; it leaves when its link has been down for a moment, when it has been silent, or when
-it lacks more than `haMaxGapNotInSync`. Whether the master waits for a slave depends on nothing else.
+The **in-sync set** (`InSyncTracker`, which the master updates once per sweep) contains the slaves that are connected,
+responsive and not too far behind. A slave enters when it has every committed entry, so that adding it hides nothing
+that consumers could already see. It leaves when its link has been down briefly, when it stops responding, or when it
+lags by more than `haMaxGapNotInSync`. This set alone determines whether the master waits for a slave.
 
-**Put statuses** (`put_status`) are RocketMQ's answers to producers:
+**Put statuses** (`put_status`) are RocketMQ's responses to producers:
 
-| | answer |
+| condition | status |
 |---|---|
-| acknowledged: own flush policy and, under `sync`, the `required` replicas | OK |
-| stored here while too few slaves were in sync at admission | SLAVE_NOT_AVAILABLE |
-| stored here, but the slaves did not follow within `slaveTimeout` | FLUSH_SLAVE_TIMEOUT |
-| not on the own disk within `syncFlushTimeout` | FLUSH_DISK_TIMEOUT |
-| the mastership ended before | UNKNOWN |
+| the local flush policy is met and, under `sync`, the `required` replicas have the entry | OK |
+| stored locally, but too few slaves were in sync at admission | SLAVE_NOT_AVAILABLE |
+| stored locally, but not replicated within `slaveTimeout` | FLUSH_SLAVE_TIMEOUT |
+| not on the local disk within `syncFlushTimeout` | FLUSH_DISK_TIMEOUT |
+| the replica stopped being the master first | UNKNOWN |
 
-Entries wait in order, so one that has to wait holds up those after it, never longer than its own time.
+Entries are settled in order, so a waiting entry delays later ones, but never for longer than its own timeout.
 """
 
 from __future__ import annotations
@@ -47,38 +47,38 @@ LINK_GRACE_S: Final = 0.5
 SILENT_S: Final = 3.0
 
 Place = Callable[[RaftCore, Membership], object]
-"""Append a membership entry, the open batch before it. Raises `raft.core.types.RaftRefused`."""
+"""Appends the open batch and then a membership entry. Raises `raft.core.types.RaftRefused`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlaveView:
-    """One voter, as the master sees it now."""
+    """The master's current view of one voting slave."""
 
     id: str
     connected: bool
     healthy: bool
     match: int
-    """Last entry that it is known to hold."""
+    """Index of the last entry that the slave is known to have."""
     lag_bytes: int
     silent_s: float
 
 
 class InSyncTracker:
-    """The set of one mastership."""
+    """The in-sync set during one term as master."""
 
     def __init__(self, me: str, slaves: Iterable[SlaveView], now: float) -> None:
-        """A slave that is connected when the mastership begins is waited for until it turns out to lag."""
+        """A slave that is connected at the start of the term counts as in sync until it is found to lag."""
         self._me = me
         self._members: dict[str, float] = {slave.id: now for slave in slaves if slave.connected}
-        """In sync, with the time when its link was last seen up."""
+        """The in-sync slaves, each with the time at which its link was last seen up."""
 
     @property
     def members(self) -> tuple[str, ...]:
-        """Sorted, the master included."""
+        """The in-sync replicas, sorted, including the master."""
         return tuple(sorted((self._me, *self._members)))
 
     def update(self, slaves: Iterable[SlaveView], *, confirmed: int, gap_bytes: int, now: float) -> bool:
-        """Look at all voters but the master; True when the set changed."""
+        """Update the set from the state of all voters except the master. Return whether it changed."""
         before = self.members
         seen = {slave.id: slave for slave in slaves}
         for node in [node for node in self._members if node not in seen]:
@@ -104,9 +104,9 @@ class InSyncTracker:
 def put_status(
     config: HaConfig, entry: ProposedEntry, term: int, acknowledged: int, durable: int, now: float, leader: KnownLeader
 ) -> WriteOutcome | None:
-    """What a master's producers are told of an entry; None: not yet.
+    """Return the outcome to report to an entry's producers, or None if they must keep waiting.
 
-    `acknowledged`, `durable`: the newest entry that enough replicas hold, and that this one does.
+    `acknowledged` is the last entry that enough replicas have, and `durable` the last one that this replica has.
     """
     if entry.term != term:
         return WriteOutcome(EntryFate.UNKNOWN, leader)
@@ -123,11 +123,11 @@ def put_status(
 
 
 class JoinRefused(ReplicatorError):
-    """This slave cannot follow here; the message says why."""
+    """The slave cannot join this group. The message gives the reason."""
 
 
 class Master:
-    """One per replica, for all its masterships."""
+    """A replica's state as master. One instance serves all terms."""
 
     def __init__(self, config: HaConfig, rules: GroupRules, group: str, place: Place) -> None:
         self._config = config
@@ -137,42 +137,42 @@ class Master:
         self._in_sync: InSyncTracker | None = None
         self._refusing = False
         self._joining: dict[str, Member] = {}
-        """Slaves that asked to join and are not listed yet."""
+        """Slaves that have requested to join and are not in the membership yet."""
 
     @property
     def in_sync(self) -> tuple[str, ...]:
-        """The replicas in sync, as the master sees them; empty elsewhere."""
+        """The in-sync replicas, or an empty tuple if this replica is not the master."""
         return self._in_sync.members if self._in_sync is not None else ()
 
     @property
     def takes(self) -> bool:
-        """Are at least `minInSyncReplicas` in sync?"""
+        """Whether at least `minInSyncReplicas` replicas are in sync."""
         return not self._refusing
 
     @property
     def shortage(self) -> str:
-        """What is missing, in words; "" while messages are taken."""
+        """The error message while too few replicas are in sync, and otherwise ""."""
         if self.takes:
             return ""
         members = self.in_sync
         return (
-            f"in-sync replicas not enough: {len(members)} ({', '.join(members)}) of minInSyncReplicas"
-            f" {self._config.least}, nothing was stored: bring slaves back, or lower minInSyncReplicas"
+            f"in-sync replicas not enough: {len(members)} ({', '.join(members)}) of minInSyncReplicas "
+            f"{self._config.least}, nothing was stored: restore the slaves, or lower minInSyncReplicas"
         )
 
     def begin(self, group: RaftGroup, core: RaftCore, now: float) -> None:
-        """This replica leads."""
+        """Start a term as leader."""
         self._in_sync = InSyncTracker(core.id, self._slaves(group, core), now)
         self._update_rules(core)
 
     def end(self) -> None:
-        """It does not any more."""
+        """End the term as leader."""
         self._in_sync = None
         self._refusing = False
         self._joining.clear()
 
     def sweep(self, group: RaftGroup, core: RaftCore, now: float) -> bool:
-        """Now and then, and when links change. True: what counts may have moved, count again."""
+        """Update the in-sync set and the membership. Return True if the commit index must be recomputed."""
         if self._in_sync is None:
             return False
         confirmed = core.commit
@@ -224,12 +224,12 @@ class Master:
     # members
 
     def admit(self, group: RaftGroup, member: Member, strategy: str) -> str:
-        """A slave asks to join; returns the peer address to follow. Raises JoinRefused."""
+        """Accept a slave's request to join, and return the peer address that it should follow. Raises JoinRefused."""
         if strategy == RAFT:
-            raise JoinRefused("the group is under raft: its members are changed with `trimq broker`")
+            raise JoinRefused("the replica group uses raft: change its members with `trimq broker`")
         there = group.members.introductions.get(member.id)
         if member.id == group.node_id or (there is not None and there.store_uuid != member.uuid):
-            raise JoinRefused(f"{member.id} is here already: every replica of a group needs a brokerId of its own")
+            raise JoinRefused(f"{member.id} is already in use: every replica of a group needs a unique brokerId")
         self._joining[member.id] = member
         return str(group.settings.own_address)
 
@@ -241,7 +241,7 @@ class Master:
             try:
                 self._place(core, wanted)
             except RaftRefused as error:
-                log.debug("membership stays as it is", extra={"group": self._name, "reason": str(error)})
+                log.debug("membership change refused", extra={"group": self._name, "reason": str(error)})
 
     def _next_membership(self, core: RaftCore, now: Membership) -> Membership | None:
         detail = detail_of(now)
@@ -262,7 +262,7 @@ class Master:
         for learner in now.learners:
             peer = core.peers.get(learner.id)
             if peer is not None and peer.catch_up_ok and peer.state is PeerState.REPLICATE:
-                log.info("slave has caught up and counts", extra={"group": self._name, "slave": learner.id})
+                log.info("slave has caught up and is now a voter", extra={"group": self._name, "slave": learner.id})
                 learners = tuple(each for each in now.learners if each is not learner)
                 return replace(now, voters=by_id(*now.voters, learner), learners=learners)
         return None
@@ -271,10 +271,10 @@ class Master:
         others = tuple(each for each in now.voters if each.id != member.id)
         learners = tuple(each for each in now.learners if each.id != member.id)
         if listed is None:
-            log.info("slave joins", extra={"group": self._name, "slave": member.id, "address": member.address})
+            log.info("slave is joining", extra={"group": self._name, "slave": member.id, "address": member.address})
             return replace(now, learners=by_id(*learners, member))
         if listed.uuid != member.uuid:
-            log.warning("slave comes back with an empty disk", extra={"group": self._name, "slave": member.id})
+            log.warning("slave returned with an empty disk", extra={"group": self._name, "slave": member.id})
             return replace(now, voters=others, learners=learners)
         if listed in now.voters:
             return replace(now, voters=by_id(*others, member))

@@ -1,31 +1,33 @@
-"""Quorum rules of the master-slave strategies, also for a group that moves from one strategy to another; and epochs.
+"""Quorum rules and epochs of the master-slave strategies, including during a change of strategy.
 
 | | `raft` | `sync` | `async` |
 |---|---|---|---|
-| committed (consumers see it) | a majority's disks | every replica in sync | the master itself |
-| acknowledged | = committed | own end and `required` replicas in all | the master itself |
-| campaigns by its timer | every voter | the master that the log names | the same |
-| grants needed | a majority | n - required + 1 | n, or for its own master 1 |
+| committed (visible to consumers) | on a majority's disks | on every in-sync replica | on the master |
+| acknowledged | when committed | on `required` replicas, including the master | on the master |
+| campaigns on a timeout | every voter | the master that the log names | the same |
+| votes needed | a majority | n - required + 1 | n, or 1 for the current master |
 
-The strategy is what the newest membership entry says. From its append until its commit is known, the entry before it
-counts as well, and an entry must satisfy **both**: so nothing that was acknowledged under the old rule is missing in
-the log of a leader under the new one. The same holds for a change of members under master-slave, where a majority does
-not make old and new groups meet.
+The latest membership entry determines the strategy. From its append until it is known to be committed, the previous
+membership applies as well, and an entry must satisfy **both**. So a leader under the new rule has everything that was
+acknowledged under the old one. The same applies to a change of members under master-slave, where old and new quorums
+are not majorities and need not intersect.
 
-**Grants.** An entry acknowledged under `sync` is held by `required` of n replicas, so any n - required + 1 include one
-that has it, and as in Raft no replica grants to a shorter log. Under `async` only all n would do; with fewer an
-operator may *force* it, and the tail that only the old master had is given up. A master that comes back and hears of no
-newer epoch needs no grants under `async`: whatever was acknowledged in its epoch is in its own log.
+**Votes.** An entry that is acknowledged under `sync` is on `required` of the n replicas, so any n - required + 1
+replicas include one that has it. As in Raft, no replica votes for a shorter log. Under `async`, only all n votes give
+that guarantee. With fewer, an operator may *force* the promotion, which abandons the tail that only the old master had.
+Under `async`, a master that restarts and sees no newer epoch needs no other votes, because its own log has everything
+that was acknowledged in its epoch.
 
-**Longer logs.** A slave may hold what the master was killed while writing. No client was told of it, so where the
-master that the log names comes back and hears of no newer epoch, a longer log *of its own epoch* is no reason to refuse
-it: the slave grants, and its tail goes. Whose an epoch is, its low byte says; that the master's log has all that it
-ever counted, the request says (`resumes`): not after a stop that may have cost it entries (`suspect_log.py`).
+**Longer logs.** A slave may have entries that the master was still writing when it was killed. They were never
+acknowledged to a client. So if the master that the log names restarts and sees no newer epoch, a longer log *of that
+master's own epoch* is no reason to reject it: the slave grants its vote, and its tail is truncated. The low byte of an
+epoch identifies its owner. The vote request states (`resumes`) that the master's log has every entry that it ever
+counted, which it cannot claim after a shutdown that may have lost entries (`suspect_log.py`).
 
-**Epochs** are terms that only one replica can ever open: `(⌊e / 256⌋ + 1) · 256 + rank`. The low byte says who, so two
-candidates that hear nothing of each other never open the same one. A master that restarts opens the next. An order of
-an operator jumps 4,096 steps ahead: it may be given without the old master's knowledge, and however often that one
-restarts alone, its epochs stay below.
+**Epochs** are terms that only one replica can ever start: `(⌊e / 256⌋ + 1) · 256 + rank`. The low byte is that
+replica's rank, so two candidates that cannot reach each other never start the same epoch. A master that restarts starts
+its next epoch. An operator's promotion skips 4,096 steps, because the old master may be unaware of it, and its epochs
+must stay lower however often it restarts in isolation.
 """
 
 from __future__ import annotations
@@ -63,48 +65,48 @@ SYNC = "sync"
 
 
 def next_epoch(epoch: int, rank: int, *, steps: int = 1) -> int:
-    """The epoch that the replica of this rank opens after `epoch`."""
+    """Return the epoch that the replica with this rank starts after `epoch`."""
     assert 0 <= rank < RANKS, f"rank {rank} has no epochs"
     return (epoch // RANKS + steps) * RANKS + rank
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HaConfig:
-    """One replica's settings. They count while its group is under `sync` or `async`, whatever it was formed with."""
+    """One replica's master-slave settings. They apply while its group uses `sync` or `async`, however it was formed."""
 
     founds: bool = True
-    """brokerRole is a master's: an empty store may found the group, once it is known that nobody else has its data."""
+    """Whether brokerRole is a master role, so an empty store may form the group if no other replica has its data."""
     rank: int = 0
-    """brokerId, below 256: the low byte of the epochs that this replica may open."""
+    """brokerId, below 256. It is the low byte of the epochs that this replica may start."""
     wanted: int = 2
-    """inSyncReplicas: replicas, the master included, that must hold an entry before it is acknowledged under `sync`."""
+    """inSyncReplicas: the number of replicas, including the master, needed to acknowledge an entry under `sync`."""
     least: int = 1
-    """minInSyncReplicas: with fewer in sync nothing is taken."""
+    """minInSyncReplicas: writes are rejected while fewer replicas are in sync."""
     lowers: bool = False
-    """enableAutoInSyncReplicas: `wanted` sinks to what is in sync, not below `least`."""
+    """enableAutoInSyncReplicas: lower `wanted` to the number of in-sync replicas, but not below `least`."""
     flush_sync: bool = False
-    """flushDiskType=SYNC_FLUSH; the master's word counts for all."""
+    """flushDiskType=SYNC_FLUSH. The master's setting applies to all replicas."""
     slave_timeout_s: float = 3.0
-    """slaveTimeout: after it an entry that too few replicas hold is answered FLUSH_SLAVE_TIMEOUT."""
+    """slaveTimeout: after this time, an entry that too few replicas have gets FLUSH_SLAVE_TIMEOUT."""
     flush_timeout_s: float = 5.0
-    """syncFlushTimeout: after it an entry that the own disk does not hold is answered FLUSH_DISK_TIMEOUT."""
+    """syncFlushTimeout: after this time, an entry that is not on the local disk gets FLUSH_DISK_TIMEOUT."""
     gap_bytes: int = 256 << 20
-    """haMaxGapNotInSync: a slave that lacks more is not in sync."""
+    """haMaxGapNotInSync: a slave that lags by more than this is not in sync."""
 
     @property
     def required(self) -> int:
-        """How many replicas surely hold whatever is acknowledged under `sync`: what a promotion counts on."""
+        """The number of replicas guaranteed to have every entry acknowledged under `sync`. Promotions rely on it."""
         return self.least if self.lowers else self.wanted
 
 
 def detail_of(membership: Membership | None) -> GroupDetail:
-    """What a membership entry says beside the members."""
+    """Return the group settings in a membership entry, or the defaults."""
     detail = membership.detail if membership is not None else None
     return detail if isinstance(detail, GroupDetail) else GroupDetail()
 
 
 def grants_needed(membership: Membership) -> int:
-    """How many of the voters, the candidate included, must grant for a master to have all that was acknowledged."""
+    """Return the number of votes, including the candidate's, that proves a master has every acknowledged entry."""
     detail = detail_of(membership)
     count = len(membership.voters)
     if detail.strategy == SYNC:
@@ -113,33 +115,33 @@ def grants_needed(membership: Membership) -> int:
 
 
 def reached_by(count: int, voters: Sequence[NodeId], reached: Mapping[NodeId, int]) -> int:
-    """The largest index that `count` of the voters hold; 0 when there are not so many."""
+    """Return the highest index that `count` of the voters have, or 0 if there are fewer voters."""
     values = sorted((reached.get(node, 0) for node in voters), reverse=True)
     return values[count - 1] if 0 < count <= len(values) else 0
 
 
 class GroupRules(Rules):
-    """One per replica; outlives its cores. A master keeps `in_sync` and `wanted` up to date (`master.py`)."""
+    """One replica's rules, which outlive its cores. A master keeps `in_sync` and `wanted` up to date (`master.py`)."""
 
     def __init__(self) -> None:
         self.in_sync: tuple[NodeId, ...] = ()
-        """The replicas in sync, sorted, the master included. Only read on a master."""
+        """The in-sync replicas, sorted, including the master. Read only on a master."""
         self.uuid = ""
-        """Of the own store: an empty one is not the master that the first entries name."""
+        """The local store's uuid, so that a wiped replica is not mistaken for the master that early entries name."""
         self.wanted = 0
-        """How many replicas a sync entry is acknowledged by now; 0: what the membership says."""
+        """The number of replicas currently needed to acknowledge under `sync`, or 0 to use the membership's."""
         self.unsafe_flush = False
         """raftUnsafeAsyncFlush."""
         self.lone_async_flush = False
-        """Under Raft, while there is one voter: an entry counts when it is written."""
+        """Whether an entry counts once it is written, without an fsync, while a Raft group has one voter."""
         self.belief = Belief.WHOLE
-        """What the own log proves (`suspect_log.py`): where it is doubted, the own grant counts for nothing."""
+        """How far the local log can be trusted (`suspect_log.py`). If DOUBTED, the replica's own vote may not count."""
 
-    # what is in force
+    # effective rules
 
     @staticmethod
     def regimes(core: CoreView) -> tuple[Membership, ...]:
-        """The memberships whose rules hold now: the newest, and the one before until a move between them is done."""
+        """Return the memberships whose rules apply: the latest, and also the previous one during a transition."""
         known = core.memberships
         current, before = known.current, known.before
         if current is None:
@@ -150,11 +152,11 @@ class GroupRules(Rules):
         return (current,) if plain else (before, current)
 
     def strategies(self, core: CoreView) -> tuple[str, ...]:
-        """Of the regimes in force, the newest last."""
+        """Return the strategies that currently apply, the latest last."""
         return tuple(detail_of(each).strategy for each in self.regimes(core))
 
     def raft_only(self, core: CoreView) -> bool:
-        """Nothing but Raft is in force."""
+        """Return whether only the Raft rules apply."""
         return core.plain or all(strategy == RAFT for strategy in self.strategies(core))
 
     def plain(self, memberships: Memberships) -> bool:
@@ -162,7 +164,7 @@ class GroupRules(Rules):
         return bool(known) and all(detail_of(each).strategy == RAFT for each in known)
 
     def wants_sync(self, core: CoreView) -> bool:
-        """Does a write count only when it is on the disk?"""
+        """Return whether a write counts only after an fsync."""
         regimes = self.regimes(core)
         return not regimes or any(self._wants_sync(each) for each in regimes)
 
@@ -173,7 +175,7 @@ class GroupRules(Rules):
         return not (self.unsafe_flush or (self.lone_async_flush and len(membership.voters) == 1))
 
     def short(self, core: CoreView) -> bool:
-        """Are there too few replicas in sync for an acknowledgement?"""
+        """Return whether too few replicas are in sync to acknowledge an entry."""
         return any(
             detail_of(each).strategy == SYNC and len(self.in_sync) < self._wanted(each) for each in self.regimes(core)
         )
@@ -181,7 +183,7 @@ class GroupRules(Rules):
     def _wanted(self, membership: Membership) -> int:
         return self.wanted or detail_of(membership).required
 
-    # what counts
+    # commitment and acknowledgement
 
     def committed(self, core: CoreView, reached: Mapping[NodeId, int]) -> int:
         if self.raft_only(core):
@@ -212,7 +214,7 @@ class GroupRules(Rules):
             return min(own, reached_by(self._wanted(membership), membership.voter_ids, reached))
         return own
 
-    # who leads
+    # elections
 
     def elects(self, core: CoreView) -> bool:
         current = core.membership
@@ -238,7 +240,7 @@ class GroupRules(Rules):
         return request.last.term == core.last.term and core.last.term % RANKS == sender.rank % RANKS
 
     def _names(self, core: CoreView, node: NodeId) -> bool:
-        """Is this the master that the log names, and no regime Raft's?"""
+        """Return whether `node` is the master that the log names, and no Raft rules apply."""
         return detail_of(core.membership).master == node and RAFT not in self.strategies(core)
 
     def next_term(self, core: CoreView) -> int:
@@ -252,7 +254,7 @@ class GroupRules(Rules):
     def tally(self, core: CoreView, votes: Mapping[NodeId, bool], *, over: bool) -> VoteResult:
         raft = [each for each in self.regimes(core) if detail_of(each).strategy == RAFT]
         if raft:
-            # The candidate has the entry of the move on its disk, hence all that the regime before acknowledged.
+            # The candidate has the strategy change on disk, and thus everything acknowledged under the old rules.
             return tally(quorum_of(raft[-1]), votes)
         results = [self._tally(core, each, votes, over) for each in self.regimes(core)]
         if not results or VoteResult.LOST in results:
@@ -260,18 +262,18 @@ class GroupRules(Rules):
         return VoteResult.PENDING if VoteResult.PENDING in results else VoteResult.WON
 
     def _tally(self, core: CoreView, membership: Membership, votes: Mapping[NodeId, bool], over: bool) -> VoteResult:
-        """Everybody who can answer is heard before a master is made: a refusal says that somebody has more, or hears
-        another master.
+        """Count the votes under master-slave rules, waiting for every voter that can respond.
 
-        An operator's order does not wait for a process that is known to have died, nor in the second round for who was
-        silent in the first. A master that comes back by itself does: that costs it a second, and nobody waits for it.
+        A single rejection loses, because that voter has a longer log or is in contact with another master. An
+        operator's promotion does not wait for a process that is known to be dead, nor for a voter that did not respond
+        to the pre-vote. A master that restarts does wait: that takes a second, and no operator is waiting for it.
         """
         if votes.get(core.id) is not True:
             return VoteResult.PENDING
         if core.campaign is Campaign.FORCED:
             return VoteResult.WON
         if core.campaign is Campaign.TRANSFER and votes.get(core.transfer_from) is True:
-            return VoteResult.WON  # the master itself: it had seen that nothing is missing here
+            return VoteResult.WON  # the master has verified that this replica has its whole log
         voters = membership.voter_ids
         if any(votes.get(node) is False for node in voters):
             return VoteResult.LOST
@@ -285,7 +287,7 @@ class GroupRules(Rules):
         detail = detail_of(membership)
         if detail.strategy != SYNC and detail.master == core.id and core.campaign is Campaign.ELECTION:
             return True
-        alone = len(membership.voters) == 1  # what it lost nobody has
+        alone = len(membership.voters) == 1  # no other replica could have the entries that it lost
         own = self.belief is not Belief.DOUBTED or detail.flush_sync or alone
         count = len(granted) if own else sum(1 for node in granted if node != core.id)
         return count >= grants_needed(membership)
@@ -306,7 +308,9 @@ class GroupRules(Rules):
         if self.raft_only(core) or core.role is not Role.LEADER or not isinstance(message, AppendReply):
             return ""
         if message.term == core.term and message.match > core.last.index:
-            return f"a report of {message.match} entries, this master has {core.last.index}: it is forged"
+            return (
+                f"forged reply: it acknowledges index {message.match}, but this master's log ends at {core.last.index}"
+            )
         return ""
 
     def keeps_committed(self, core: CoreView) -> bool:

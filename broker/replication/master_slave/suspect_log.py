@@ -1,32 +1,32 @@
-"""Suspect logs: logs that may lack entries which this replica acknowledged, and logs that must be taken back.
+"""Suspect logs, which may lack entries that this replica acknowledged, and logs that must be rewound.
 
-**Trust** (`Trust`). Under ASYNC_FLUSH a replica acknowledges what is written, and only the life of the machine tells
-whether it is still there after a stop that was not clean. The doubt stays, over restarts, until a leader has committed
-an entry of its own term here: that leader had all that was acknowledged (or an operator ordered it to go on without),
-and this log agrees with its log up to there.
+**Trust** (`Trust`). Under ASYNC_FLUSH a replica acknowledges entries before the fsync. After an unclean shutdown they
+are known to have survived only if the machine has not rebooted. Otherwise the log is in doubt, across restarts, until a
+leader has committed an entry of its own term here. That leader had every acknowledged entry (or an operator accepted
+the loss), and this log matches its log up to that entry.
 
-A log that turned out to be of another history than the group's stays *parted* over restarts, for as long as it holds
-the entry that showed it: until it is replaced.
+A log that has diverged from the group's history stays marked as such (`parted`) across restarts, for as long as it
+contains the conflicting entry, that is, until it is replaced.
 
-**The operator's word** (`trust_log`), when no leader can be elected that would settle the doubt. A suspect replica
-grants no vote until a leader elected without it has shown it what is committed. When too many replicas are suspect, or
-lost, no leader can be elected: the group stands still rather than go on without what was acknowledged. Only a person
-can know that the others will not come back; the operator hears first what may be given up, and names that with a flag.
+**Operator override** (`trust_log`), for when no leader can be elected to resolve the doubt. A suspect replica does not
+vote until it has caught up with the commit index of a leader that was elected without it. If too many replicas are
+suspect or lost, no leader can be elected: the group stays unavailable rather than continue without acknowledged
+entries. Only a person can know that the other replicas will not return. The operator is first shown what may be lost,
+and confirms it with a flag.
 
-A *damaged* replica is not helped this way: what it lacks lies within its log, and only a peer has it.
+This does not help a *damaged* replica, which lacks entries in the middle of its log that only a peer can supply.
 
-The same order ends the other side of such a loss. A replica that returns with what was given up is *parted* from its
-group: it holds committed entries in whose place the group has others. With the loss accepted it takes a peer's log.
+The same command resolves the other side of such a loss. A replica that returns with the abandoned entries has diverged:
+its committed entries conflict with the group's. Once the loss is accepted, it installs a peer's log.
 
-**Rewinding** (`rewind_store`) takes a store back to before an entry that was dispatched here but is in no log that
-counts any more. A master acknowledges by itself (`async`, or too few slaves in sync) and shows what it acknowledged; if
-another replica is made the master meanwhile, the old master's tail was given up. The log is cut as any follower's log
-would be, only further back than what was applied, so the tables and indexes have to be made anew: from an older
-snapshot that the cut leaves valid, else from the log's beginning, else by an installation. The replica is opened anew
-afterwards.
+**Rewinding** (`rewind_store`) rolls a store back to before an entry that was dispatched here but is no longer part of
+the group's history. A master can acknowledge and serve entries on its own (under `async`, or with too few slaves in
+sync). If another replica is then promoted, the old master's tail is abandoned. Its log is truncated like any
+follower's, but to before the applied state, so the tables and indexes must be rebuilt: from an older snapshot that is
+still valid, or else from the start of the log, or else by an installation. The replica is then reopened.
 
-Order, each step durable before the next; a crash in between leaves a store that the same master asks to be taken back
-again: snapshots of the tail go, the marks are lowered, the log is cut.
+A rewind deletes the snapshots that include the tail, lowers the marks, and truncates the log. Each step is durable
+before the next. After a crash in between, the same master causes the rewind again.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ log = logging.getLogger(__name__)
 
 
 class Trust:
-    """One per replica: keeps `GroupRules.belief`, on the disk too. All calls that write raise OSError."""
+    """Maintains and persists one replica's `GroupRules.belief`. All methods that write raise OSError."""
 
     def __init__(self, fs: FileSystem, boot_id: str, rules: GroupRules) -> None:
         self._fs = fs
@@ -73,7 +73,7 @@ class Trust:
         self._parted_at: StoredEntryId | None = None
 
     async def validate(self, commit_log: CommitLog) -> None:
-        """At the start: by the last stop, and by what was believed before it."""
+        """Determine the belief at startup, from the last shutdown and the belief recorded before it."""
         last = await last_incarnation(self._fs, self._boot_id)
         lost_nothing = commit_log.result is LogCondition.NORMAL or last.same_boot
         belief = last.belief if lost_nothing else Belief.DOUBTED
@@ -86,27 +86,27 @@ class Trust:
             await self._note(self._rules.belief)
 
     async def accept(self) -> None:
-        """An operator goes on with this log, although it may lack something: it never outweighs another one."""
+        """Record that an operator accepts this log although it may be incomplete. It never overrides another log."""
         await self._note(Belief.ACCEPTED)
         self._rules.belief = Belief.ACCEPTED
 
     @property
     def whole(self) -> bool:
-        """Is there no doubt?"""
+        """Whether the log is known to have every entry that this replica acknowledged."""
         return self._rules.belief is Belief.WHOLE
 
     @property
     def parted(self) -> bool:
-        """Is this log of another history than the group's?"""
+        """Whether the log has diverged from the group's history."""
         return self._rules.belief is Belief.PARTED
 
     def part(self, at: StoredEntryId) -> Callable[[], Awaitable[None]]:
-        """A leader holds another entry in the place of this one, which was committed. Returns what makes it last."""
+        """Mark the log as diverged at the committed entry `at`. Return a function that persists this."""
         self._rules.belief, self._parted_at = Belief.PARTED, at
         return partial(self._note, Belief.PARTED)
 
     def prove(self) -> Callable[[], Awaitable[None]]:
-        """A leader has committed an entry of its own term here. Returns what makes it last."""
+        """Clear the doubt once a leader has committed an entry of its term here. Return a function that saves this."""
         self._rules.belief = Belief.WHOLE
         return partial(self._note, Belief.WHOLE)
 
@@ -117,32 +117,32 @@ class Trust:
 
 
 class TrustRefused(ReplicatorError):
-    """The log is as suspect as before; the message says why, or what would be given up."""
+    """The log's state was not changed. The message gives the reason, or describes what would be lost."""
 
 
 async def trust_log(group: RaftGroup, kept: Trust, replace_log: Callable[[], None], *, accept_loss: bool) -> str:
-    """Let this replica vote and lead with the log that it has; a parted one takes a peer's instead (`replace_log`).
+    """Let this replica vote and lead with its current log, and return a description of what may be lost.
 
-    Returns what may be lost by it.
-
-    Raises TrustRefused, OSError. That it was an order is on the disk before it counts.
+    A diverged replica installs a peer's log instead (`replace_log`). The operator's decision is persisted before it
+    takes effect. Raises TrustRefused or OSError.
     """
 
     def trust(core: RaftCore, now_ms: int) -> str:
         loss = may_be_lost(core)
         if not accept_loss and core.health is Health.SUSPECT:
-            raise RaftRefused(f"{loss}. To go on without: --accept-loss")
+            raise RaftRefused(f"{loss}. To accept the loss, pass --accept-loss")
         core.trust_by_order(now_ms)
         return loss
 
     if group.core is None:
         raise TrustRefused(
-            f"{group.node_id} waits for {group.waiting_for}: only a peer can help it (or replace it by an empty one)"
+            f"{group.node_id} is waiting for {group.waiting_for}: only a peer can restore it (or replace it with "
+            "an empty replica)"
         )
     if kept.parted:
         loss = given_up(group.core)
         if not accept_loss:
-            raise TrustRefused(f"{loss}. To give that up and take the group's log: --accept-loss")
+            raise TrustRefused(f"{loss}. To discard them and install the group's log, pass --accept-loss")
         replace_log()
         return loss
     try:
@@ -154,33 +154,33 @@ async def trust_log(group: RaftGroup, kept: Trust, replace_log: Callable[[], Non
 
 
 def given_up(core: RaftCore) -> str:
-    """What a parted replica gives up, in words for an operator."""
+    """Describe, for an operator, the data that a diverged replica discards."""
     reason = f" ({core.parted})" if core.parted else ""
     return (
-        f"{core.id} holds committed entries up to {core.last.index} (term {core.last.term}), in whose place its group"
-        f" has others{reason}: messages that only {core.id} has are given up"
+        f"{core.id} has committed entries up to {core.last.index} (term {core.last.term}) that conflict with its "
+        f"group's log{reason}: messages that only {core.id} has are discarded"
     )
 
 
 def advice(group: str, node: str) -> str:
-    """The command that mends a parted replica."""
+    """Return the command that recovers a diverged or suspect replica."""
     return f"trimq admin group trust-log -g {group} -r {node} --accept-loss"
 
 
 def may_be_lost(core: RaftCore) -> str:
-    """In words for an operator."""
+    """Describe, for an operator, the data that may be lost by trusting a suspect log."""
     membership = core.membership
     voters = ", ".join(membership.voter_ids) if membership is not None else "unknown"
     return (
-        f"{core.id} holds entries up to {core.last.index} (term {core.last.term}, position {core.last.end}) and may"
-        f" have acknowledged more: messages behind that which no other voter holds are given up (voters: {voters})."
-        " Bring the others back first; of several suspect replicas trust the one that holds most; one that returns"
-        " later with more takes no part until that is given up"
+        f"{core.id} has entries up to {core.last.index} (term {core.last.term}, position {core.last.end}) and may "
+        f"have acknowledged more: later messages that no other voter has are lost (voters: {voters}). Try to "
+        "restore the other replicas first. If several are suspect, trust the one with the longest log. A replica "
+        "that returns later with more entries cannot participate until they are discarded"
     )
 
 
 class Rewinding:
-    """Does it for a replica that runs: at most once, since the replica is opened anew afterwards."""
+    """Rewinds the store of a running replica. This happens at most once, because the replica is then reopened."""
 
     def __init__(self, group: str, commit_log: CommitLog, fs: FileSystem, diverged: DivergedMessages) -> None:
         self.begun = False
@@ -190,19 +190,22 @@ class Rewinding:
         self._fs = fs
 
     async def run(self, group: RaftGroup, to: CoreEntryId) -> None:
-        """Raises ReopenPlanned when it is done, OSError, LogUnusable."""
+        """Rewind to `to`, then raise ReopenPlanned. Raises OSError or LogUnusable on failure."""
         log.warning(
-            "the master's log goes another way: what was acknowledged here alone is given up",
+            "the log conflicts with the master's: discarding entries that only this replica acknowledged",
             extra={"group": self._name, "after": to.index, "last": self._log.last.index},
         )
         await group.hold()
         await self._diverged.save_after(to.index)
         await rewind_store(self._log, self._fs, StoredEntryId(to.index, to.term, to.crc, to.end))
-        raise ReopenPlanned(f"taken back to entry {to.index}, where the master's log goes another way; opened anew")
+        raise ReopenPlanned(f"rewound to entry {to.index}, after which the master's log differs; reopening the store")
 
 
 async def rewind_store(commit_log: CommitLog, fs: FileSystem, to: StoredEntryId) -> None:
-    """Cut the log after `to`, whatever was dispatched. Nothing else may write. Raises OSError, LogUnusable."""
+    """Truncate the log after `to`, even if later entries were dispatched.
+
+    There must be no concurrent writes. Raises OSError or LogUnusable.
+    """
     for index in await list_snapshots(fs):
         if index > to.index:
             await fs.unlink(f"{META_DIR}/{index:020d}")
