@@ -200,7 +200,7 @@ def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData
     `hash % count`.
     """
     mappings = data.topicQueueMappingByBroker or {}
-    door = max(
+    front = max(
         (each for each in data.brokerDatas if each.brokerName in mappings),
         key=lambda each: (
             topics[each.brokerName],
@@ -208,16 +208,16 @@ def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData
             len(mappings[each.brokerName].currIdMap),
         ),
     )
-    perm = next(each.perm for each in data.queueDatas if each.brokerName == door.brokerName)
+    perm = next(each.perm for each in data.queueDatas if each.brokerName == front.brokerName)
     count = data.logical_queues
-    replicas = [address for _, address in sorted(door.brokerAddrs.items())]
+    replicas = [address for _, address in sorted(front.brokerAddrs.items())]
     brokers = [
-        BrokerData(brokerAddrs={0: replicas[0], **door.brokerAddrs}, brokerName=LOGICAL_GROUP, cluster=door.cluster)
+        BrokerData(brokerAddrs={0: replicas[0], **front.brokerAddrs}, brokerName=LOGICAL_GROUP, cluster=front.cluster)
     ]
     queues = [QueueData(brokerName=LOGICAL_GROUP, perm=perm, readQueueNums=count, writeQueueNums=count)]
     for number in (1, 2):
         name, address = f"{LOGICAL_GROUP}{number}", replicas[number % len(replicas)]
-        brokers.append(BrokerData(brokerAddrs={0: address}, brokerName=name, cluster=door.cluster))
+        brokers.append(BrokerData(brokerAddrs={0: address}, brokerName=name, cluster=front.cluster))
         queues.append(QueueData(brokerName=name, perm=perm & PERM_WRITE, readQueueNums=0, writeQueueNums=count))
     return TopicRouteData(brokerDatas=[*brokers, *data.brokerDatas], queueDatas=queues)
 
@@ -353,14 +353,14 @@ class Processor:
             return response_to(
                 command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, remark=f" request type {command.code} not supported"
             )
-        if command.code in _OF_BROKERS and not self._belongs(command):
+        if command.code in _OF_BROKERS and not self._is_authenticated(command):
             log.warning(
                 "broker authentication failed", extra={"peer": request.peer, "request": code_name(command.code)}
             )
             remark = "the request is not signed with this name server's innerClientAuthenticationCredentials"
             return response_to(command, ResponseCode.NO_PERMISSION, remark=remark)
         if command.code in _LOCAL_ONLY and not self._may_change(request):
-            return self._not_from_there(request)
+            return self._refuse_remote(request)
         try:
             return handler(self, request)
         except ProtocolError as error:
@@ -375,7 +375,7 @@ class Processor:
                 command, ResponseCode.SYSTEM_ERROR, remark="internal error in the name server: see its log"
             )
 
-    def _belongs(self, command: Command) -> bool:
+    def _is_authenticated(self, command: Command) -> bool:
         """Return whether the request is signed with the brokers' credentials, or True if none are configured."""
         known = self.config.inner_client_authentication_credentials
         if known is None:
@@ -387,7 +387,7 @@ class Processor:
         return is_local(request.peer, request.local, allowed.split(";") if allowed else ())
 
     @staticmethod
-    def _not_from_there(request: NamesrvRequest) -> bytes:
+    def _refuse_remote(request: NamesrvRequest) -> bytes:
         name = code_name(request.command.code)
         log.warning("administration refused", extra={"peer": request.peer, "request": name})
         remark = (
@@ -588,7 +588,7 @@ class Processor:
         queues = read_topic_queues(request.command.body)
         led = [name for name, _ in queues if self.table.leads_through(name, request.conn_id)]
         if len(led) < len(queues) and not self._may_change(request):
-            return self._not_from_there(request)
+            return self._refuse_remote(request)
         unknown = [name for name, _ in queues if self.table.group(name) is None]
         if unknown or not queues:
             what = f"broker {', '.join(unknown)} is not registered here" if unknown else "the body names no broker"

@@ -45,9 +45,9 @@ log = logging.getLogger(__name__)
 
 KV_WAITING_MAX = 100
 """Maximum number of key-value changes waiting for the disk. Administrators make these changes manually."""
-PASSING_MAX = 256
+FORWARDED_MAX = 256
 """Maximum number of gRPC requests being forwarded to brokers."""
-PASSING_S = 5.0
+FORWARD_TIMEOUT_S = 5.0
 _WITH_ADDRESSES = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
 
 
@@ -136,7 +136,7 @@ class GrpcRequests:
         self._server = server
         self._brokers = brokers
         self._nursery = nursery
-        self._passing = 0
+        self._forwarded = 0
 
     def serve(self, client: GrpcClient, frames: Sequence[bytes]) -> None:
         for command in map(decode, self._server.limits.admitted(client, frames)):
@@ -146,23 +146,23 @@ class GrpcRequests:
                 )
                 assert isinstance(response, bytes)
                 client.send(response)
-            elif self._passing >= PASSING_MAX:
+            elif self._forwarded >= FORWARDED_MAX:
                 client.send(
                     response_to(
                         command, ResponseCode.SYSTEM_BUSY, remark="too many requests are being forwarded to brokers"
                     )
                 )
             else:
-                self._passing += 1
-                self._nursery.start_soon(self._pass_on, client, command)
+                self._forwarded += 1
+                self._nursery.start_soon(self._forward, client, command)
 
-    async def _pass_on(self, client: GrpcClient, command: Command) -> None:
+    async def _forward(self, client: GrpcClient, command: Command) -> None:
         name = command.ext["bname"]
         group = self._server.processor.table.group(name)
         response = Command(
             code=ResponseCode.SYSTEM_ERROR, remark=f"the name server cannot reach {name[:80]}: try again"
         )
-        with trio.move_on_after(PASSING_S):
+        with trio.move_on_after(FORWARD_TIMEOUT_S):
             for _, address in sorted(group.addrs().items()) if group is not None else ():
                 with suppress(Disconnected):
                     response = await self._brokers.invoke(address, Command(code=command.code, ext=command.ext))
@@ -171,7 +171,7 @@ class GrpcRequests:
             response.remark += (
                 " (a name server cannot authenticate on a client's behalf: give the client the broker's address)"
             )
-        self._passing -= 1
+        self._forwarded -= 1
         client.send(response_to(command, response.code, ext=response.ext, remark=response.remark))
 
 

@@ -1,6 +1,6 @@
-"""Bootstrap: establishes store identity, membership and vote before consensus starts, and helps empty peers join.
+"""Establishes store identity, membership and vote before consensus starts, and helps empty peers join.
 
-`Birth` keeps a replica without a core until these cases are resolved:
+`Bootstrap` keeps a replica without a core until these cases are resolved:
 
 - A fresh store generates its uuid. An existing store must belong to this cluster and group (`WrongStore`).
 - *Unformed*: the log is empty. `Formation` decides which replica writes entry 1, and all others adopt it. A store that
@@ -12,7 +12,8 @@
   up with a leader that was elected without it. Any two majorities intersect, so one of that leader's voters is aware of
   that candidate.
 
-`Welcome` is the formed member's side. It sends the first entry and the current membership to peers that lack them:
+`MembershipSender` is the formed member's side. It sends the first entry and the current membership to peers that lack
+them:
 
     [FORM, 1, membership]         body: entry 1    to an empty store that the membership lists, to start its log
     [FORM, 2, index, membership]                   to a replica whose latest membership entry is older
@@ -43,7 +44,7 @@ from raft.introduction import Introduction
 from raft.peers import PeerDirectory, RaftSettings
 from raft.storage import LogStorage, StorageDamaged
 
-__all__ = ["BEGIN", "FORM", "KNOW", "Birth", "Welcome", "WrongStore"]
+__all__ = ["BEGIN", "FORM", "KNOW", "Bootstrap", "MembershipSender", "WrongStore"]
 
 
 log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ class WrongStore(Exception):
     """The store at this path belongs to another cluster or group. An operator must intervene."""
 
 
-class Birth:
+class Bootstrap:
     """Establishes store identity, membership and vote before the core starts. Only the group's loop awaits it."""
 
     def __init__(
@@ -164,7 +165,7 @@ class Birth:
         if self._formation is not None:
             return await self._form(self._formation, ticked)
         if self._hard.result is StateCondition.DAMAGED:
-            return await self._remember(ticked)
+            return await self._rebuild_hard_state(ticked)
         return True
 
     async def _form(self, formation: Formation, ticked: bool) -> bool:
@@ -176,7 +177,7 @@ class Birth:
                 founder = joins or formation.refusal(self._storage.maker.read_membership(entries[0])) is None
                 await self._become_formed(newest, entries, founder=founder)
                 return True
-            self._complain(f"the group that {sender} belongs to does not list this store: {refusal}")
+            self._log_refusal(f"the group that {sender} belongs to does not list this store: {refusal}")
         own = formation.membership() if self._settings.founds() else None
         if own is not None:
             await self._become_formed(own, None, founder=True)
@@ -213,7 +214,7 @@ class Birth:
             },
         )
 
-    async def _remember(self, ticked: bool) -> bool:
+    async def _rebuild_hard_state(self, ticked: bool) -> bool:
         declared = self._members.introductions
         missing = [node for node in self._members.other_voters if node not in declared]
         if missing:
@@ -243,15 +244,15 @@ class Birth:
                 log.info("waiting for peers", extra={"group": self._settings.group, "missing": ",".join(missing)})
             self._next_waiting_log = now + (WAITING_LOG_S if self._next_waiting_log else WAITING_FIRST_S)
 
-    def _complain(self, what: str) -> None:
+    def _log_refusal(self, what: str) -> None:
         if what == self._refused:
             return
         self._refused = what
         log.error(what, extra={"group": self._settings.group, "node": self._settings.node_id})
 
 
-class Welcome:
-    """Sends entry 1 and the membership to peers that lack them. Only the group's loop calls `hand_out`."""
+class MembershipSender:
+    """Sends entry 1 and the membership to peers that lack them. Only the group's loop calls `send_pending`."""
 
     def __init__(
         self, settings: RaftSettings, storage: LogStorage, members: PeerDirectory, commit: Callable[[], int]
@@ -263,7 +264,7 @@ class Welcome:
         self._members = members
         self._commit = commit
         self._newest: tuple[int, Membership] | None = None
-        self._to_see: deque[NodeId] = deque()
+        self._pending: deque[NodeId] = deque()
         self._reported: dict[NodeId, int] = {}
         """Index of the last membership sent to each member in its current session."""
         self._named: set[tuple[NodeId, str]] = set()
@@ -277,7 +278,7 @@ class Welcome:
     def hello(self, node: NodeId) -> None:
         """Record that a peer has sent a hello."""
         self._reported.pop(node, None)
-        self._to_see.append(node)
+        self._pending.append(node)
 
     def joinable(self) -> list[NodeId]:
         """Return the members with an empty store that need an installation, because entry 1 was deleted here."""
@@ -285,7 +286,7 @@ class Welcome:
             return []
         return [node for node in sorted(self._members.introductions) if self._is_empty_member(node)]
 
-    async def hand_out(self) -> None:
+    async def send_pending(self) -> None:
         """Send entry 1 or the membership to each peer that lacks it."""
         if self._newest is None or not self._storage.formed:
             return
@@ -294,11 +295,11 @@ class Welcome:
             return
         if self._waiting:
             self._waiting = False
-            self._to_see.extend(sorted(self._members.introductions))
-        while self._to_see:
-            await self._see(self._to_see.popleft(), index, membership)
+            self._pending.extend(sorted(self._members.introductions))
+        while self._pending:
+            await self._send_to(self._pending.popleft(), index, membership)
 
-    async def _see(self, node: NodeId, index: int, membership: Membership) -> None:
+    async def _send_to(self, node: NodeId, index: int, membership: Membership) -> None:
         peer, link = self._members.introductions.get(node), self._members.link(node)
         if peer is None or link is None or self._reported.get(node) == index:
             return

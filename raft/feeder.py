@@ -48,7 +48,7 @@ class Feeder:
     def push(self, request: AppendRequest) -> None:
         """Send the request as soon as its entries are available, which is immediately if they are in memory."""
         if not self._reading:
-            entries = self._at_hand(request.prev.index + 1, request.last.index)
+            entries = self._in_memory(request.prev.index + 1, request.last.index)
             if entries is not None:
                 self._finish(request, entries)
                 return
@@ -71,7 +71,7 @@ class Feeder:
                     self._finish(request, entries)
             self._reading = False
 
-    def _at_hand(self, first: int, last: int) -> Sequence[EntryLike] | None:
+    def _in_memory(self, first: int, last: int) -> Sequence[EntryLike] | None:
         """Return the entries of the range if all are in memory, or None."""
         if first > last:
             return ()
@@ -88,7 +88,7 @@ class Feeder:
         entries: list[EntryLike] = []
         at = first
         while at <= last:
-            rest = self._at_hand(at, last)
+            rest = self._in_memory(at, last)
             if rest is not None:
                 entries.extend(rest)
                 break

@@ -12,10 +12,10 @@ messages or completes a write runs the turn itself (`turn_now`).
 
 The *host* is the group's owner. It receives events through the callbacks of `GroupHost`.
 
-A replica has no core until `Birth` has bootstrapped it, and is then *running*. Whenever the log is found damaged (at
-startup or later) or is about to be replaced, the replica is *repairing*, again without a core, and afterwards runs with
-a new core. A broken invariant or a bug ends `run` with an exception. That stops this group, but not the process or its
-other groups. The host must then complete its own pending requests.
+A replica has no core until `Bootstrap` has bootstrapped it, and is then *running*. Whenever the log is found damaged
+(at startup or later) or is about to be replaced, the replica is *repairing*, again without a core, and afterwards runs
+with a new core. A broken invariant or a bug ends `run` with an exception. That stops this group, but not the process or
+its other groups. The host must then complete its own pending requests.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
-from raft.bootstrap import FORM, KNOW, Birth, Welcome, WrongStore
+from raft.bootstrap import FORM, KNOW, Bootstrap, MembershipSender, WrongStore
 from raft.codec import DRIVER_CODES, CodecError, decode_message, encode_message, take_int
 from raft.core import RaftCore
 from raft.core.messages import AppendReply, AppendRequest, InstallNeeded, Message, Ready, RoleChange, TransferEnd
@@ -56,7 +56,7 @@ from raft.node import RaftNode
 from raft.peers import PeerDirectory, RaftSettings
 from raft.storage import LogStorage, StorageDamaged
 from raft.transport import PeerTransport
-from raft.witness import Objection, Witness
+from raft.witness import OldCopyEvidence, Witness
 
 __all__ = ["GroupHost", "RaftGroup", "RaftSettings", "WrongStore"]
 
@@ -155,13 +155,13 @@ class RaftGroup:
         self._rng = rng
         self._transport = transport
         self._members = PeerDirectory(settings, transport)
-        self._birth = Birth(settings, storage, hard, self._members, rng, incarnation)
+        self._bootstrap = Bootstrap(settings, storage, hard, self._members, rng, incarnation)
         self._witness = Witness(hard)
-        self._objection: Objection | None = None
+        self._objection: OldCopyEvidence | None = None
         """Evidence of an old copy that has not been passed to the core yet."""
         self.old_copy = ""
         """The reason why this store was found to be an old copy in this incarnation, or ""."""
-        self._welcome = Welcome(settings, storage, self._members, self._known_commit)
+        self._membership_sender = MembershipSender(settings, storage, self._members, self._known_commit)
         self._recovered_commit = 0
         self._nursery: trio.Nursery | None = None
         self._writer = LogWriter(storage, hard, self._written, self.turn_now, self._took)
@@ -226,10 +226,10 @@ class RaftGroup:
         self._calls.append((function, dropped))
         self._wake.set()
         if self._nursery is None:
-            self._drop_questions()
+            self._drop_calls()
 
-    async def request(self, question: Callable[[RaftCore, int], T]) -> T:
-        """Run `question` in the next turn and return its result. Raises RaftRefused if it does, or if it is dropped."""
+    async def request(self, function: Callable[[RaftCore, int], T]) -> T:
+        """Run `function` in the next turn and return its result. Raises RaftRefused if it does, or if it is dropped."""
         results: list[T] = []
         refusal = RaftRefused(
             f"{self.node_id} stopped participating in its replica group: check its status, then retry"
@@ -239,7 +239,7 @@ class RaftGroup:
         def put(core: RaftCore, now_ms: int) -> None:
             nonlocal refusal
             try:
-                results.append(question(core, now_ms))
+                results.append(function(core, now_ms))
             except RaftRefused as error:
                 refusal = error
             finally:
@@ -290,7 +290,7 @@ class RaftGroup:
         await ended.wait()
         return result[0]
 
-    def _drop_questions(self) -> None:
+    def _drop_calls(self) -> None:
         """Fail all pending calls, barriers and transfers, because there is no core."""
         calls, self._calls = self._calls, deque()
         for _function, dropped in calls:
@@ -316,7 +316,7 @@ class RaftGroup:
         Raises WrongStore before `started()`. Afterwards, InvariantBroken and any unexpected error propagate.
         """
         name = self.settings.group
-        await self._birth.identify()
+        await self._bootstrap.identify()
         self._members.uuid = self.store_uuid
         remove = self._node.add(name, self)
         try:
@@ -332,7 +332,7 @@ class RaftGroup:
                 task_status.started()
         finally:
             self._nursery = None
-            self._drop_questions()
+            self._drop_calls()
             remove()
             self._transport.unregister(name)
 
@@ -344,7 +344,7 @@ class RaftGroup:
             self._use_membership(*recovered.memberships[-1])
         if self._members.alone:
             recovered = _trusted(recovered)
-        if self._birth.waiting_for:
+        if self._bootstrap.waiting_for:
             log.error(
                 "hard state lost; waiting for all voters to report their terms", extra={"group": self.settings.group}
             )
@@ -399,22 +399,22 @@ class RaftGroup:
             if self.core is not None and (self._held or self.storage.damage is not None):
                 await self._stop_core()
             elif self._held and not self._repairing:
-                self._stop_being_born()
+                self._suspend_bootstrap()
             elif self.core is not None:
                 self._turn(self.core)
             elif self._repairing:
-                self._drop_questions()
+                self._drop_calls()
                 if self._resume:
                     self._repairing = self._resume = False
                     self._start_core()
             else:
-                await self._be_born()
-            await self._welcome.hand_out()
+                await self._step_bootstrap()
+            await self._membership_sender.send_pending()
 
-    async def _be_born(self) -> None:
+    async def _step_bootstrap(self) -> None:
         ticked, self._tick_due = self._tick_due, False
-        self._drop_questions()
-        if await self._birth.step(ticked=ticked):
+        self._drop_calls()
+        if await self._bootstrap.step(ticked=ticked):
             self._start_core()
             # Peers must receive the hello that shows this replica as formed before any of its requests.
             self._members.reintroduce()
@@ -424,7 +424,7 @@ class RaftGroup:
         self.core = None
         self._repairing_for = INSTALLING if self._held else REPAIRING
         self._inbox.clear()
-        self._drop_questions()
+        self._drop_calls()
         self._feeders.clear_all()
         self._host.core_stopped()
         self._writer_scope.cancel()
@@ -434,7 +434,7 @@ class RaftGroup:
         self._stopped = trio.Event()
         self._host.log_released()
 
-    def _stop_being_born(self) -> None:
+    def _suspend_bootstrap(self) -> None:
         """Suspend bootstrapping, because the empty log is about to be replaced. There is no core to stop."""
         self._repairing_for = INSTALLING
         self._repairing = True
@@ -580,16 +580,16 @@ class RaftGroup:
     @property
     def store_uuid(self) -> str:
         """The identity of this store. It changes if the replica's disk is replaced."""
-        return self._birth.introduction().store_uuid
+        return self._bootstrap.introduction().store_uuid
 
     @property
     def waiting_for(self) -> str:
         """The reason why there is no core, for status and logs, or "" if there is one."""
-        return self._repairing_for or self._birth.waiting_for
+        return self._repairing_for or self._bootstrap.waiting_for
 
     def _use_membership(self, index: int, membership: Membership) -> None:
         self._members.use(membership, index)
-        self._welcome.use(index, membership)
+        self._membership_sender.use(index, membership)
         self._note_members()
 
     def _note_members(self) -> None:
@@ -601,7 +601,7 @@ class RaftGroup:
 
     def joinable(self) -> list[NodeId]:
         """Return the members with an empty store that need an installation, because entry 1 was deleted here."""
-        return self._welcome.joinable()
+        return self._membership_sender.joinable()
 
     def send_bulk(self, node: NodeId, fields: Sequence[Any], body: Sequence[bytes]) -> bool:
         """Send one of the host's driver messages at the lowest priority. Return False if it was dropped."""
@@ -610,17 +610,17 @@ class RaftGroup:
 
     def hello(self) -> dict[str, Any]:
         known = self._witness.notify()
-        return hello_fields(self.settings.cluster, self.settings.group, self._birth.introduction(), known)
+        return hello_fields(self.settings.cluster, self.settings.group, self._bootstrap.introduction(), known)
 
     def check_hello(self, addr: Address, hello: dict[str, Any]) -> Mismatch | None:
-        me = self._birth.introduction()
+        me = self._bootstrap.introduction()
         met = self._members.meet(addr, hello, me)
         if isinstance(met, Mismatch):
             return met
         if met.formed and me.formed:
             self._compare_memories(met, hello, me)
-        self._birth.hello(met)
-        self._welcome.hello(met.node_id)
+        self._bootstrap.hello(met)
+        self._membership_sender.hello(met.node_id)
         self._wake.set()
         return None
 
@@ -628,7 +628,7 @@ class RaftGroup:
         if self._witness.note(peer, [member.id for member in self._members.all]):
             self.call(lambda core, now_ms: core.remember(now_ms))
         last = self.core.last.index if self.core is not None else self.storage.last.index
-        objection = self._witness.objection(hello, me, self._birth.first_starts, last)
+        objection = self._witness.objection(hello, me, self._bootstrap.first_starts, last)
         if objection is None or self.old_copy:
             return
         self._objection, self.old_copy = objection, objection.reason
@@ -652,7 +652,7 @@ class RaftGroup:
         node = self._members.lost(addr)
         if node is None:
             return
-        self._birth.lost(node)
+        self._bootstrap.lost(node)
         self._feeders.clear(node)
         self._host.link_changed(node, up=False)
 
@@ -690,6 +690,6 @@ class RaftGroup:
             self._members.hear(take_int(fields[2], 1), membership)
             self._note_members()
         elif fields[0] == FORM:
-            self._birth.offered(sender, fields, body)
+            self._bootstrap.offered(sender, fields, body)
         else:
             self._host.driver_message(sender, fields, body)

@@ -169,7 +169,7 @@ class HardStateFile:
         self._stored_peers: Peers = {}
         self._file = file
         self._sequence = sequence
-        self._doubted: tuple[int, ...] = ()
+        self._unsynced_copies: tuple[int, ...] = ()
         """Copies in the current slot that may not be durable, in rewrite order: the copy that was read comes last."""
         self._failed = False
 
@@ -195,7 +195,7 @@ class HardStateFile:
             opened = cls(file, StateCondition.FOUND, state, sequence)
             opened.peers = opened._stored_peers = peers
             slot = sequence % 2
-            opened._doubted = (1, 0) if blocks[2 * slot] == found else (0, 1)
+            opened._unsynced_copies = (1, 0) if blocks[2 * slot] == found else (0, 1)
             if blocks[2 * slot] != found or blocks[2 * slot + 1] != found:
                 log.warning("one copy of the hard state was corrupt; repaired from the other", extra={"path": path})
                 await opened._advance(state)
@@ -221,10 +221,10 @@ class HardStateFile:
         peers = self.peers
         self._failed = True
         with trio.CancelScope(shield=True):  # waits only for the disk; keeps memory and disk consistent
-            for copy in self._doubted:
+            for copy in self._unsynced_copies:
                 at = self._sequence % 2 * SLOT_BYTES + copy * BLOCK_BYTES
                 await self._file.write(at, [_encode(self._sequence, self.state, self._stored_peers)], sync=True)
-            self._doubted = ()
+            self._unsynced_copies = ()
             sequence = self._sequence + 1
             block = _encode(sequence, state, peers)
             await self._file.write(sequence % 2 * SLOT_BYTES, [block, block], sync=True)

@@ -107,7 +107,7 @@ def offer_fields(sources: Sequence[NodeId]) -> list[Any]:
 class _Session:
     node: NodeId
     token: int
-    questions: trio.MemorySendChannel[tuple[str, int]]
+    requests: trio.MemorySendChannel[tuple[str, int]]
 
 
 class InstallSource:
@@ -128,7 +128,7 @@ class InstallSource:
     def lost(self, node: NodeId) -> None:
         """End the session of a member whose link broke."""
         if self._session is not None and self._session.node == node:
-            self._session.questions.close()
+            self._session.requests.close()
 
     def receive(self, node: NodeId, fields: Sequence[Any]) -> None:
         """Process a message from a target. Raises CodecError."""
@@ -150,13 +150,13 @@ class InstallSource:
             if not isinstance(name, str):
                 raise CodecError("an installation message has no file name")
             try:
-                session.questions.send_nowait((name, at))
+                session.requests.send_nowait((name, at))
             except trio.WouldBlock:
                 log.warning("too many installation requests; request dropped", extra={"peer": node})
         elif code == DONE and mine and session is not None:
-            session.questions.close()
+            session.requests.close()
 
-    async def _serve(self, session: _Session, questions: trio.MemoryReceiveChannel[tuple[str, int]]) -> None:
+    async def _serve(self, session: _Session, requests: trio.MemoryReceiveChannel[tuple[str, int]]) -> None:
         node, token = session.node, session.token
         try:
             async with self._export() as export:
@@ -165,7 +165,7 @@ class InstallSource:
                 log.info("installation started", extra={"target": node, "files": len(files)})
                 while True:
                     with trio.fail_after(IDLE_S):
-                        name, at = await questions.receive()
+                        name, at = await requests.receive()
                     data = await export.read(name, at, CHUNK_BYTES)
                     self._send(node, [CHUNK, token, name, at], [data])
         except (ExportFailed, LookupError) as error:
@@ -176,11 +176,11 @@ class InstallSource:
         except BROKEN as error:
             log.error("cannot read the files for an installation", extra={"target": node, "error": str(error)})
         finally:
-            session.questions.close()
+            session.requests.close()
             self._session = None
 
 
-class _Question:
+class _Request:
     def __init__(self, token: int, name: str, at: int) -> None:
         self.token, self.name, self.at = token, name, at
         self.responded = trio.Event()
@@ -209,7 +209,7 @@ class Installer:
         self._wanted = wanted
         self._prepare_switch = prepare_switch
         self._token = token
-        self._open = _Question(0, "", 0)
+        self._open = _Request(0, "", 0)
 
     def receive(self, node: NodeId, fields: Sequence[Any], body: memoryview) -> None:
         """Process a message from a source. Raises CodecError."""
@@ -222,18 +222,18 @@ class Installer:
             self.sources = fields[1]
             self.offered.set()
             return
-        question = self._open
+        request = self._open
         if code == PLAN:
             plan = _take_plan(fields)
-            if take_int(fields[1]) == question.token and not question.name:
-                question.plan = plan
-                question.responded.set()
+            if take_int(fields[1]) == request.token and not request.name:
+                request.plan = plan
+                request.responded.set()
         else:
             if len(fields) != 4 or not isinstance(fields[2], str):
                 raise CodecError("malformed installation chunk")
-            if (take_int(fields[1]), fields[2], take_int(fields[3])) == (question.token, question.name, question.at):
-                question.chunk = bytes(body)
-                question.responded.set()
+            if (take_int(fields[1]), fields[2], take_int(fields[3])) == (request.token, request.name, request.at):
+                request.chunk = bytes(body)
+                request.responded.set()
 
     async def install(self, sources: Sequence[NodeId]) -> bool:
         """Try the sources in order. Return True if the log was replaced, so the store must reopen. Raises OSError."""
@@ -285,25 +285,25 @@ class Installer:
     async def _write_last(self, node: NodeId, name: str, at: int, chunk: bytes) -> None:
         """Write a file's last chunk. Finalising a file can be slow, so reads past its end keep the session alive."""
 
-        async def remind() -> None:
+        async def keep_alive() -> None:
             while True:
                 await trio.sleep(IDLE_S / 3)
                 self._send(node, [READ, self._token, name, at + len(chunk)], ())
 
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(remind)
+                nursery.start_soon(keep_alive)
                 await self._staging.write(name, at, chunk)
                 nursery.cancel_scope.cancel()
         except ExceptionGroup as group:
             raise group.exceptions[0] from None
 
-    async def _request(self, node: NodeId, fields: Sequence[Any], name: str, at: int) -> _Question:
-        question = self._open = _Question(self._token, name, at)
+    async def _request(self, node: NodeId, fields: Sequence[Any], name: str, at: int) -> _Request:
+        request = self._open = _Request(self._token, name, at)
         if self._send(node, fields, ()):
             with trio.move_on_after(RESPONSE_TIMEOUT_S):
-                await question.responded.wait()
-        return question
+                await request.responded.wait()
+        return request
 
 
 def _take_plan(fields: Sequence[Any]) -> tuple[int, EntryId, list[tuple[str, int]]] | None:

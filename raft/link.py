@@ -245,15 +245,15 @@ class PeerSession:
         """Make one non-blocking send, and return False if data remains."""
         if self._prompt is None or self._rest:
             return False
-        piece = self._next_chunk()
-        self._rest = piece[self._prompt.send_now(piece) :]
+        chunk = self._next_chunk()
+        self._rest = chunk[self._prompt.send_now(chunk) :]
         return not (self._rest or self.data or self.bulk)
 
     def _next_chunk(self) -> bytes:
         """Return the bytes for the next send call, which are empty if nothing is queued."""
         if self._rest:
-            piece, self._rest = self._rest, b""
-            return piece
+            chunk, self._rest = self._rest, b""
+            return chunk
         parts = self.next_parts()
         if parts:
             self._link.sent_frames += len(parts)
@@ -266,9 +266,9 @@ class PeerSession:
                 await self.wake.wait()
                 if self._sent_now() and not self.closing:
                     continue
-                while piece := self._next_chunk():
+                while chunk := self._next_chunk():
                     self._sending = True
-                    await self._stream.send_all(piece)
+                    await self._stream.send_all(chunk)
                     self._sending = False
                 if self.closing:
                     self.scope.cancel()

@@ -55,7 +55,7 @@ class RepairServer:
         self._storage = storage
         self._commit = commit
         self._send = send
-        self._questions_in, self._questions = trio.open_memory_channel[tuple[NodeId, int, int, EntryId, int]](16)
+        self._requests_in, self._requests = trio.open_memory_channel[tuple[NodeId, int, int, EntryId, int]](16)
 
     def request(self, node: NodeId, fields: Sequence[Any]) -> None:
         """Queue a peer's request. If 16 are pending it is dropped, and the peer retries. Raises CodecError."""
@@ -63,13 +63,13 @@ class RepairServer:
             raise CodecError("malformed repair request")
         number, first, next_index = take_int(fields[1]), take_int(fields[2], 1), take_int(fields[7])
         try:
-            self._questions_in.send_nowait((node, number, first, take_entry_id(fields, 3), next_index))
+            self._requests_in.send_nowait((node, number, first, take_entry_id(fields, 3), next_index))
         except trio.WouldBlock:
             log.warning("too many repair requests; request dropped", extra={"peer": node})
 
     async def run(self) -> None:
         """Serve requests until cancelled."""
-        async for node, number, first, prev, next_index in self._questions:
+        async for node, number, first, prev, next_index in self._requests:
             entries = await self._look_up(first, prev, next_index)
             how = FOLLOW if entries else REMOVED if self._has_removed(first) else NONE_NOW
             self._send(node, [REPAIR_RESPONSE, number, how], [entry.data for entry in entries])
@@ -99,7 +99,7 @@ class RepairServer:
         return entries
 
 
-class _Question:
+class _Request:
     def __init__(self, number: int) -> None:
         self.number = number
         self.responded = trio.Event()
@@ -114,7 +114,7 @@ class Repairer:
         self._storage = storage
         self._peers = peers
         self._send = send
-        self._open = _Question(0)
+        self._open = _Request(0)
         self.all_known = True
         """Whether, in the last `run`, every hole was followed by an intact entry that verified the fetched entries."""
 
@@ -168,29 +168,29 @@ class Repairer:
         prev: EntryIdLike = damage.prev
         for node in self._peers():
             while not (damage.next_index and prev.index + 1 >= damage.next_index):
-                question = await self._question(node, EntryId.of(prev), damage.next_index)
-                piece = question.response
-                if not piece:
-                    removed = removed or question.removed
+                request = await self._request(node, EntryId.of(prev), damage.next_index)
+                chunk = request.response
+                if not chunk:
+                    removed = removed or request.removed
                     break
                 try:
-                    check_chain(prev, piece)
+                    check_chain(prev, chunk)
                 except InvariantBroken as error:
                     log.error("a peer's entries do not continue the log", extra={"peer": node, "reason": str(error)})
                     break
-                entries.extend(piece)
-                prev = piece[-1]
-                size += sum(len(entry.data) for entry in piece)
+                entries.extend(chunk)
+                prev = chunk[-1]
+                size += sum(len(entry.data) for entry in chunk)
                 if not damage.next_index and size >= STEP_BYTES:
                     return entries, False  # repair in steps, because the length of the hole is unknown
         if damage.next_index and prev.index + 1 < damage.next_index:
             return (), removed
         return entries, removed
 
-    async def _question(self, node: NodeId, prev: EntryId, next_index: int) -> _Question:
-        question = self._open = _Question(self._open.number + 1)
-        fields = [REPAIR_REQUEST, question.number, prev.index + 1, *entry_id_fields(prev), next_index]
+    async def _request(self, node: NodeId, prev: EntryId, next_index: int) -> _Request:
+        request = self._open = _Request(self._open.number + 1)
+        fields = [REPAIR_REQUEST, request.number, prev.index + 1, *entry_id_fields(prev), next_index]
         if self._send(node, fields, ()):
             with trio.move_on_after(RESPONSE_TIMEOUT_S):
-                await question.responded.wait()
-        return question
+                await request.responded.wait()
+        return request

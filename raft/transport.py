@@ -59,7 +59,7 @@ FEATURE_LEVEL = 1
 HELLO_MAX_BYTES = 1 << 20
 UNAUTHENTICATED_MAX = 64
 """Maximum number of connections that have not completed the handshake."""
-COMPLAINT_EVERY_S = 60.0
+LOG_INTERVAL_S = 60.0
 """Minimum interval between log messages of one kind about connections that are not from a peer."""
 
 GONE_WITHIN_S = 1.0
@@ -129,7 +129,7 @@ class PeerTransport:
         self._links: dict[Address, PeerLink] = {}
         self._nursery: trio.Nursery | None = None
         self._dialing: dict[Address, trio.CancelScope] = {}
-        self._complained: dict[tuple[Address, str], list[Mismatch]] = {}
+        self._logged_mismatches: dict[tuple[Address, str], list[Mismatch]] = {}
         self._unauthenticated: set[PeerStream] = set()  # never iterated
         self._unauthenticated_logged: dict[str, tuple[float, int]] = {}
         """For each message, when it was last logged and how many repeats were suppressed since."""
@@ -150,7 +150,7 @@ class PeerTransport:
             if link.agreed(group):
                 link.groups.discard(group)
                 self._urgent(link, [REFUSED, group, "group", "stopped"])
-            self._unwant(link, group)
+            self._release_link(link, group)
 
     def set_peers(self, group: str, addresses: Sequence[Address]) -> None:
         """Set the addresses to which the group needs links. The local address is ignored."""
@@ -162,7 +162,7 @@ class PeerTransport:
             self._dial(link)
         for link in list(self._links.values()):
             if link.address not in wanted:
-                self._unwant(link, group)
+                self._release_link(link, group)
         self.reintroduce(group)
         self._revisit(group)
 
@@ -229,7 +229,7 @@ class PeerTransport:
             scope = self._dialing[link.address] = trio.CancelScope()
             self._nursery.start_soon(self._keep_connected, link, scope)
 
-    def _unwant(self, link: PeerLink, group: str) -> None:
+    def _release_link(self, link: PeerLink, group: str) -> None:
         if link.wanted_by.pop(group, self) is self or link.wanted_by:
             return
         scope = self._dialing.pop(link.address, None)
@@ -256,7 +256,7 @@ class PeerTransport:
                 except (OSError, trio.TooSlowError):
                     pass
                 else:
-                    ended = await self._converse(link, stream, FrameReader(HELLO_MAX_BYTES), None)
+                    ended = await self._run_connection(link, stream, FrameReader(HELLO_MAX_BYTES), None)
                 if ended is _Ended.WORKED:
                     broke_at = trio.current_time()
                 if ended is _Ended.REFUSED:
@@ -285,7 +285,7 @@ class PeerTransport:
             if met is None:
                 return
             link, hello = met
-            ended = await self._converse(link, stream, reader, hello)
+            ended = await self._run_connection(link, stream, reader, hello)
         finally:
             self._unauthenticated.discard(stream)
         if ended is _Ended.WORKED and link.session is None and link.wanted_by and self._nursery is not None:
@@ -318,7 +318,7 @@ class PeerTransport:
         """Log each message at most once a minute, with a count of repeats, so that connections cannot flood the log."""
         now = trio.current_time()
         logged_at, left_out = self._unauthenticated_logged.get(what, (-math.inf, 0))
-        if now - logged_at < COMPLAINT_EVERY_S:
+        if now - logged_at < LOG_INTERVAL_S:
             self._unauthenticated_logged[what] = (logged_at, left_out + 1)
             return
         self._unauthenticated_logged[what] = (now, 0)
@@ -355,7 +355,7 @@ class PeerTransport:
         except ValueError as error:
             raise CodecError(f"sender {error}") from None
 
-    def _our_groups(self, link: PeerLink) -> dict[str, dict[str, Any]]:
+    def _local_hellos(self, link: PeerLink) -> dict[str, dict[str, Any]]:
         """Return the current hellos of the local groups that use this link."""
         return {name: endpoint.hello() for name, endpoint in sorted(self._endpoints.items()) if name in link.wanted_by}
 
@@ -371,21 +371,23 @@ class PeerTransport:
             fields["nonce"] = self._key.nonce(self._rng)
         return encode_frame([HELLO, fields])
 
-    async def _converse(self, link: PeerLink, stream: PeerStream, reader: FrameReader, hello: _Hello | None) -> _Ended:
+    async def _run_connection(
+        self, link: PeerLink, stream: PeerStream, reader: FrameReader, hello: _Hello | None
+    ) -> _Ended:
         """Run the handshake, then the session until it ends. `hello` is None if the peer's hello is not read yet."""
         try:
             try:
                 with trio.fail_after(self._config.hello_timeout_s):
                     # If the key is required, reveal no groups before the peer has authenticated.
-                    declared = {} if self._key is not None and self._key.required else self._our_groups(link)
-                    greeted = await self._greet(link, stream, reader, hello, declared)
+                    declared = {} if self._key is not None and self._key.required else self._local_hellos(link)
+                    result = await self._handshake(link, stream, reader, hello, declared)
             except (*BROKEN, trio.TooSlowError):
                 return _Ended.NO_HELLO
-            if isinstance(greeted, _Ended):
-                return greeted
+            if isinstance(result, _Ended):
+                return result
             self._unauthenticated.discard(stream)
             reader.limit_bytes = FRAME_MAX_BYTES
-            return await self._session(link, stream, reader, greeted.groups, declared)
+            return await self._session(link, stream, reader, result.groups, declared)
         except CodecError as error:
             log.warning(
                 "peer sent an invalid hello; connection closed",
@@ -395,7 +397,7 @@ class PeerTransport:
         finally:
             await stream.aclose()
 
-    async def _greet(
+    async def _handshake(
         self,
         link: PeerLink,
         stream: PeerStream,
@@ -417,7 +419,7 @@ class PeerTransport:
             return hello
         hellos = (local[4:], bytes(hello.frame))
         proven = hello.keyed and await self._prove(key, stream, reader, hellos, dialled=dialled)
-        if self._lets_in(key, link, hello, proven=proven):
+        if self._admits(key, link, hello, proven=proven):
             return hello
         why = "it is required here, and must be the same in the configuration of all nodes"
         for group in link.wanted_by:
@@ -443,16 +445,16 @@ class PeerTransport:
             await stream.send_all(encode_frame([PROOF, proof_of(key, dialled=False, hellos=hellos) if proven else b""]))
         return proven
 
-    def _lets_in(self, key: ClusterKey, link: PeerLink, hello: _Hello, *, proven: bool) -> bool:
+    def _admits(self, key: ClusterKey, link: PeerLink, hello: _Hello, *, proven: bool) -> bool:
         """Return whether to admit a peer, given whether it has authenticated. Log a failed authentication."""
         if proven:
-            self._complained.pop((link.address, ""), None)
+            self._logged_mismatches.pop((link.address, ""), None)
             return True
         what = "a different key" if hello.keyed else "no key, or runs an earlier version"
         detail = f"the peer has {what}: set the same value in the configuration of all nodes"
         if key.required:
             detail += f". To admit it until then, remove {key.required} on this node"
-        self._complain(link, "", Mismatch(key.setting, detail), refused=bool(key.required))
+        self._log_mismatch(link, "", Mismatch(key.setting, detail), refused=bool(key.required))
         return not key.required
 
     async def _session(
@@ -470,7 +472,7 @@ class PeerTransport:
             old.scope.cancel()
         session = link.session = PeerSession(link, stream, reader, lambda: self.now, partial(self._frames, link))
         # A group that registered or changed during the handshake had no session on which to send its hello.
-        for name, hello in self._our_groups(link).items():
+        for name, hello in self._local_hellos(link).items():
             if declared.get(name) != hello:
                 self._urgent(link, [GROUP, name, hello])
         try:
@@ -490,7 +492,9 @@ class PeerTransport:
         groups = sorted(link.groups)
         link.groups.clear()
         for name in groups:
-            self._complained.pop((link.address, name), None)  # only now is it certain that the peer accepted it too
+            self._logged_mismatches.pop(
+                (link.address, name), None
+            )  # only now is it certain that the peer accepted it too
             self._lost(link, name)
 
     def _lost(self, link: PeerLink, group: str, *, refused: bool = False) -> None:
@@ -550,17 +554,17 @@ class PeerTransport:
             return
         mismatch = endpoint.check_hello(link.address, hello)
         if mismatch is not None:
-            self._complain(link, group, mismatch)
+            self._log_mismatch(link, group, mismatch)
             self._urgent(link, [REFUSED, group, mismatch.field, mismatch.detail])
             session.refused_groups.add(group)
-            self._disagree(link, session, group)
+            self._exclude_group(link, session, group)
             return
         session.refused_groups.discard(group)
         if group not in link.groups:
             link.groups.add(group)
             endpoint.link_up(link.address)
 
-    def _disagree(self, link: PeerLink, session: PeerSession, group: str) -> None:
+    def _exclude_group(self, link: PeerLink, session: PeerSession, group: str) -> None:
         """Exclude the group from the session, and close the session if all its groups are refused."""
         if group in link.groups:
             link.groups.discard(group)
@@ -570,9 +574,9 @@ class PeerTransport:
             session.closing = True
             session.wake.set()
 
-    def _complain(self, link: PeerLink, group: str, mismatch: Mismatch, *, refused: bool = True) -> None:
+    def _log_mismatch(self, link: PeerLink, group: str, mismatch: Mismatch, *, refused: bool = True) -> None:
         """Log a mismatch once per peer and group, instead of once per attempt."""
-        known = self._complained.setdefault((link.address, group), [])
+        known = self._logged_mismatches.setdefault((link.address, group), [])
         if mismatch not in known:
             known.append(mismatch)
             log.log(
@@ -589,8 +593,8 @@ class PeerTransport:
         session.refused_groups.add(group)
         session.peer_stops = field == "group"
         if not session.peer_stops:
-            self._complain(link, group, Mismatch(field, f"refused by the peer: {detail}"))
-        self._disagree(link, session, group)
+            self._log_mismatch(link, group, Mismatch(field, f"refused by the peer: {detail}"))
+        self._exclude_group(link, session, group)
 
     def _frames(self, link: PeerLink, session: PeerSession, frames: Sequence[memoryview]) -> None:
         """Decode the frames of one read, and deliver them in one call per group. Raises CodecError."""

@@ -23,11 +23,11 @@ from raft.core.types import NodeId, Role
 from raft.hard_state import HardStateFile
 from raft.introduction import Introduction
 
-__all__ = ["Objection", "Witness"]
+__all__ = ["OldCopyEvidence", "Witness"]
 
 
 @dataclass(frozen=True, slots=True)
-class Objection:
+class OldCopyEvidence:
     """Evidence from a member that this store is an old copy."""
 
     starts: int
@@ -78,7 +78,7 @@ class Witness:
         return {node: [*incarnation, self._held.get(node, 0)] for node, incarnation in sorted(self._hard.peers.items())}
 
     @staticmethod
-    def objection(hello: Mapping[str, Any], me: Introduction, first_starts: int, last: int) -> Objection | None:
+    def objection(hello: Mapping[str, Any], me: Introduction, first_starts: int, last: int) -> OldCopyEvidence | None:
         """Return the evidence in a member's hello that this store is an old copy, or None. Raises CodecError.
 
         `first_starts` is the store's start count when this process started, and `last` is its last index.
@@ -97,7 +97,7 @@ class Witness:
         if reported[0] != me.store_uuid:
             return None
         if incarnation != me.incarnation and starts >= first_starts:
-            return Objection(starts, f"it was started {starts} times before, but this is start {first_starts}")
+            return OldCopyEvidence(starts, f"it was started {starts} times before, but this is start {first_starts}")
         if held > last:
-            return Objection(starts, f"it had acknowledged entry {held}, but its log ends at {last}")
+            return OldCopyEvidence(starts, f"it had acknowledged entry {held}, but its log ends at {last}")
         return None

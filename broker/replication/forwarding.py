@@ -147,7 +147,7 @@ class ForwardReply:
             self._forwarder._respond(self._node_id, self._epoch, self._request, frame)
 
 
-class _Nobody:
+class _NullReply:
     """A reply channel that discards the responses to this replica's own requests."""
 
     peer = "0.0.0.0:0"
@@ -158,7 +158,7 @@ class _Nobody:
         """Discard the frame."""
 
 
-_NOBODY = _Nobody()
+_NULL_REPLY = _NullReply()
 
 
 class _Outbox:
@@ -175,7 +175,7 @@ class Forwarder(Component):
     """One replica's forwarder. `run` flushes; the group calls `tick`, `link_changed`, `leader_changed`, `on_frame`."""
 
     def __init__(self, host: ForwardHost, election_ms: int = 0) -> None:
-        self.serve: Callable[[ReplyTo, Sequence[bytes]], None] = _nobody_serves
+        self.serve: Callable[[ReplyTo, Sequence[bytes]], None] = _not_serving
         """Set by the broker. Serves frames that were forwarded here, or parked until this replica became leader."""
         self.refusal: Refusal = _no_response
         """Set by the broker."""
@@ -210,7 +210,7 @@ class Forwarder(Component):
 
     def notify(self, frame: bytes) -> None:
         """Send the leader a oneway request on this replica's own behalf, like a client request."""
-        self.submit(frame, _NOBODY, oneway=True)
+        self.submit(frame, _NULL_REPLY, oneway=True)
 
     @on_connection_closed
     def closed(self, reply: ReplyTo) -> None:
@@ -494,7 +494,7 @@ def _split(heads: list[Any], body: memoryview, length: int) -> list[tuple[list[A
     return parts
 
 
-def _nobody_serves(reply: ReplyTo, frames: Sequence[bytes]) -> None:
+def _not_serving(reply: ReplyTo, frames: Sequence[bytes]) -> None:
     log.error("a forwarded request arrived before the broker was ready to serve it")
 
 

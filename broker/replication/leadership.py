@@ -262,7 +262,7 @@ def end_of(core: RaftCore) -> StoredEntryId:
 HISTORY: Final = 64
 """Number of role events that are kept for operators."""
 
-UNLED_S: Final = 5.0
+LEADERLESS_S: Final = 5.0
 """An unverified log is served only after this long without a leader, counted from startup or the last leader."""
 
 ROLES = {
@@ -330,7 +330,7 @@ class Proof:
     """Decides whether a Raft replica's data may be served, since the group may have continued without it.
 
     The data is verified, once per process run, when a leader's log matches everything that is committed here. If there
-    is no leader for `UNLED_S`, no other history is being served, so reads continue although a majority is down.
+    is no leader for `LEADERLESS_S`, no other history is being served, so reads continue although a majority is down.
     """
 
     def __init__(self) -> None:
@@ -349,7 +349,7 @@ class Proof:
             self.given = core.proven
             if core.leader:
                 self._led_at = now
-        return self.given or now - self._led_at >= UNLED_S
+        return self.given or now - self._led_at >= LEADERLESS_S
 
 
 class RoleState:
@@ -404,7 +404,7 @@ class RoleState:
             self.serves = serves
             self._board.publish(replace(self._board.present, serves=serves))
 
-    def link_came(self, group: RaftGroup, node: str) -> None:
+    def link_up(self, group: RaftGroup, node: str) -> None:
         """Refresh the leader's client address after its link came up, since its hello may contain a new one."""
         if self.hint.leader_id != node:
             return

@@ -11,7 +11,8 @@ change in flight, one voter at a time, and that a learner has caught up. This mo
 A change takes effect on each replica when its entry is appended, and the call returns when it is committed. A leader
 that removes itself keeps leading until then, without counting itself, and then transfers to the best successor.
 
-**Transfers** (`HandOver`) happen on an operator's request, on a clean shutdown, and to restore the preferred leader.
+**Transfers** (`LeadershipTransfer`) happen on an operator's request, on a clean shutdown, and to restore the preferred
+leader.
 
 **Preferred leaders** (`Balance`). A rank only delays campaigns. It never causes a vote to be rejected, which could
 leave a group without a leader. So leadership returns to a restarted replica by a transfer: a leader transfers to a
@@ -54,7 +55,7 @@ from raft.link import Address
 if TYPE_CHECKING:
     from broker.replication.base import EntrySource
 
-__all__ = ["Balance", "HandOver", "MemberChanges", "changed"]
+__all__ = ["Balance", "LeadershipTransfer", "MemberChanges", "changed"]
 
 
 log = logging.getLogger(__name__)
@@ -294,7 +295,7 @@ class Balance:
         return min(steady)[1] if steady else ""
 
 
-class HandOver:
+class LeadershipTransfer:
     """Performs one replica's leadership transfers."""
 
     def __init__(self, group: str, source: EntrySource, leading: Leading, moved: Moved, rng: random.Random) -> None:

@@ -1,6 +1,6 @@
 """Operator commands for a master-slave group: changing the replication strategy, and promoting a slave.
 
-**Changing the strategy** (`StrategyMoves`) appends a membership entry and waits for it to commit. The log, its terms
+**Changing the strategy** (`StrategyChanges`) appends a membership entry and waits for it to commit. The log, its terms
 and its members are unaffected. Until the entry is committed, the old and the new rules both apply (`rules`). The
 replica that leads when it commits remains the leader, and under master-slave is the master.
 
@@ -26,7 +26,7 @@ from raft.core import RaftCore
 from raft.core.types import ChangeRefused, Membership, NodeId, RaftRefused, Role
 from raft.group import RaftGroup
 
-__all__ = ["MOVES", "MoveRefused", "Promotion", "PromotionRefused", "StrategyMoves", "moved", "promote"]
+__all__ = ["MOVES", "MoveRefused", "Promotion", "PromotionRefused", "StrategyChanges", "moved", "promote"]
 
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class MoveRefused(ReplicatorError):
     """The strategy was not changed, or the outcome is unknown. The message gives the reason."""
 
 
-class StrategyMoves:
+class StrategyChanges:
     """Performs strategy changes while this replica is the leader.
 
     `place` appends the open batch and then a membership entry, and returns that entry's index. `commit` returns the

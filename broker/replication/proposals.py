@@ -58,7 +58,7 @@ class Proposals:
         store: ReplicatedStore,
         batches: Batches,
         leading: Leading,
-        standing: RoleState,
+        role_state: RoleState,
         master: Master,
         trust: Trust,
         rules: GroupRules,
@@ -78,7 +78,7 @@ class Proposals:
         self._store = store
         self._batches = batches
         self._leading = leading
-        self._standing = standing
+        self._role_state = role_state
         self._master = master
         self._trust = trust
         self._rules = rules
@@ -96,7 +96,7 @@ class Proposals:
 
     @property
     def leader(self) -> KnownLeader:
-        return self._standing.hint
+        return self._role_state.hint
 
     @property
     def silence_ms(self) -> int | None:
@@ -221,7 +221,7 @@ class Proposals:
         committed = core.commit != self.commit
         if committed or not core.plain:
             self._note_commit(core)
-            self.settle(core, self._standing.hint)
+            self.settle(core, self._role_state.hint)
             self._moved.note()
             settled = min(self.commit, core.acknowledged) if self._batches.unsettled else self.commit
             self._responded = max(self._responded, settled)
@@ -251,7 +251,7 @@ class Proposals:
             assert entry is not None, "the committed entry is in the log"
             self.commit, self._commit_end = core.commit, entry.end
 
-    def show_log(self) -> None:
+    def serve_damaged_log(self) -> None:
         """Serve the whole readable log of a single-replica group whose log is damaged."""
         last = self._store.log.last
         self.commit, self._commit_end = last.index, last.end

@@ -30,7 +30,7 @@ from broker.replication.leadership import Leading, Moved, Proof, RoleState, end_
 from broker.replication.master_slave.master import Master
 from broker.replication.master_slave.rules import RAFT, GroupRules, detail_of
 from broker.replication.master_slave.suspect_log import Rewinding, Trust, advice
-from broker.replication.member_changes import HandOver
+from broker.replication.member_changes import LeadershipTransfer
 from broker.replication.membership import by_id
 from broker.replication.promotion import moved
 from broker.replication.proposals import Proposals
@@ -84,7 +84,7 @@ class Barriers:
 
 
 class GroupTurns:
-    """One replica's `GroupHost`, and the components that it drives. `take_part` attaches the group."""
+    """One replica's `GroupHost`, and the components that it drives. `attach` attaches the group."""
 
     def __init__(
         self,
@@ -102,11 +102,11 @@ class GroupTurns:
         self.had_core = False
         """Whether a core has started since the store was opened."""
         self.moved = Moved()
-        self.standing = RoleState(config.group, config.node_id)
+        self.role_state = RoleState(config.group, config.node_id)
         self.proof = Proof()
         self.barriers = Barriers()
         self.leading = Leading(self, store, source, self.moved)
-        self.hand_over = HandOver(config.group, source, self.leading, self.moved, rng)
+        self.hand_over = LeadershipTransfer(config.group, source, self.leading, self.moved, rng)
         self.master = Master(config.ha, self.rules, config.group, self.place)
         self.watch = StoreWatch(config.group, store, self.wants_sync)
         self.trust = Trust(fs, config.boot_id, self.rules)
@@ -114,7 +114,7 @@ class GroupTurns:
             store,
             source.in_flight,
             self.leading,
-            self.standing,
+            self.role_state,
             self.master,
             self.trust,
             self.rules,
@@ -124,7 +124,7 @@ class GroupTurns:
         )
         self.respond = self.proposals.respond
         self.advanced = self.proposals.advanced
-        self.diverged = DivergedMessages(config.group, store.log, fs, forwarder, lambda: self.standing.hint.leader_id)
+        self.diverged = DivergedMessages(config.group, store.log, fs, forwarder, lambda: self.role_state.hint.leader_id)
         self.rewinding = Rewinding(config.group, store.log, fs, self.diverged)
         self._source = source
         self._forwarder = forwarder
@@ -134,7 +134,7 @@ class GroupTurns:
         self._nursery: trio.Nursery | None = None
         self._next_sweep = 0.0
 
-    def take_part(self, group: RaftGroup, repair: LogRepair, nursery: trio.Nursery) -> None:
+    def attach(self, group: RaftGroup, repair: LogRepair, nursery: trio.Nursery) -> None:
         """Attach the group before it runs. Work that outlasts a turn is started in `nursery`."""
         self.group, self._repairing, self._nursery = group, repair, nursery
         self.proposals.group = group
@@ -147,11 +147,11 @@ class GroupTurns:
     def stop(self) -> None:
         """Complete all pending requests, because the group has stopped in this process."""
         self.leading.end()
-        self.standing.hint = NO_LEADER
+        self.role_state.hint = NO_LEADER
         self.proposals.give_up(NO_LEADER)
         self.master.end()
         self._forwarder.stop()
-        self.standing.stop()
+        self.role_state.stop()
         self.moved.note()
 
     @property
@@ -202,16 +202,16 @@ class GroupTurns:
     def role_changed(self, change: RoleChange) -> None:
         group = self._running
         leads = change.role is CoreRole.LEADER
-        self.standing.take_hint(group, change)
+        self.role_state.take_hint(group, change)
         if self.leads and (not leads or change.term != self.leading.term):
-            self._stop_leading(self.standing.hint)
+            self._stop_leading(self.role_state.hint)
         if leads and not self.leads:
             assert self._nursery is not None, "roles change only while the group runs"
             assert group.core is not None, "a leader has a core"
             self.master.begin(group, group.core, trio.current_time())
             self.leading.begin(self._nursery, group, change.term, change.noop_index)
         silent_ms = group.core.silence_ms if group.core is not None and not change.leader else None
-        self.standing.publish(change.role, change.term, ready=self.leading.ready, silent_ms=silent_ms or 0)
+        self.role_state.publish(change.role, change.term, ready=self.leading.ready, silent_ms=silent_ms or 0)
         if change.leader or self.gone:
             self._forwarder.leader_changed()
 
@@ -225,11 +225,11 @@ class GroupTurns:
         self._forwarder.leader_changed()
 
     def became_ready(self, term: int) -> None:
-        self.standing.publish(CoreRole.LEADER, term, ready=self.leading.ready)
+        self.role_state.publish(CoreRole.LEADER, term, ready=self.leading.ready)
         if not (self._running.settings.own.address or self.plain):
-            self._running.call(self._part_from_slaves)
+            self._running.call(self._switch_to_raft)
 
-    def _part_from_slaves(self, core: RaftCore, now_ms: int) -> None:
+    def _switch_to_raft(self, core: RaftCore, now_ms: int) -> None:
         """Switch a former master that now runs alone to Raft, so that it no longer waits for slaves."""
         with suppress(RaftRefused):  # no longer the leader; the next term tries again
             self.place(core, moved(core, RAFT, self._ha))
@@ -243,15 +243,15 @@ class GroupTurns:
         if now < self._next_sweep:
             return
         self._next_sweep = now + SWEEP_S
-        self.standing.serving(self.serves or not self.plain)
+        self.role_state.serving(self.serves or not self.plain)
         self.watch.check(self._running, now)
         if self.core is not None:
             self.core.behind = self.proposals.behind
         self._repairer.tick(now)
         self._sweep_master(now)
         if self.leading.ready and self.plain and not self.proposals.draining and self._nursery is not None:
-            self.hand_over.rebalance(self._nursery, self._running, now, self.standing.hint)
-        self.proposals.settle(self.core, self.standing.hint)
+            self.hand_over.rebalance(self._nursery, self._running, now, self.role_state.hint)
+        self.proposals.settle(self.core, self.role_state.hint)
         self._forwarder.tick(now)
         if self.leading.admitting:
             self._forwarder.leader_changed()  # release requests that were parked during a failed transfer
@@ -310,7 +310,7 @@ class GroupTurns:
         )
         at = core.parted_at
         self._nursery.start_soon(self.trust.part(StoredEntryId(at.index, at.term, at.crc, at.end)))
-        self.standing.serving(False)
+        self.role_state.serving(False)
 
     def replace_log(self) -> None:
         """Replace this log with a peer's."""
@@ -320,7 +320,7 @@ class GroupTurns:
 
     def link_changed(self, node: str, *, up: bool) -> None:
         if up and self.group is not None:
-            self.standing.link_came(self.group, node)
+            self.role_state.link_up(self.group, node)
         if not up:
             self._repairer.link_lost(node)
         self._forwarder.link_changed(node, up=up)
@@ -332,13 +332,13 @@ class GroupTurns:
 
     def core_stopped(self) -> None:
         self._stop_leading(NO_LEADER)
-        self.standing.hint = NO_LEADER
-        self.standing.publish(CoreRole.FOLLOWER, self.standing.present.term, ready=self.leading.ready)
+        self.role_state.hint = NO_LEADER
+        self.role_state.publish(CoreRole.FOLLOWER, self.role_state.present.term, ready=self.leading.ready)
 
     def log_released(self) -> None:
         if self._running.members.alone:  # without peers there is no other history, and no source for a repair
             self.proof.given = True
-            self.proposals.show_log()
+            self.proposals.serve_damaged_log()
         self._repairer.log_released()
 
     @property

@@ -67,7 +67,7 @@ class RelayResponse(NamedTuple):
     frame: bytes = b""
 
 
-class _Question:
+class _Pending:
     __slots__ = ("best", "done", "left")
 
     def __init__(self, members: set[str]) -> None:
@@ -80,26 +80,26 @@ class PeerRelay(Component):
     """Relays requests to other members, and serves theirs in `run`."""
 
     def __init__(self, replicator: Replicator, forwarder: Forwarder) -> None:
-        self.serve: Callable[[RelayRequest], Awaitable[RelayResponse]] = _nobody
+        self.serve: Callable[[RelayRequest], Awaitable[RelayResponse]] = _unknown_client
         """Set by the component that tracks the clients."""
         self._replicator = replicator
         self._forwarder = forwarder
         self._number = 0
-        self._open: dict[int, _Question] = {}
+        self._open: dict[int, _Pending] = {}
         self._send, self._receive = trio.open_memory_channel[tuple[str, int, RelayRequest]](OPEN_MAX)
         forwarder.channels[RELAY_REQUEST] = self._on_relay_request
         forwarder.channels[RELAY_RESPONSE] = self._on_relay_response
 
     async def request(self, request: RelayRequest) -> RelayResponse:
         """Return the first client response from another member, or else the most informative failure."""
-        with self._question(self._members()) as (number, question):
-            for node in sorted(question.left):
+        with self._track(self._members()) as (number, pending):
+            for node in sorted(pending.left):
                 if not self._put(node, number, request):
-                    question.left.discard(node)
-            if question.left:
+                    pending.left.discard(node)
+            if pending.left:
                 with trio.move_on_after(request.within_s + MARGIN_S):
-                    await question.done.wait()
-            return question.best
+                    await pending.done.wait()
+            return pending.best
 
     def notify(self, request: RelayRequest) -> None:
         """Have every reachable member send the frame to the client, if it is connected there."""
@@ -107,12 +107,12 @@ class PeerRelay(Component):
             self._put(node, 0, request)
 
     @contextmanager
-    def _question(self, members: set[str]) -> Iterator[tuple[int, _Question]]:
+    def _track(self, members: set[str]) -> Iterator[tuple[int, _Pending]]:
         self._number += 1
         number = self._number
-        question = self._open[number] = _Question(members)
+        pending = self._open[number] = _Pending(members)
         try:
-            yield number, question
+            yield number, pending
         finally:
             del self._open[number]
 
@@ -130,16 +130,16 @@ class PeerRelay(Component):
     def _on_relay_response(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
         if len(fields) != 3 or type(fields[1]) is not int or type(fields[2]) is not int:
             raise CodecError("malformed relay response")
-        question = self._open.get(fields[1])
-        if question is None or node not in question.left:
+        pending = self._open.get(fields[1])
+        if pending is None or node not in pending.left:
             return
-        question.left.discard(node)
+        pending.left.discard(node)
         if fields[2] == RESPONDED:
-            question.best = RelayResponse(RESPONDED, bytes(body))
-        elif fields[2] == SILENT and question.best.code == UNKNOWN:
-            question.best = RelayResponse(SILENT)
-        if question.best.code == RESPONDED or not question.left:
-            question.done.set()
+            pending.best = RelayResponse(RESPONDED, bytes(body))
+        elif fields[2] == SILENT and pending.best.code == UNKNOWN:
+            pending.best = RelayResponse(SILENT)
+        if pending.best.code == RESPONDED or not pending.left:
+            pending.done.set()
 
     def _on_relay_request(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
         if len(fields) != 5 or not all(type(each) is int for each in (fields[1], fields[4])):
@@ -172,5 +172,5 @@ class PeerRelay(Component):
                 nursery.start_soon(one, node, number, request)
 
 
-async def _nobody(request: RelayRequest) -> RelayResponse:
+async def _unknown_client(request: RelayRequest) -> RelayResponse:
     return RelayResponse(UNKNOWN)

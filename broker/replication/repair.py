@@ -65,7 +65,7 @@ class LogRepair:
         self._labels = {"group": group.settings.group, "node": group.node_id}
         self._session = RepairServer(storage, lambda: commit() if serves() else 0, group.send_bulk)
         self._repairer = Repairer(storage, lambda: group.members.connected_ids, group.send_bulk)
-        self._source = InstallSource(lambda: open_exported_files(store, self._gives), group.send_bulk)
+        self._source = InstallSource(lambda: open_exported_files(store, self._may_export), group.send_bulk)
         self._installer = Installer(StagedFiles(store.fs), group.send_bulk, self._wants, self._prepare_switch, token)
         self._wake = Signal()
         self._next_offer = 0.0
@@ -87,7 +87,7 @@ class LogRepair:
                 elif self._installer.offered.is_set():
                     await self._take_offer()
 
-    def _gives(self) -> bool:
+    def _may_export(self) -> bool:
         """Return whether files may be exported. A Raft leader always may: its first commit can need the requester."""
         core = self._group.core
         return self._serves() or (
@@ -144,7 +144,7 @@ class LogRepair:
         # first, since recovery after a crash could mistake corruption for a torn write
         await self._storage.note_suspect()
         if await self._repairer.run():
-            if not suspect_before and self._is_what_it_was(held):
+            if not suspect_before and self._is_fully_restored(held):
                 await self._storage.clear_suspect()
             if self._store.failure is not None:
                 raise ReopenPlanned("the log was repaired; reopening the store")
@@ -164,7 +164,7 @@ class LogRepair:
         damage, last = self._storage.damage, self._storage.last
         return EntryId.of(last) if damage is not None and damage.first_index <= last.index else None
 
-    def _is_what_it_was(self, held: EntryId | None) -> bool:
+    def _is_fully_restored(self, held: EntryId | None) -> bool:
         """Return whether the repaired log has every entry that it ever had.
 
         If not, the replica stays suspect until it has caught up with a leader (raft/core/raft.py). If the former last

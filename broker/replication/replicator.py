@@ -48,7 +48,7 @@ from broker.replication.master_slave.rules import RAFT, SYNC, GroupRules, detail
 from broker.replication.master_slave.suspect_log import Trust, TrustRefused, trust_log
 from broker.replication.member_changes import MemberChanges
 from broker.replication.membership import FORMING_TERM, GroupDetail
-from broker.replication.promotion import Promotion, StrategyMoves, promote
+from broker.replication.promotion import Promotion, StrategyChanges, promote
 from broker.replication.raft_events import GroupTurns
 from broker.replication.repair import LogRepair
 from broker.replication.storage import ReplicatedStore, open_raft_storage
@@ -207,13 +207,13 @@ class RaftReplicator:
         self._rng = rng
         self._failure = ""
         self._turns = turns = GroupTurns(config, store, source, self.forwarder, fs, rng)
-        self._standing = turns.standing
+        self._role_state = turns.role_state
         self._leading = turns.leading
         self.proposals = turns.proposals
         self._master = turns.master
         self._moved = turns.moved
         self._changes = MemberChanges(self._leading, self._moved, turns.place)
-        self._moves = StrategyMoves(config.ha, self._leading, self._moved, turns.place, lambda: self.proposals.commit)
+        self._moves = StrategyChanges(config.ha, self._leading, self._moved, turns.place, lambda: self.proposals.commit)
         source.attach(self.proposals)
 
     # state
@@ -231,7 +231,7 @@ class RaftReplicator:
 
     @property
     def role(self) -> RoleEvent:
-        return self._standing.present
+        return self._role_state.present
 
     @property
     def is_ready(self) -> bool:
@@ -269,7 +269,7 @@ class RaftReplicator:
 
     @property
     def leader(self) -> KnownLeader:
-        return self._standing.hint
+        return self._role_state.hint
 
     @property
     def replicas(self) -> Replicas:
@@ -287,15 +287,15 @@ class RaftReplicator:
         return self.proposals.visible
 
     def subscribe(self) -> AsyncIterator[RoleEvent]:
-        return self._standing.subscribe()
+        return self._role_state.subscribe()
 
     def status(self) -> ReplicatorStatus:
         return replica_status(
             group=self._group,
             store=self._store,
             node_id=self.node_id,
-            present=self._standing.present,
-            history=self._standing.history,
+            present=self._role_state.present,
+            history=self._role_state.history,
             leader=self.leader,
             commit=self.proposals.commit,
             visible=self.visible(),
@@ -407,7 +407,7 @@ class RaftReplicator:
             self._node.on_late.append(self.late.add)
             try:
                 async with trio.open_nursery() as nursery:
-                    turns.take_part(group, repair, nursery)
+                    turns.attach(group, repair, nursery)
                     nursery.start_soon(repair.run)
                     nursery.start_soon(turns.watch.flush)
                     await nursery.start(self.proposals.run)

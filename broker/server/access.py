@@ -60,7 +60,7 @@ log = logging.getLogger(__name__)
 
 OWN: Final = "0.0.0.0:0"
 """The peer address of requests that replicas send to their leader on their own behalf. No client has it."""
-REMEMBERED_MAX: Final = 65_536
+CACHED_MAX: Final = 65_536
 _OLD_MARK: Final = "accounts"
 """A marker file with which earlier versions recorded that accounts exist. It is never deleted."""
 
@@ -100,19 +100,19 @@ class Access:
         """Lets extensions check the account and client address of every request. Raises `Refused`."""
         decider = Decider(cluster, trace_topic, tables)
         self.decide, self.is_stable = decider.decide, decider.is_stable
-        self._remembered: dict[_Query, bool] = {}
+        self._decisions: dict[_Query, bool] = {}
         self._known: dict[str, dict[bytes, fast_login.Key]] = {}
         """Client address → `read_signed` key of an admitted request → the account's newest secret."""
         self._known_count = 0
         """Number of insertions into `_known`, for all addresses. A repeated insertion counts again."""
         self._used: dict[tuple[str, int], float] = {}
-        self._complaints = ThrottledLog(log)
+        self._refusal_log = ThrottledLog(log)
         self.changed()
 
     def changed(self) -> None:
         """Clear the caches after an account or a consumer group was created, changed or deleted."""
         self.on = self._required or self.locked or self.has_accounts()
-        self._remembered.clear()
+        self._decisions.clear()
         self._known.clear()
         self._known_count = 0
 
@@ -149,10 +149,10 @@ class Access:
         right = rights.get(code, ADMIN)
         refusal = self._refusal(command, reply.peer, right)
         if refusal is None and right is not OPEN and self._before_login is None and self._is_cacheable(command, right):
-            self._remember(command, frame, host_of(reply.peer))
+            self._cache(command, frame, host_of(reply.peer))
         if refusal is not None:
             self.refused += 1
-            self._complaints.warning("request refused", reply.peer, request=code_name(code), reason=refusal.remark)
+            self._refusal_log.warning("request refused", reply.peer, request=code_name(code), reason=refusal.remark)
             if not command.is_oneway:
                 reply.send(
                     encode_response(command.opaque, command.serialize, refusal.code, refusal.ext, refusal.remark)
@@ -169,13 +169,13 @@ class Access:
             for need in right
         )
 
-    def _remember(self, command: Command, frame: bytes, address: str) -> None:
+    def _cache(self, command: Command, frame: bytes, address: str) -> None:
         """Cache the decision, so that the next equivalent request needs only a signature check."""
         account = self._accounts.get(command.ext.get(ACCESS_KEY, ""))
         read = fast_login.read_signed(frame) if COMPILED else None
         if account is not None and read is not None:
             self._known_count += 1
-            if self._known_count > REMEMBERED_MAX:
+            if self._known_count > CACHED_MAX:
                 self._known.clear()
                 self._known_count = 1
             # A request that is signed with an older secret takes the slow path, which records its use.
@@ -206,7 +206,7 @@ class Access:
             raise _refused(f"{account.name} is not authorized: {code_name(command.code)} needs an admin")
         address = host_of(peer)
         for need in right:
-            self._meet(account, need, command, address)
+            self._require_need(account, need, command, address)
 
     def _check_locked(self, command: Command, peer: str, right: Right) -> None:
         """Admit only the requests that set up a group. Without a neighbour, check them as if accounts were disabled."""
@@ -245,7 +245,7 @@ class Access:
             )
         raise _refused(f"no account {name[:64]!r} with this secret, or it is disabled")
 
-    def _meet(self, account: Account, need: Need, command: Command, address: str) -> None:
+    def _require_need(self, account: Account, need: Need, command: Command, address: str) -> None:
         names, group = _names(need, command), command.ext.get("consumerGroup", "")
         if need.kind == CLUSTER:
             names = (self._cluster,)
@@ -292,7 +292,7 @@ class Access:
             return account is not None and account.admin
         try:
             for need in right:
-                self._meet(account, need, command, host_of(peer))
+                self._require_need(account, need, command, host_of(peer))
         except (Refused, ProtocolError, RecordError):
             return False
         return True
@@ -354,13 +354,13 @@ class Access:
         if account.admin:
             return not account.disabled
         requested = (account.name, kind, name, actions, f"{address} {group}")
-        known = self._remembered.get(requested)
+        known = self._decisions.get(requested)
         if known is None:
-            if len(self._remembered) >= REMEMBERED_MAX:
-                self._remembered.clear()
+            if len(self._decisions) >= CACHED_MAX:
+                self._decisions.clear()
             known = self.decide(account, kind, name, actions, address, group).allowed
             if self.is_stable(kind, name, group):
-                self._remembered[requested] = known
+                self._decisions[requested] = known
         return known
 
 

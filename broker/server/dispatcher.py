@@ -76,7 +76,7 @@ REFUSALS: Mapping[int, str] = MappingProxyType(
         **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904, 9035, 9072), _NAME_SERVER),
         905: "there is no acting master: each replica group elects or promotes its leader",
         54: "account secrets are never returned: `mqadmin listUser` and `listAcl` show everything else",
-        353: "reading cannot be forbidden per topic yet: turn off consumeEnable for the consumer group (updateSubGroup)",
+        353: "reading cannot be forbidden per topic yet: disable consumeEnable for the consumer group (updateSubGroup)",
         354: _ROCKSDB,
         355: _ROCKSDB,
         902: _CONTAINER,
@@ -248,7 +248,7 @@ class Dispatcher(Component):
                 self._serve_together(code, reply, frames[number:], forwarded=forwarded)
                 return
             elif route.needs is not Needs.NOTHING and not self._may_serve(route):
-                self._elsewhere(frame, reply, forwarded=forwarded)
+                self._forward_to_leader(frame, reply, forwarded=forwarded)
             elif route.take is not None and batching:
                 try:
                     served = number + route.take(reply, frames, number)
@@ -453,7 +453,7 @@ class Dispatcher(Component):
         if not replicator.is_ready:
             raise NotLeading(replicator.leader)
 
-    def _elsewhere(self, frame: bytes, reply: ReplyTo, *, forwarded: bool) -> None:
+    def _forward_to_leader(self, frame: bytes, reply: ReplyTo, *, forwarded: bool) -> None:
         """Forward a leader-only request to the leader as the raw frame, unless it was already forwarded."""
         request = Request(decode(frame), reply, len(frame))
         if request.command.is_response:

@@ -100,16 +100,16 @@ class Progress:
     def probe(self, next_index: int) -> None:
         self.state = PeerState.PROBE
         self.next = max(self.match + 1, next_index)
-        self._forget_flights()
+        self._reset_in_flight()
 
     def replicate(self) -> None:
         self.state = PeerState.REPLICATE
         self.next = max(self.next, self.match + 1)
-        self._forget_flights()
+        self._reset_in_flight()
 
     def install(self) -> None:
         self.state = PeerState.INSTALL
-        self._forget_flights()
+        self._reset_in_flight()
 
     def lost_bytes(self, next_index: int) -> None:
         """Discard all progress, because the peer may have lost entries that it acknowledged."""
@@ -160,7 +160,7 @@ class Progress:
                 "S22", f"peer {self.id}: match {self.match}, next {self.next}, leader's last index {last}"
             )
 
-    def _forget_flights(self) -> None:
+    def _reset_in_flight(self) -> None:
         self.in_flight.clear()
         self.in_flight_bytes = 0
         self.paused = False

@@ -39,7 +39,8 @@ in exactly this order:
 2. Check that the entries committed here match the leader's. Equal CRCs imply equal prefixes, so one comparison is
    enough, at the last index that the request and the local committed log share. If they differ, the group continued
    without entries that were committed here, and this log has diverged: accept no entries, send no reply, and never vote
-   again (`_part`). If they match and `prev` is below `commit`, acknowledge what is verified and change nothing.
+   again (`_mark_diverged`). If they match and `prev` is below `commit`, acknowledge what is verified and change
+   nothing.
 3. If the term at `prev` differs, reject the request. The hint is the largest local (index, term) that could still
    match.
 4. If the terms match but the header CRCs differ, treat the log as diverged. Never truncate.
@@ -211,12 +212,12 @@ class RaftCore:
         self.proven = self.commit == 0
         """Whether all locally committed entries have matched a leader's log in this incarnation and may be served."""
         self.parted = ""
-        """Evidence that this log has diverged from the group's history (`_part`), or "" if there is none."""
+        """Evidence that this log has diverged from the group's history (`_mark_diverged`), or "" if there is none."""
         self.parted_at = ZERO
         """The local entry that conflicts with the group's history."""
-        self._shunned = -1
+        self._ignored_term = -1
         """A term whose leader contradicted its own entries. Its appends and heartbeats are ignored."""
-        self._steered = False
+        self._ack_unverified = False
         """Whether the latest acknowledgement exceeds the verified index, only to move the leader's probe forward."""
         self._clear_at = -1
         """The leader's commit index that a suspect replica must reach to be trusted again, or -1 if unknown."""
@@ -298,7 +299,7 @@ class RaftCore:
         return self.transfer_to != NOBODY or self._leaving
 
     @property
-    def _hears_leader(self) -> bool:
+    def _has_leader_contact(self) -> bool:
         """Whether leader stickiness applies: this replica leads, or received a leader's message within the last E."""
         if self.role == Role.LEADER:
             return True
@@ -368,20 +369,20 @@ class RaftCore:
                     self._try_hand_over(even_again=fault is StorageFault.HUNG)
             case StorageFault.STALLED:
                 self._campaign_held = True
-                self._stand_aside()
+                self._step_down()
             case StorageFault.FULL:
-                self._stand_aside()
+                self._step_down()
                 self._no_space = True
                 if self.health == Health.OK:
                     self.health = Health.FULL
             case StorageFault.FAILED:
-                self._stand_aside()
+                self._step_down()
                 self.health = Health.IMPAIRED
                 self.writes.abandon()
                 # Invariant S19: also drop the vote messages and append replies that were queued in this turn.
                 self._out = [each for each in self._out if type(each) not in _PROMISES]
 
-    def _stand_aside(self) -> None:
+    def _step_down(self) -> None:
         if self.role == Role.LEADER:
             self._give_up_leading()
         elif self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
@@ -674,13 +675,13 @@ class RaftCore:
         if self.role == Role.LEADER:
             return
         if not self._may_campaign:
-            raise RaftRefused(f"{self.id} cannot become leader: {self._why_not()}")
+            raise RaftRefused(f"{self.id} cannot become leader: {self._cannot_lead_reason()}")
         if force:
             self._campaign(pre=False, why=Campaign.FORCED)
         else:
             self._campaign(pre=True, why=Campaign.ORDERED)  # a pre-vote does not disrupt a live leader
 
-    def _why_not(self) -> str:
+    def _cannot_lead_reason(self) -> str:
         if self.health != Health.OK:
             return f"its storage is {self.health.name.lower()}"
         return "it is not a voter in its replica group" if not self._campaign_held else "its disk is stalled"
@@ -692,12 +693,12 @@ class RaftCore:
 
     def _campaign(self, *, pre: bool, why: Campaign = Campaign.ELECTION) -> None:
         self._nonce = self._rng.getrandbits(63)
-        heard, self._votes = self._votes, {}
+        responses, self._votes = self._votes, {}
         self.outvoted_by = set()
         # Do not wait again for voters that did not respond to this campaign's pre-vote.
         self.unheard = frozenset()
         if self.role == Role.PRE_CANDIDATE and not pre and self.membership is not None:
-            self.unheard = frozenset(self.membership.voter_ids).difference(heard)
+            self.unheard = frozenset(self.membership.voter_ids).difference(responses)
         self.campaign = why
         self.leader = NOBODY
         self._reset_election_timer()
@@ -781,7 +782,7 @@ class RaftCore:
     # -- election: voting ---------------------------------------------------------------------------------------------
 
     def _on_vote_request(self, request: VoteRequest) -> None:
-        sticky = self._hears_leader and not request.transfer
+        sticky = self._has_leader_contact and not request.transfer
         if request.pre:
             granted = self._would_grant(request) and not sticky
             self._send(
@@ -852,7 +853,7 @@ class RaftCore:
             # Send the higher term to the stale leader, or PreVote and stickiness could lock this replica out forever.
             self._reject(request)
             return
-        if request.term == self._shunned:
+        if request.term == self._ignored_term:
             return
         self._follow(request.term, request.sender)
         self.leader_commit = request.commit
@@ -861,7 +862,7 @@ class RaftCore:
         if request.prev.index <= self.commit and self.rules.keeps_committed(self) and self._knows(request):
             return
         if not self._agrees(request):
-            if not self.parted and request.term != self._shunned:
+            if not self.parted and request.term != self._ignored_term:
                 self._reject(request)
             return
         check_chain(request.prev, request.entries)
@@ -885,7 +886,7 @@ class RaftCore:
         if own is not None:
             theirs = EntryId.of(prev if shared == prev.index else request.entries[shared - prev.index - 1])
             if own != theirs:
-                self._part(own, theirs, request.sender)
+                self._mark_diverged(own, theirs, request.sender)
                 return True
             self._verify(shared)
         if prev.index == self.commit:
@@ -897,7 +898,7 @@ class RaftCore:
         else:
             # Retention has deleted the whole range here. This reply only moves the leader on to entries that can be
             # compared.
-            self._steered = True
+            self._ack_unverified = True
             self._accept(request, max(request.last.index, min(request.commit, self.commit)))
         return True
 
@@ -906,9 +907,9 @@ class RaftCore:
         self._verified = max(self._verified, index)
         if self._verified >= self.commit:
             self.proven = True
-            self._steered = False
+            self._ack_unverified = False
 
-    def _part(self, own: EntryId, theirs: EntryId, leader: NodeId) -> None:
+    def _mark_diverged(self, own: EntryId, theirs: EntryId, leader: NodeId) -> None:
         """Mark this log as diverged from the group's history. The replica stops appending, acknowledging and voting.
 
         The exception is a leader that contradicts an entry that it wrote itself in the current term. Then it is the
@@ -921,7 +922,7 @@ class RaftCore:
         if not self.rules.keeps_committed(self):
             raise InvariantBroken("S4", difference)
         if own.term == theirs.term == self.term:
-            self._shunned = self.term
+            self._ignored_term = self.term
             self._contact_ms = None
             self.leader = NOBODY
             return
@@ -936,7 +937,7 @@ class RaftCore:
         if own is None or own.term != request.prev.term:
             return False
         if own != request.prev:
-            self._part(own, request.prev, request.sender)
+            self._mark_diverged(own, request.prev, request.sender)
             return False
         return True
 
@@ -952,7 +953,7 @@ class RaftCore:
             if own is None or own.term != entry.term:
                 break
             if own.crc != entry.crc:
-                self._part(own, EntryId.of(entry), self.leader)
+                self._mark_diverged(own, EntryId.of(entry), self.leader)
                 return False
             skip += 1
         fresh = entries[skip:]
@@ -1007,17 +1008,19 @@ class RaftCore:
     @property
     def _reported_health(self) -> Health:
         """The health to put in replies. SUSPECT keeps the leader from counting an unverified acknowledgement."""
-        return Health.SUSPECT if self._steered and self.health == Health.OK else self.health
+        return Health.SUSPECT if self._ack_unverified and self.health == Health.OK else self.health
 
-    def _on_heartbeat(self, beat: Heartbeat) -> None:
-        if beat.term == self._shunned:
+    def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
+        if heartbeat.term == self._ignored_term:
             return
-        if beat.term >= self.term:
-            self._follow(beat.term, beat.sender)
-            self.leader_commit = beat.commit
+        if heartbeat.term >= self.term:
+            self._follow(heartbeat.term, heartbeat.sender)
+            self.leader_commit = heartbeat.commit
             if self.health in (Health.OK, Health.SUSPECT, Health.FULL):
-                self._note_commit(min(beat.commit, self._verified))
-        self._send(HeartbeatReply(self.term, self.id, beat.sender, beat.round, self._reported_health, self.starts))
+                self._note_commit(min(heartbeat.commit, self._verified))
+        self._send(
+            HeartbeatReply(self.term, self.id, heartbeat.sender, heartbeat.round, self._reported_health, self.starts)
+        )
 
     # -- follower: suspect log -----------------------------------------------------------------------------------------
 
@@ -1069,7 +1072,7 @@ class RaftCore:
         self._advance(now_ms)
         if self.health != Health.SUSPECT:
             raise RaftRefused(f"the log of {self.id} is {self.health.name.lower()}, not suspect")
-        if self._hears_leader:
+        if self._has_leader_contact:
             raise RaftRefused(f"{self.leader} is the leader and will bring the log of {self.id} up to date")
         # A replica that returns with the abandoned entries must not win an election with them.
         self.term += TRUST_TERMS
@@ -1118,7 +1121,7 @@ class RaftCore:
         horizon = self._clock_ms - self.config.election_ms
         alive = {p.id for p in self.peers.values() if p.heard_ms > horizon and p.can_vote}
         alive.add(self.id)
-        return self.rules.leads_on(self, alive)
+        return self.rules.check_quorum(self, alive)
 
     def propose(self, entries: Sequence[EntryLike], now_ms: int) -> None:
         """Append entries of the current term that are chained to `last`. An empty sequence does nothing.
@@ -1193,7 +1196,7 @@ class RaftCore:
             self._send(CampaignNow(self.term, self.id, best.id))
         self._become_follower(self.term, NOBODY)
 
-    def _is_implausible_term(self, term: int) -> bool:
+    def _is_other_term(self, term: int) -> bool:
         """Return whether to ignore a reply because it is not for the term being led. Step down on a higher term."""
         if term > self.term:
             self._become_follower(term, NOBODY)
@@ -1216,8 +1219,8 @@ class RaftCore:
                 self._request(peer, config.probe_bytes)
         elif peer.state == PeerState.REPLICATE:
             while peer.next <= last:
-                room = peer.capacity(config.window_requests, config.window_bytes)
-                if not room or not self._request(peer, min(room, config.request_bytes)):
+                capacity = peer.capacity(config.window_requests, config.window_bytes)
+                if not capacity or not self._request(peer, min(capacity, config.request_bytes)):
                     return
 
     def _request(self, peer: Progress, max_bytes: int, *, empty: bool = False) -> bool:
@@ -1244,7 +1247,7 @@ class RaftCore:
 
     def _step_append_reply(self, reply: AppendReply) -> None:
         peer = self.peers.get(reply.sender)
-        if peer is None or self._is_implausible_term(reply.term):
+        if peer is None or self._is_other_term(reply.term):
             return
         if self._on_append_reply(reply, peer):
             if reply.match > min(self.commit, self.acknowledged):  # otherwise the reply cannot advance either index
@@ -1254,7 +1257,7 @@ class RaftCore:
 
     def _on_append_reply(self, reply: AppendReply, peer: Progress) -> bool:
         """Update the peer's progress, and return True if the commit index may now advance."""
-        if not self._heard(peer, reply.health, reply.incarnation):
+        if not self._record_contact(peer, reply.health, reply.incarnation):
             return False
         peer.first_index = reply.first_index
         if reply.rejected >= 0:
@@ -1302,7 +1305,7 @@ class RaftCore:
             peer.lost_bytes(meet + 1)
             self._feed(peer)
 
-    def _heard(self, peer: Progress, health: Health, incarnation: int) -> bool:
+    def _record_contact(self, peer: Progress, health: Health, incarnation: int) -> bool:
         """Record contact with a peer. Return False for a reply from an earlier incarnation, whose data may be lost."""
         if incarnation < peer.incarnation:
             return False
@@ -1342,7 +1345,7 @@ class RaftCore:
 
     def _step_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         peer = self.peers.get(reply.sender)
-        if peer is None or self._is_implausible_term(reply.term):
+        if peer is None or self._is_other_term(reply.term):
             return
         if self._on_heartbeat_reply(reply, peer):
             self._count()
@@ -1352,7 +1355,7 @@ class RaftCore:
     def _on_heartbeat_reply(self, reply: HeartbeatReply, peer: Progress) -> bool:
         """Update the peer's progress, and return True if the commit index may now advance (the peer recovered)."""
         counted = peer.counted
-        if not self._heard(peer, reply.health, reply.incarnation):
+        if not self._record_contact(peer, reply.health, reply.incarnation):
             return False
         if peer.can_vote:
             peer.round = max(peer.round, reply.round)

@@ -149,7 +149,7 @@ class Rules:
         """Return the highest index that may be acknowledged to clients. Called after `core.commit` is updated."""
         return core.commit
 
-    def leads_on(self, core: CoreView, alive: set[NodeId]) -> bool:
+    def check_quorum(self, core: CoreView, alive: set[NodeId]) -> bool:
         """Return whether a leader in contact with `alive` (which includes itself) stays leader (CheckQuorum)."""
         return holds(_quorum(core), alive)
 

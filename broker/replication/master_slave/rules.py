@@ -230,8 +230,8 @@ class GroupRules(Rules):
         return named and detail_of(regimes[0]).strategy != RAFT
 
     def resumes(self, core: CoreView) -> bool:
-        heard_of_none = core.campaign is Campaign.ELECTION and core.vote == core.id
-        return heard_of_none and self.belief is Belief.WHOLE and self._names(core, core.id)
+        no_newer_epoch = core.campaign is Campaign.ELECTION and core.vote == core.id
+        return no_newer_epoch and self.belief is Belief.WHOLE and self._names(core, core.id)
 
     def yields_tail(self, core: CoreView, request: VoteRequest) -> bool:
         sender = core.membership.member(request.sender) if core.membership is not None else None
@@ -278,8 +278,8 @@ class GroupRules(Rules):
         if any(votes.get(node) is False for node in voters):
             return VoteResult.LOST
         granted = [node for node in voters if votes.get(node) is True]
-        hopeless = core.gone | core.unheard if core.campaign is Campaign.ORDERED else frozenset[NodeId]()
-        if not over and any(node not in votes and node not in hopeless for node in voters):
+        unreachable = core.gone | core.unheard if core.campaign is Campaign.ORDERED else frozenset[NodeId]()
+        if not over and any(node not in votes and node not in unreachable for node in voters):
             return VoteResult.PENDING
         return VoteResult.WON if self._enough(core, membership, granted) else VoteResult.LOST
 
@@ -292,7 +292,7 @@ class GroupRules(Rules):
         count = len(granted) if own else sum(1 for node in granted if node != core.id)
         return count >= grants_needed(membership)
 
-    def leads_on(self, core: CoreView, alive: set[NodeId]) -> bool:
+    def check_quorum(self, core: CoreView, alive: set[NodeId]) -> bool:
         if self.raft_only(core):
             return holds(quorum_of(core.membership), alive)
         return True
