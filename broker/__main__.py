@@ -1,7 +1,8 @@
-"""`python -m broker -c a.conf [-c b.conf ...] [-n host:9876;host:9876]`: a broker process.
+"""The broker's command line: `python -m broker -c a.conf [-c b.conf ...] [-n host:9876;host:9876]`.
 
-One `-c` file is one replica of one group. Exit status 0 after SIGTERM or SIGINT, 1 when it could not start (one line
-says why), 2 for wrong usage. This module alone reads the environment, the host's name and the system's randomness.
+Each `-c` file configures one replica of one replica group. The exit status is 0 after SIGTERM or SIGINT, 1 if the
+broker cannot start (with a one-line reason), and 2 for a usage error. Only this module reads the environment, the host
+name and the system's randomness.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ log = logging.getLogger("broker")
 
 
 def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="trimq-broker", description="trimq's broker.")
+    parser = argparse.ArgumentParser(prog="trimq-broker", description="Run a trimq broker.")
     parser.add_argument(
         "-c", "--config", type=Path, metavar="FILE", action="append", required=True, dest="files",
-        help="broker.conf with RocketMQ's keys, or TOML; several make one process host several groups",
+        help="configuration file: a RocketMQ broker.conf, or TOML; repeat to host several replica groups",
     )  # fmt: skip
-    parser.add_argument("-n", "--namesrv", metavar="HOST:PORT;...", help="name servers; overrides namesrvAddr")
+    parser.add_argument("-n", "--namesrv", metavar="HOST:PORT;...", help="name server addresses; overrides namesrvAddr")
     parser.add_argument("--log-level", default="INFO", choices=["DEBUG", "INFO", "WARNING", "ERROR"])
     parser.add_argument("--version", action="version", version=f"trimq {full_version()}")
     parser.add_argument("--seed", help=argparse.SUPPRESS)
@@ -53,7 +54,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def _defaults() -> dict[str, str]:
-    """What a file need not say: the environment and this host know it."""
+    """Return the default settings that come from the environment and the host name."""
     found = {"brokerName": socket.gethostname() or "broker-a"}
     if namesrv := os.environ.get("NAMESRV_ADDR"):
         found["namesrvAddr"] = namesrv
@@ -61,26 +62,29 @@ def _defaults() -> dict[str, str]:
 
 
 def _address_towards(target: str) -> str | None:
-    """The address by which this host reaches `host:port`; None if its name does not resolve or there is no route."""
+    """Return the local address used to reach `host:port`, or None if it does not resolve or has no route."""
     host, _, port = target.rpartition(":")
     try:
         family, kind, _, _, address = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
-            probe.connect(address)  # sends nothing: the kernel only picks a route
+            probe.connect(address)  # sends nothing; the kernel only selects a route
             return str(probe.getsockname()[0])
     except (OSError, ValueError):
         return None
 
 
 def _own_address(namesrv: Sequence[str]) -> str:
-    """The address to advertise. Waits until a name server's name resolves, since a wrong guess would last for good."""
-    if not namesrv:  # nobody is told, so a host without a network may use loopback
+    """Return the address to advertise.
+
+    Block until a name server's host name resolves, because a wrong guess would never be corrected.
+    """
+    if not namesrv:  # the address is not registered anywhere, so a host without a network may use loopback
         return _address_towards("192.0.2.1:9") or "127.0.0.1"
     attempts = 0
     while not (found := [address for target in namesrv if (address := _address_towards(target))]):
         if attempts % 30 == 0:
             log.warning(
-                "waiting for a name server's address to resolve; brokerIP1 lets the broker start without",
+                "waiting for a name server address to resolve; set brokerIP1 to start without waiting",
                 extra={"namesrv": ";".join(namesrv)},
             )
         attempts += 1
@@ -104,11 +108,11 @@ def _load(arguments: argparse.Namespace) -> list[Loaded]:
 
 
 Surround = Callable[[Env], AbstractAsyncContextManager[Env]]
-"""What the broker's world is wrapped in for as long as it runs. A drill passes a world that breaks on command."""
+"""Wraps the broker's `Env` while it runs. A drill uses it to inject faults."""
 
 
 async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
-    """Serve until a signal comes. Signals are watched from the start, so an early one is not lost."""
+    """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
     plain = Env(
         clock=SystemClock(),
         network=TrioNetwork(),
@@ -125,12 +129,13 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
 
             async def stop_on_signal() -> None:
                 async for number in signals:
-                    log.info("broker stops", extra={"signal": signal.Signals(number).name})
+                    log.info("broker stopping", extra={"signal": signal.Signals(number).name})
                     nursery.cancel_scope.cancel()
 
             nursery.start_soon(stop_on_signal)
             configs = [one.config for one in loaded]
-            quiet_collector()  # the modules now, while no peer waits for this node; what the stores load, below
+            # Freeze the modules now, while no peer waits for this node. The stores' objects are frozen below.
+            quiet_collector()
             async with open_broker(configs, env) as broker:
                 quiet_collector()
                 await _wait_until_ready(broker)
@@ -139,16 +144,16 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
 
 
 def warn_without_compiled_loops() -> None:
-    """Say once that this installation is a slower one, and what to do about it."""
+    """Log a warning if the compiled modules are missing, with instructions to build them."""
     if not COMPILED or make_run is None:
         log.warning(
-            "the compiled loops are missing, so each message takes more processor time: install a C compiler and the"
-            " headers of Python (python3-dev), then trimq once more, with pip install --force-reinstall --no-cache-dir"
+            "the compiled modules are missing, so each message costs more CPU time: install a C compiler and the "
+            "Python headers (python3-dev), then reinstall trimq with pip install --force-reinstall --no-cache-dir"
         )
 
 
 async def _wait_until_ready(broker: Broker) -> None:
-    """Wait for what `/readyz` reports, in every replica, and log the reasons every 10 s meanwhile."""
+    """Wait until every replica is ready, as `/readyz` defines it. Meanwhile, log the reasons every 10 s."""
     log_at = trio.current_time() + 2
     while reasons := [*broker.failures, *_reasons_not_ready(broker)]:
         if trio.current_time() >= log_at:
@@ -171,7 +176,10 @@ def _print_ready(broker: Broker) -> None:
     print(f"The broker is ready: {where} ({servers})", flush=True)
     open_to_all = [each for each in broker.replicas if not each.parts.access.on and not _on_loopback(each.config)]
     if open_to_all:
-        log.warning("everybody who reaches this broker is let in: `trimq account create NAME --admin` ends that")
+        log.warning(
+            "authentication is off, so any client that can reach this broker has access: run `trimq account create "
+            "NAME --admin` to turn it on"
+        )
 
 
 def _on_loopback(config: BrokerConfig) -> bool:
@@ -180,7 +188,7 @@ def _on_loopback(config: BrokerConfig) -> bool:
 
 
 def main(argv: Sequence[str] | None = None, *, surround: Surround = nullcontext) -> None:
-    """The console script `trimq-broker`."""
+    """Run the `trimq-broker` console script."""
     arguments = _arguments(argv)
     setup(arguments.log_level)
     try:
@@ -194,7 +202,7 @@ def main(argv: Sequence[str] | None = None, *, surround: Surround = nullcontext)
         trio.run(_run, loaded, seed, surround)
     except* StartError as group:
         why = str(first_cause(group))
-    if why:  # not above: early versions of Python 3.11 put what `except*` raises into a group
+    if why:  # Exit outside the handler: early Python 3.11 releases wrap an exception raised in `except*` in a group.
         sys.exit(f"broker: {why}")
 
 

@@ -1,10 +1,12 @@
-"""Accounts: who may log in, and what each of them may do. A function of its arguments; the table of accounts is in
-`broker.metadata.accounts`, and what each request needs in `broker.auth.rights`.
+"""Accounts and their authorization policies.
 
-The model is that of RocketMQ's ACL 2.0, so that its tools show what is there: an account has *policies*, each with a
-resource, actions, addresses and a decision. Of the policies that match, the one with the most exact resource counts,
-and between equals the one that denies. Policies marked `fallback` (`Default` in RocketMQ) count when no other matches.
-Without any match the answer is no. An admin may do everything. Only admins change the cluster or its accounts.
+This module is pure. The account table is in `broker.metadata.accounts`, and the rights that each request needs are in
+`broker.auth.rights`.
+
+The model is RocketMQ's ACL 2.0, so RocketMQ's tools can display it. An account has *policies*, each with a resource,
+actions, source addresses and a decision. Among the matching policies, the one with the most specific resource wins, and
+deny wins a tie. Policies marked `fallback` (`Default` in RocketMQ) apply only if no other policy matches. If none
+matches, access is denied. An admin may do everything, and only admins may change the cluster or its accounts.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ TOPIC: Final = "Topic"
 GROUP: Final = "Group"
 CLUSTER: Final = "Cluster"
 NAMESPACE: Final = "Namespace"
-"""As a resource: the topics and consumer groups named `NAMESPACE%...`."""
+"""The resource kind that covers the topics and consumer groups named `NAMESPACE%...`."""
 
 ALL: Final = "All"
 PUB: Final = "Pub"
@@ -52,17 +54,23 @@ CREATE: Final = "Create"
 UPDATE: Final = "Update"
 DELETE: Final = "Delete"
 MANAGE: Final = (CREATE, UPDATE, DELETE)
-"""A policy has to name these to allow them. Stored policies with `All` were written when only admins had them."""
+"""Actions that a policy must allow explicitly.
+
+`All` does not grant them, because stored policies that use it may predate these actions for non-admins.
+"""
 ACTIONS: Final = (ALL, PUB, SUB, GET, LIST, *MANAGE)
 SEE: Final = (PUB, SUB, GET, LIST)
-"""Who may do one of these may see that there is such a topic or group, and how far it is."""
+"""Any of these actions also allows seeing that the topic or consumer group exists, and its offsets."""
 
 _RESOURCE: Final = re.compile(r"\*|(Topic|Group|Cluster|Namespace):([%|\w.-]*\*?)", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """What an account signs with. Signatures are made from the secret itself, so a digest of it would not do."""
+    """A secret with which an account signs requests.
+
+    It is stored in full, not as a hash, because verifying a signature requires the secret itself.
+    """
 
     text: str = field(repr=False)
     since_ms: int = 0
@@ -70,7 +78,7 @@ class Secret:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The account and secret that signed a request. It is valid for as long as the account has that secret."""
+    """The account and secret that signed a request. A login is valid while the account has that secret."""
 
     name: str
     secret: str = field(repr=False)
@@ -78,13 +86,13 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """`actions` on `resource` from `addresses` are allowed, or denied."""
+    """A rule that allows or denies `actions` on `resource` from `addresses`."""
 
     resource: str
-    """`*`, or `Topic:`, `Group:`, `Namespace:` or `Cluster:` with a name, `prefix*` or `*`."""
+    """Either `*`, or `Topic:`, `Group:`, `Namespace:` or `Cluster:` followed by a name, `prefix*` or `*`."""
     actions: tuple[str, ...]
     addresses: tuple[str, ...] = ()
-    """Addresses and networks; none: from anywhere."""
+    """The source addresses and networks to which the policy applies. Empty means any address."""
     allow: bool = True
     fallback: bool = False
 
@@ -93,28 +101,28 @@ class Policy:
         return f"{'may' if self.allow else 'may not'} {'|'.join(self.actions)} {self.resource}{where}"
 
     def check(self) -> Policy:
-        """Return self. Raises `ValueError` naming what is wrong."""
+        """Validate the policy and return it. Raises `ValueError` if it is invalid."""
         found = _RESOURCE.fullmatch(self.resource)
         if found is None or (found[1] and not found[2]):
             raise ValueError(
-                f"{self.resource[:200]!r} is no resource: use Topic:, Group:, Namespace: or Cluster: with a name or"
-                " PREFIX*"
+                f"invalid resource {self.resource[:200]!r}: use Topic:, Group:, Namespace: or Cluster: followed "
+                "by a name or PREFIX*"
             )
         if found[1] == NAMESPACE and "%" in found[2]:
-            raise ValueError(f"{self.resource[:200]!r} is no resource: a namespace cannot contain %")
+            raise ValueError(f"invalid resource {self.resource[:200]!r}: a namespace cannot contain %")
         for action in self.actions:
             if action in MANAGE and found[1] == CLUSTER and self.allow:
-                raise ValueError(f"{action} on a cluster needs an admin (mqadmin updateUser -t Super)")
+                raise ValueError(f"{action} on a cluster requires an admin account (mqadmin updateUser -t Super)")
             if action not in ACTIONS:
-                raise ValueError(f"{action[:40]!r} is no action: {', '.join(ACTIONS)} are")
+                raise ValueError(f"invalid action {action[:40]!r}: must be one of {', '.join(ACTIONS)}")
         if not self.actions:
-            raise ValueError(f"the policy for {self.resource} names no action")
+            raise ValueError(f"the policy for {self.resource} has no actions")
         for address in self.addresses:
-            ipaddress.ip_network(address, strict=False)  # a ValueError that says what is wrong
+            ipaddress.ip_network(address, strict=False)  # raises a descriptive ValueError
         return self
 
     def exactness(self, kind: str, name: str) -> int:
-        """How exactly the resource means this one; -1: not at all."""
+        """Return how specifically the policy matches a resource (higher is more specific), or -1 for no match."""
         if self.resource == "*":
             return 0
         mine, _, pattern = self.resource.partition(":")
@@ -146,17 +154,17 @@ def _within(address: str, network: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """One account."""
+    """A named principal with its secrets and policies."""
 
     name: str
     secrets: tuple[Secret, ...]
-    """The newest first. Two while it is changed: clients that still have the old one are not refused."""
+    """The secrets, newest first. During a rotation there are two, so clients with the old one keep working."""
     admin: bool = False
     disabled: bool = False
     policies: tuple[Policy, ...] = ()
 
     def deciding(self, kind: str, name: str, action: str, address: str = "") -> Policy | None:
-        """The policy that decides, None when no policy matches."""
+        """Return the policy that decides the action, or None if no policy matches."""
         for fallback in (False, True):
             best, exactness = None, -1
             for policy in self.policies:
@@ -170,7 +178,7 @@ class Account:
         return None
 
     def may(self, kind: str, name: str, actions: Iterable[str], address: str = "") -> bool:
-        """Whether the account may do one of `actions` there."""
+        """Return whether the account may perform at least one of `actions` on the resource."""
         if self.disabled:
             return False
         if self.admin:
@@ -180,6 +188,6 @@ class Account:
 
 
 def merged(old: Sequence[Policy], new: Sequence[Policy]) -> tuple[Policy, ...]:
-    """`new` policies take the place of old ones for the same resource; the others stay."""
+    """Merge two policy lists. A `new` policy replaces the `old` ones for the same resource."""
     replaced = {(policy.resource, policy.fallback) for policy in new}
     return (*(policy for policy in old if (policy.resource, policy.fallback) not in replaced), *new)

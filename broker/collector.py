@@ -1,4 +1,4 @@
-"""Tunes the garbage collector and the allocator for a server process."""
+"""Garbage collector and allocator tuning for a server process."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ __all__ = ["quiet_collector"]
 
 
 GC_THRESHOLD = 50_000
-"""Young objects before a collection: requests make many that die at once, and a pause is close to a missed beat."""
+"""Net allocations between collections. Requests create many short-lived objects, and a pause risks a missed heartbeat.
+"""
 LARGE_BLOCK_BYTES = 2 << 20
-"""Above the size of a full entry, and below that of the buffers in which a snapshot sorts the indexes."""
+"""Larger than a full entry, and smaller than the buffers in which a snapshot sorts the indexes."""
 
 
 def quiet_collector() -> None:

@@ -1,19 +1,19 @@
-"""The configuration of one replica: RocketMQ's own keys in a frozen dataclass.
+"""The configuration of one replica, as a frozen dataclass that is set with RocketMQ's keys.
 
-One `-c` file is one replica of one group. Fields are snake case; each names the key that sets it, its older spellings,
-how its text is read and what is allowed. A bad value stops the start with key, value and allowed range; a key we do not
-have is reported once, by name, unless it is about security (`trimq.security_keys`); keys of RocketMQ's that
-mean nothing here are accepted with a reason (`NO_EFFECT`).
-What a file may hold: `trimq.typed_text`.
+Each `-c` file configures one replica of one replica group; `trimq.typed_text` describes the file formats. Each field
+declares its key, the key's older spellings, a parser and the allowed values. An invalid value fails startup with an
+error that gives the key, the value and the allowed range. An unknown key is logged once and ignored, unless it is a
+security setting (`trimq.security_keys`).
 
-Defaults are RocketMQ's unless the field says otherwise. Our own keys are few: `replicationStrategy`,
-`raftHeartbeatMs`, `raftElectionMs`, `raftUnsafeAsyncFlush`, `duplicateWindowSeconds`, `fileReservedSeconds`,
-`metricsPort`, `maxFrameSize`, `adminAllowFrom`, `webSocketEnable`, `webSocketAllowedOrigins`, `vipChannelEnable`,
-`timerRollSeconds`, `peerAuthenticationRequired`.
+Defaults are RocketMQ's unless the field documents otherwise. trimq adds some keys of its own, such as
+`replicationStrategy`, `raftHeartbeatMs`, `raftElectionMs`, `raftUnsafeAsyncFlush`, `duplicateWindowSeconds`,
+`fileReservedSeconds`, `metricsPort`, `maxFrameSize`, `adminAllowFrom`, `webSocketEnable`, `webSocketAllowedOrigins`,
+`vipChannelEnable`, `timerRollSeconds` and `peerAuthenticationRequired`.
 
-Sample files and ten years of posts set keys that tune Java's thread pools, page cache and file layout. They start
-unchanged: such a key is named once at start with the reason. A few promise something to the operator (TLS only,
-controller mode): starting without it would be worse than not starting, so those values stop the start.
+Existing RocketMQ configurations often tune Java's thread pools, page cache and file layout. Such files work unchanged:
+these keys are logged once at startup, with the reason why they have no effect (`NO_EFFECT`). A few settings give the
+operator a guarantee, such as TLS only or controller mode. Ignoring one would be worse than not starting, so they fail
+startup (`REFUSED`).
 """
 
 from __future__ import annotations
@@ -53,19 +53,19 @@ __all__ = [
     "peers_parser",
 ]
 
-_POOL = "no thread pools here"
-_LAYOUT = "the layout below storePathRootDir is fixed"
+_POOL = "trimq has no thread pools"
+_LAYOUT = "the layout under storePathRootDir is fixed"
 _FLUSH = "group commit decides when to flush"
 _QUEUE = "consume queues share one index"
-_MEMORY = "nothing is mapped into memory"
-_LATER = "not built yet"
-_LINKS = "the links between replicas tune themselves"
+_MEMORY = "files are not memory-mapped"
+_LATER = "not implemented"
+_LINKS = "replication connections are tuned automatically"
 
 NO_EFFECT: Mapping[str, str] = {
-    "enableAcl": "RocketMQ has no such key either; access control is aclEnable",
+    "enableAcl": "not a RocketMQ key either; use aclEnable for access control",
     "isolateLogEnable": "one log per process",
-    "sendHeartbeatTimeoutMillis": "the registration is the heartbeat",
-    "brokerHeartbeatTimeoutMillis": "the registration is the heartbeat",
+    "sendHeartbeatTimeoutMillis": "registration serves as the heartbeat",
+    "brokerHeartbeatTimeoutMillis": "registration serves as the heartbeat",
     "controllerAddr": "there is no controller",
     "rocketmqHome": "no installation directory is needed",
     "storePathCommitLog": _LAYOUT,
@@ -90,9 +90,9 @@ NO_EFFECT: Mapping[str, str] = {
     "commitIntervalCommitLog": _FLUSH,
     "commitCommitLogLeastPages": _FLUSH,
     "commitCommitLogThoroughInterval": _FLUSH,
-    "flushConsumerOffsetInterval": "offsets are in the log",
-    "flushConsumerOffsetHistoryInterval": "offsets are in the log",
-    "flushDelayOffsetInterval": "delay progress is in the log",
+    "flushConsumerOffsetInterval": "offsets are stored in the log",
+    "flushConsumerOffsetHistoryInterval": "offsets are stored in the log",
+    "flushDelayOffsetInterval": "delay progress is stored in the log",
     "transientStorePoolEnable": _MEMORY,
     "transientStorePoolSize": _MEMORY,
     "fastFailIfNoBufferInStorePool": _MEMORY,
@@ -102,7 +102,7 @@ NO_EFFECT: Mapping[str, str] = {
     "deleteCommitLogFilesInterval": _MEMORY,
     "deleteConsumeQueueFilesInterval": _MEMORY,
     "osPageCacheBusyTimeOutMills": _MEMORY,
-    "useReentrantLockWhenPutMessage": "one appender, no lock",
+    "useReentrantLockWhenPutMessage": "a single writer appends, without a lock",
     "putThreadPoolQueueCapacity": _POOL,
     "sendMessageThreadPoolNums": _POOL,
     "putMessageFutureThreadPoolNums": _POOL,
@@ -121,71 +121,71 @@ NO_EFFECT: Mapping[str, str] = {
     "serverSelectorThreads": _POOL,
     "serverOnewaySemaphoreValue": _POOL,
     "serverAsyncSemaphoreValue": _POOL,
-    "serverSocketSndBufSize": "the system sizes socket buffers",
-    "serverSocketRcvBufSize": "the system sizes socket buffers",
+    "serverSocketSndBufSize": "the operating system sizes socket buffers",
+    "serverSocketRcvBufSize": "the operating system sizes socket buffers",
     "serverPooledByteBufAllocatorEnable": _POOL,
     "useEpollNativeSelector": _POOL,
-    "brokerFastFailureEnable": "requests are answered in the pass that reads them",
-    "waitTimeMillsInSendQueue": "requests are answered in the pass that reads them",
-    "waitTimeMillsInPullQueue": "requests are answered in the pass that reads them",
+    "brokerFastFailureEnable": "requests are handled as soon as they are read",
+    "waitTimeMillsInSendQueue": "requests are handled as soon as they are read",
+    "waitTimeMillsInPullQueue": "requests are handled as soon as they are read",
     "checkTransactionMessageEnable": "half messages are always checked",
-    "timerPrecisionMs": "due times are kept to the millisecond",
-    "timerInterceptDelayLevel": "delay levels are delivered by their own service",
-    "filterSupportRetry": "a message that failed comes back whatever its filter says now",
-    "enableCalcFilterBitMap": "conditions are evaluated when a consumer reads",
-    "expectConsumerNumUseFilter": "conditions are evaluated when a consumer reads",
-    "maxErrorRateOfBloomFilter": "conditions are evaluated when a consumer reads",
+    "timerPrecisionMs": "timers always have millisecond precision",
+    "timerInterceptDelayLevel": "delay levels are delivered by a separate service",
+    "filterSupportRetry": "retried messages are redelivered regardless of the current filter",
+    "enableCalcFilterBitMap": "filters are evaluated at read time",
+    "expectConsumerNumUseFilter": "filters are evaluated at read time",
+    "maxErrorRateOfBloomFilter": "filters are evaluated at read time",
     "filterServerNums": "class filters are not supported",
-    "filterDataCleanTimeSpan": "conditions are evaluated when a consumer reads",
+    "filterDataCleanTimeSpan": "filters are evaluated at read time",
     "fetchNamesrvAddrByDnsLookup": "set namesrvAddr",
     "fetchNameSrvAddrByDnsLookup": "set namesrvAddr",
     "useStaticNameserverAddr": "set namesrvAddr",
     "forceRegister": "a registration is always sent",
-    "compressedRegister": "registrations are sent plain",
-    "registerBrokerTimeoutMills": "a registration has 3 s",
-    "brokerHeartbeatInterval": "the registration is the heartbeat",
-    "brokerNotActiveTimeoutMillis": "the registration is the heartbeat",
-    "enableSlaveActingMaster": "a slave serves reads and keeps offsets by itself; a Raft group elects its leader",
-    "enableRemoteEscape": "a slave writes nothing that could escape",
-    "haMasterAddress": "the name server tells a slave who its master is",
-    "haMasterAddr": "the name server tells a slave who its master is",
+    "compressedRegister": "registrations are not compressed",
+    "registerBrokerTimeoutMills": "the registration timeout is fixed at 3 s",
+    "brokerHeartbeatInterval": "registration serves as the heartbeat",
+    "brokerNotActiveTimeoutMillis": "registration serves as the heartbeat",
+    "enableSlaveActingMaster": "a slave always serves reads and stores offsets; a Raft group elects its leader",
+    "enableRemoteEscape": "a slave never writes messages, so there is nothing to escape",
+    "haMasterAddress": "a slave gets its master's address from the name server",
+    "haMasterAddr": "a slave gets its master's address from the name server",
     "haSendHeartbeatInterval": _LINKS,
     "haHousekeepingInterval": _LINKS,
     "haTransferBatchSize": _LINKS,
     "haFlowControlEnable": _LINKS,
     "maxHaTransferByteInSecond": _LINKS,
-    "totalReplicas": "the log lists the replicas",
-    "allAckInSyncStateSet": "consumers see what all replicas in sync hold; producers are told by inSyncReplicas",
+    "totalReplicas": "the set of replicas is stored in the log",
+    "allAckInSyncStateSet": "consumers see what all in-sync replicas have; inSyncReplicas applies to sends",
     "syncFromLastFile": "a slave copies the whole log",
     "enableBatchPush": "entries are always sent in batches",
     "disableConsumeIfConsumerReadSlowly": _LATER,
     "consumerFallbehindThreshold": _LATER,
-    "messageIndexEnable": "the key index is always kept: repeated sends are looked up in it",
-    "diskSpaceWarningLevelRatio": "diskReserveBytes says when sends are refused",
-    "maxHashSlotNum": "the key index sizes itself",
-    "maxIndexNum": "the key index sizes itself",
-    "maxMsgsNumBatch": "a query returns what was asked for, at most 64",
+    "messageIndexEnable": "the key index is always on, because deduplication uses it",
+    "diskSpaceWarningLevelRatio": "diskReserveBytes controls when sends are rejected",
+    "maxHashSlotNum": "the key index is sized automatically",
+    "maxIndexNum": "the key index is sized automatically",
+    "maxMsgsNumBatch": "a query returns the requested number of messages, up to 64",
     "metricsExporterType": "metrics are served on listenPort+8",
     "metricsPromExporterPort": "metrics are served on listenPort+8",
     "metricsPromExporterHost": "metrics are served on bindAddress",
-    "configBlackList": "updateBrokerConfig changes a few harmless settings only",
-    "brokerConfigPath": "what updateBrokerConfig changes is kept in the log, for all replicas",
-    "startAcceptSendRequestTimeStamp": "admission opens when the replica is ready",
-    "duplicationEnable": "the log is checked entry by entry",
-    "offsetCheckInSlave": "a replica that does not lead never corrects offsets",
+    "configBlackList": "updateBrokerConfig can change only a few safe settings",
+    "brokerConfigPath": "changes made by updateBrokerConfig are stored in the log, for all replicas",
+    "startAcceptSendRequestTimeStamp": "sends are accepted as soon as the replica is ready",
+    "duplicationEnable": "every log entry is verified",
+    "offsetCheckInSlave": "only the leader corrects offsets",
     "cleanResourceInterval": _MEMORY,
     "checkCRCOnRecover": "always on",
 }
-"""Key (in its newest spelling) → why it changes nothing."""
+"""Maps each ignored key, in its newest spelling, to the reason why it has no effect."""
 
 REFUSED: Mapping[str, tuple[frozenset[str], str]] = {
     "brokerConfigPaths": (
         frozenset(),
-        "a container file is not needed: give each of these files to one process with -c",
+        "a broker container file is not needed: pass each of these files to one process with -c",
     ),
     "messageStorePlugIn": (
         frozenset(),
-        "store plug-ins are not supported: tiered storage is turned on by tierLocation",
+        "store plug-ins are not supported; set tierLocation for tiered storage",
     ),
     "enableControllerMode": (
         frozenset({"true"}),
@@ -193,19 +193,19 @@ REFUSED: Mapping[str, tuple[frozenset[str], str]] = {
     ),
     "useTLS": (
         frozenset({"true"}),
-        "TLS needs a certificate: tls.server.certPath and tls.server.keyPath (and tls.server.mode=enforcing)",
+        "to require TLS, set tls.server.certPath, tls.server.keyPath and tls.server.mode=enforcing instead",
     ),
 }
-"""Key → (values that stop the start, none: every value; why). Other values of the key have no effect."""
+"""Maps a key to the values that fail startup (empty means any value) and the reason. Other values have no effect."""
 
 
 DEFAULT_DELAY_LEVELS = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h"
-"""`messageDelayLevel` as RocketMQ ships it; level 1 is the first."""
+"""RocketMQ's default `messageDelayLevel`. Levels are numbered from 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """One entry of `dLegerPeers`: where a replica's Raft listener is."""
+    """One entry of `dLegerPeers`: a replica's id and the address of its Raft listener."""
 
     id: str
     host: str
@@ -217,7 +217,7 @@ class Peer:
 
 
 def permission_parser() -> Parser:
-    """A broker's permission: 2 write only, 4 read only, 6 both."""
+    """Return a parser for a broker permission: 2 (write only), 4 (read only) or 6 (both)."""
 
     def read(value: str) -> int:
         number = int(value)
@@ -229,7 +229,10 @@ def permission_parser() -> Parser:
 
 
 def peers_parser() -> Parser:
-    """`n0-host:40911;n1-host:40911`: the id ends at the first hyphen, so host names may contain hyphens."""
+    """Return a parser for `n0-host:40911;n1-host:40911`.
+
+    The id ends at the first hyphen, so host names may contain hyphens.
+    """
 
     def read(value: str) -> tuple[Peer, ...]:
         found: dict[str, Peer] = {}
@@ -238,17 +241,17 @@ def peers_parser() -> Parser:
             if not hyphen or not name:
                 raise Unclear(f"{part!r} has no id before its first hyphen")
             if name in found:
-                raise Unclear(f"id {name!r} occurs twice")
+                raise Unclear(f"duplicate id {name!r}")
             found[name] = Peer(name, *address(where))
         return tuple(found.values())
 
     return Parser(
-        read, "id-host:port;id-host:port;... with every id once, for example n0-10.0.0.1:40911;n1-10.0.0.2:40911"
+        read, "id-host:port;id-host:port;... with unique ids, for example n0-10.0.0.1:40911;n1-10.0.0.2:40911"
     )
 
 
 def tier_parser() -> Parser:
-    """A folder or a bucket. What is neither is not repeated: a URL may have a secret in it."""
+    """Return a parser for a directory or bucket URL. Errors omit the value, because a URL may contain a secret."""
 
     def read(value: str) -> str:
         bucket = r"https?://([\w.-]+|\[[\da-f:]+\])(:\d{1,5})?/[a-z\d][a-z\d.-]{1,61}[a-z\d](/\w[\w.-]*)*/?"
@@ -256,11 +259,11 @@ def tier_parser() -> Parser:
             raise ValueError("neither")
         return value
 
-    return Parser(read, "a folder's absolute path, or http[s]://host[:port]/bucket[/prefix]", secret=True)
+    return Parser(read, "an absolute directory path, or http[s]://host[:port]/bucket[/prefix]", secret=True)
 
 
 def delay_levels_parser() -> Parser:
-    """`1s 5s 1m ...` → milliseconds per level; index 0 is level 1."""
+    """Return a parser that turns `1s 5s 1m ...` into milliseconds per level. Index 0 is level 1."""
 
     def read(value: str) -> tuple[int, ...]:
         levels = tuple(map(milliseconds, parts(value)))
@@ -293,7 +296,7 @@ class TlsMode(StrEnum):
 
 
 class Strategy(StrEnum):
-    """How the log is replicated. `auto` follows enableDLegerCommitLog and brokerRole."""
+    """The replication strategy of the log. `auto` derives it from enableDLegerCommitLog and brokerRole."""
 
     AUTO = "auto"
     RAFT = "raft"
@@ -303,24 +306,27 @@ class Strategy(StrEnum):
 
 
 _BROKER_ID_MAX = 255
-"""It is the low byte of the epochs that a replica may open."""
+"""The broker id is the low byte of the epochs that a replica may open."""
 _MESSAGE_BYTES_MAX = 4 << 20
-"""An entry of the log holds one message of this size with room for its properties; clients refuse larger ones, too."""
+"""A log entry fits one message of this size plus its properties. Clients also reject larger messages."""
 _MIB = 1 << 20
 _GIB = 1 << 30
 
 
 def _key(name: str, parser: Parser, default: Any, *older: str) -> Any:
-    """A field set by the key `name`; `older` are other spellings in the wild. (Any: as `dataclasses.field` does.)"""
+    """Declare a field that is set by the key `name`, or by its `older` spellings.
+
+    Returns Any, like `dataclasses.field`.
+    """
     metadata = {"key": name, "parser": parser, "older": older}
     return field(default=default, metadata=metadata, repr=not parser.secret)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerConfig:
-    """Everything one replica needs to know. Build it with `parse_settings` or, in code, by keyword."""
+    """The settings of one replica. Create it with `parse_settings`, or with keyword arguments."""
 
-    # --- who this is
+    # --- identity
     cluster_name: str = _key(
         "brokerClusterName",
         values.text(r"[\w.%-]{1,127}", "a name of up to 127 letters, digits, . _ -"),
@@ -330,39 +336,42 @@ class BrokerConfig:
         "brokerName", values.text(r"[\w.%-]{1,127}", "a name of up to 127 letters, digits, . _ -"), "broker-a"
     )
     broker_id: int = _key("brokerId", values.integer(0, 1 << 31), 0)
-    """Master-slave only: 0 is the master. Under Raft ids follow from the sorted voters."""
+    """Used only by master-slave groups, where 0 is the master. Under Raft, ids follow from the sorted voters."""
     broker_role: BrokerRole = _key("brokerRole", values.choice(BrokerRole), BrokerRole.ASYNC_MASTER)
     flush_disk_type: FlushDiskType = _key("flushDiskType", values.choice(FlushDiskType), FlushDiskType.ASYNC_FLUSH)
 
-    # --- where it listens and what it tells others
+    # --- listeners and advertised addresses
     namesrv: tuple[str, ...] = _key("namesrvAddr", values.address_list(), ())
     fetch_namesrv: bool = _key("fetchNamesrvAddrByAddressServer", values.boolean(), False)
-    """Without namesrvAddr: name servers come from the page http://rmqAddressServerDomain:8080/rocketmq/nsaddr."""
+    """If namesrvAddr is unset, fetch the name servers from http://rmqAddressServerDomain:8080/rocketmq/nsaddr."""
     address_server: str = _key("rmqAddressServerDomain", values.text(r"[\w.:-]*", "a host, or host:port"), "")
     address_group: str = _key("rmqAddressServerSubGroup", values.text(r"[\w.-]{1,64}", "a name"), "nsaddr")
     listen_port: int = _key("listenPort", values.integer(0, 65535), 10911)
-    """0 picks a free port (tests, standalone)."""
+    """0 selects a free port (for tests and standalone mode)."""
     bind_address: str = _key("bindAddress", values.text(r"[\w.:%-]*", "an address to listen on"), "0.0.0.0")  # noqa: S104 (a server)
     broker_ip: str = _key("brokerIP1", values.text(r"[\w.:%\[\]-]*", "an address that clients can reach"), "")
-    """What clients are told: a host, or host:port where they need another port than listenPort. Empty: the address by
-    which this host reaches its name server."""
+    """The address advertised to clients: a host, or host:port if they must use a port other than listenPort.
+
+    If empty, it is the local address through which this host reaches its name server.
+    """
     ha_listen_port: int = _key("haListenPort", values.integer(0, 65535), 0)
-    """Where the replicas of a master-slave group reach this one. 0: listenPort + 1."""
+    """The replication port of a master or slave. 0 means listenPort + 1."""
     ha_ip: str = _key("brokerIP2", values.text(r"[\w.:%-]*", "an address that the other replicas can reach"), "")
-    """What the other replicas are told. Empty: brokerIP1."""
+    """The address advertised to the other replicas. Defaults to brokerIP1."""
     metrics_port: int = _key("metricsPort", values.integer(-1, 65535), 0)
-    """HTTP /health and /metrics. 0: listenPort + 8; -1: none."""
+    """The HTTP port for /health and /metrics. 0 means listenPort + 8, and -1 disables it."""
     isolate_namespaces: bool = _key("namespaceIsolationEnable", values.boolean(), False)
     """Store the topics and consumer groups of a gRPC client's namespace as `NAMESPACE%NAME`."""
     web_socket: bool = _key("webSocketEnable", values.boolean(), True)
-    """The WebSocket gateway on listenPort + 4: a fixed distance, since clients find it from the address in a route."""
+    """Open the WebSocket gateway on listenPort + 4. The offset is fixed because clients derive the port from a route.
+    """
     web_socket_origins: tuple[str, ...] = _key("webSocketAllowedOrigins", values.origins(), ())
-    """Web pages that may connect, besides those that this very address serves."""
+    """The origins of web pages that may connect, in addition to the gateway's own."""
     vip_channel: bool = _key("vipChannelEnable", values.boolean(), False)
-    """Also listen on listenPort - 2, where Java clients with their VIP channel on send everything but pulls."""
+    """Also listen on listenPort - 2, where Java clients with the VIP channel enabled send everything but pulls."""
     register_period_s: float = _key("registerNameServerPeriod", values.integer(10_000, 60_000, unit="ms"), 30.0)
 
-    # --- the store
+    # --- storage
     store_dir: str = _key("storePathRootDir", values.folder("~/store"), "~/store")
     segment_bytes: int = _key(
         "mappedFileSizeCommitLog",
@@ -370,10 +379,10 @@ class BrokerConfig:
         _GIB,
         "mapedFileSizeCommitLog",
     )
-    """Counts when the group is formed, never after."""
+    """Applied only when the replica group is created."""
     reserved_hours: int = _key("fileReservedTime", values.integer(1, 24 * 366 * 10, unit="hours"), 72)
     reserved_s: int = _key("fileReservedSeconds", values.integer(0, 366 * 86_400, unit="seconds"), 0)
-    """Above 0: messages are kept so long and go at any hour, whatever fileReservedTime and deleteWhen say."""
+    """If positive, the retention time, enforced at any hour. Overrides fileReservedTime and deleteWhen."""
     delete_when: tuple[int, ...] = _key("deleteWhen", values.hours(), (4,))
     disk_used_ratio: int = _key("diskMaxUsedSpaceRatio", values.integer(10, 95, unit="percent"), 75)
     disk_clean_ratio: int = _key("diskSpaceCleanForciblyRatio", values.integer(30, 99, unit="percent"), 85)
@@ -382,7 +391,7 @@ class BrokerConfig:
     tier: str = _key("tierLocation", tier_parser(), "")
     tier_local_bytes: int = _key("tierLocalBytes", values.integer(0, 1 << 50, unit="bytes"), 16 * _GIB)
     tier_account: Credentials | None = _key("tierCredentials", account("accessKey", "secretKey"), None)
-    tier_region: str = _key("tierRegion", values.text(r"[\w-]{1,63}", "the name of a region"), "us-east-1")
+    tier_region: str = _key("tierRegion", values.text(r"[\w-]{1,63}", "a region name"), "us-east-1")
     tier_addressing: str = _key("tierAddressing", values.text("auto|path|virtual", "auto, path or virtual"), "auto")
 
     # --- topics and consumer groups
@@ -393,41 +402,43 @@ class BrokerConfig:
     broker_topic: bool = _key("brokerTopicEnable", values.boolean(), True)
     trace_topic: bool = _key("traceTopicEnable", values.boolean(), False, "autoTraceBrokerEnable")
     trace_on: bool = _key("traceOn", values.boolean(), True)
-    """False: the answers to sends tell clients to write no traces."""
+    """If false, send responses instruct clients not to write traces."""
     trace_topic_name: str = _key(
         "msgTraceTopicName", values.text(r"[%|\w-]{1,127}", "a topic name"), "RMQ_SYS_TRACE_TOPIC"
     )
     permission: int = _key("brokerPermission", permission_parser(), 6)
     admin_allow: tuple[str, ...] = _key("adminAllowFrom", values.networks(), ())
-    """Hosts and networks, besides this machine, that may change configuration or destroy data by request."""
+    """Hosts and networks, other than this machine, that may send requests that change configuration or destroy data."""
     proxy_from: tuple[str, ...] = _key("proxyProtocolFrom", values.networks(), ())
-    """Load balancers, whose connections begin with a PROXY header."""
+    """The load balancers whose connections start with a PROXY protocol header."""
     acl: bool = _key("aclEnable", values.boolean(), False)
-    """Accounts are needed from the first start on. They are on in any case as soon as there is one."""
+    """Require authentication from the first start. It is always required once an account exists."""
     authentication: bool = _key("authenticationEnabled", values.boolean(), False)
     authorization: bool = _key("authorizationEnabled", values.boolean(), False)
-    """The three mean the same here: whoever logs in has rights, and whoever has rights must log in."""
+    """aclEnable, authenticationEnabled and authorizationEnabled are equivalent: each turns on both checks."""
     first_account: Credentials | None = _key("initAuthenticationUser", account("username", "password"), None)
-    """An admin that is made unless it exists. Also the way back in for those who locked themselves out."""
+    """An admin account, created unless it exists. It also lets a locked-out operator regain access."""
     monitoring_account: Credentials | None = _key("initMonitoringUser", account("username", "password"), None)
     """An account that may read the cluster's state and metrics, created unless it exists."""
     inner_account: Credentials | None = _key(
         "innerClientAuthenticationCredentials", account("accessKey", "secretKey"), None
     )
-    """What this broker signs with when it asks others, and proves to its peers. Made like the first account."""
+    """The account that signs this broker's own requests and authenticates it to peers. Created like `first_account`."""
     peers_proven: bool = _key("peerAuthenticationRequired", values.boolean(), False)
-    """Peers that do not know the inner account are turned away."""
-    acl_file: str = _key("aclFile", values.text(r".*", "the path of a plain_acl.yml, or of a folder"), "")
-    """With aclEnable its accounts are taken over while there are none. Empty: that of ROCKETMQ_HOME/conf."""
+    """Reject peers that cannot authenticate with the inner account."""
+    acl_file: str = _key("aclFile", values.text(r".*", "the path of a plain_acl.yml or of a directory"), "")
+    """With aclEnable, accounts are imported from this path while none exist. Defaults to ROCKETMQ_HOME/conf."""
     tls_mode: TlsMode = _key("tls.server.mode", values.choice(TlsMode), TlsMode.PERMISSIVE)
     tls_certificate: str = _key("tls.server.certPath", values.text(".*", "the path of a PEM file"), "")
     tls_key: str = _key("tls.server.keyPath", values.text(".*", "the path of a PEM file"), "")
     tls_password: str = _key("tls.server.keyPassword", values.hidden(), "")
     tls_authority: str = _key("tls.server.trustCertPath", values.text(".*", "the path of a PEM file"), "")
-    """Clients need a certificate that this authority signed."""
+    """Require clients to present a certificate signed by this CA."""
     tls_trusted: str = _key("tls.client.trustCertPath", values.text(".*", "the path of a PEM file"), "")
-    """This broker speaks TLS to name servers and other brokers, and checks them against this authority. Replicas, which
-    have a certificate each, check each other."""
+    """Use TLS to connect to name servers and other brokers, and verify them against this CA.
+
+    Replicas each have a certificate, and verify each other.
+    """
     region_id: str = _key(
         "regionId", values.text(r"[\w.-]{1,64}", "a name of up to 64 letters, digits, . _ -"), "DefaultRegion"
     )
@@ -438,34 +449,37 @@ class BrokerConfig:
     )
     """Index 0 is level 1."""
     strict_subscription: bool = _key("strictSubscription", values.boolean(), False)
-    """Refuse a consumer that subscribes differently than the rest of its group, or whose client id is in use."""
+    """Reject a consumer whose subscription differs from the rest of its group, or whose client id is in use."""
     server_side_reset: bool = _key("useServerSideResetOffset", values.boolean(), True)
-    """False: every member of a consumer group is told of a reset (220), and one that has no member is refused."""
+    """If false, an offset reset is sent to every member of the consumer group (220), and fails if there is none."""
     store_reply: bool = _key("storeReplyMessageEnable", values.boolean(), True)
-    """Whether a reply is stored after it was handed to the client that waits for it."""
+    """Whether a reply is also stored after it is delivered to the waiting client."""
     property_filter: bool = _key("enablePropertyFilter", values.boolean(), True)
-    """Whether SQL92 subscriptions are taken. On, unlike in RocketMQ: what one may cost is bounded here."""
+    """Whether SQL92 subscriptions are accepted. On by default, unlike in RocketMQ, because trimq bounds their cost."""
     notify_ids_changed: bool = _key("notifyConsumerIdsChangedEnable", values.boolean(), True)
-    extensions: tuple[str, ...] = _key("extensions", Parser(lambda text: tuple(parts(text)), "names, with commas"), ())
+    extensions: tuple[str, ...] = _key(
+        "extensions", Parser(lambda text: tuple(parts(text)), "a comma-separated list of names"), ()
+    )
 
     # --- transactions
     reject_transactions: bool = _key("rejectTransactionMessage", values.boolean(), False)
     transaction_timeout_ms: int = _key("transactionTimeOut", values.integer(100, 86_400_000, unit="ms"), 6_000)
-    """Age at which the producer of a half message is asked for the first time."""
+    """The age of a half message at which its transaction is first checked with the producer."""
     transaction_check_interval_ms: int = _key(
         "transactionCheckInterval", values.integer(100, 86_400_000, unit="ms"), 30_000
     )
     transaction_check_max: int = _key("transactionCheckMax", values.integer(1, 10_000), 15)
-    """Checks without an answer that decides, then the half message is given up."""
+    """The number of inconclusive checks after which a half message is discarded."""
 
-    # --- any-time delay
+    # --- timer messages
     timers: bool = _key("timerWheelEnable", values.boolean(), True)
     timer_max_delay_s: int = _key(
         "timerMaxDelaySec", values.integer(1, 100 * 366 * 86_400, unit="seconds"), 157_680_000
     )
-    """Five years. (RocketMQ: three days.)"""
+    """Five years by default. RocketMQ's default is three days."""
     timer_roll_s: int = _key("timerRollSeconds", values.integer(1, 150_000, unit="seconds"), 129_600)
-    """A message that is due later than this is appended anew so often. Counts for the life of the group's log."""
+    """A timer message due further ahead than this is appended again at this interval. Applies for the log's lifetime.
+    """
     recall: bool = _key("recallMessageEnable", values.boolean(), True)
 
     # --- limits
@@ -476,17 +490,20 @@ class BrokerConfig:
     hot_count: int = _key("maxTransferCountOnMessageInMemory", values.integer(1, 1024), 32)
     cold_bytes: int = _key("maxTransferBytesOnMessageInDisk", values.integer(1024, 8 * _MIB, unit="bytes"), 256 << 10)
     cold_count: int = _key("maxTransferCountOnMessageInDisk", values.integer(1, 1024), 32)
-    """RocketMQ's 64 KiB and 8 are of the time of turning disks; here a read brings a whole entry in any case."""
+    """RocketMQ's defaults (64 KiB and 8) suit spinning disks. In trimq, a read fetches a whole entry anyway."""
     pool_queue: int = _key("sendThreadPoolQueueCapacity", values.integer(16, 1_000_000), 10_000)
-    """Requests that may wait in one slow pool before SYSTEM_BUSY."""
+    """The number of requests that may wait in one worker pool before new ones get SYSTEM_BUSY."""
     held_pulls_max: int = _key("pullThreadPoolQueueCapacity", values.integer(16, 10_000_000), 100_000)
     connections_per_address: int = _key("maxConnectionsPerAddress", values.integer(0, 1_000_000), 0)
     max_frame_bytes: int = _key("maxFrameSize", values.integer(1 << 16, 16 * _MIB, unit="bytes"), 16 * _MIB)
 
     # --- master-slave
     in_sync_replicas: int = _key("inSyncReplicas", values.integer(1, 255), 2)
-    """SYNC_MASTER: replicas, the master included, that hold a message before it is acknowledged. (5.x ships 1, with
-    which SYNC_MASTER would wait for nobody; 4.9 knows no such key and waits for one slave.)"""
+    """For SYNC_MASTER, the number of replicas, including the master, that must have a message before it is
+    acknowledged.
+
+    RocketMQ 5.x defaults to 1, with which SYNC_MASTER waits for no slave. 4.9 lacks the key and waits for one slave.
+    """
     min_in_sync_replicas: int = _key("minInSyncReplicas", values.integer(1, 255), 1)
     auto_in_sync: bool = _key("enableAutoInSyncReplicas", values.boolean(), False)
     slave_timeout_s: float = _key("slaveTimeout", values.integer(1, 600_000, unit="ms"), 3.0)
@@ -499,9 +516,9 @@ class BrokerConfig:
     )
 
     slave_read: bool = _key("slaveReadEnable", values.boolean(), False)
-    """Consumers that are far behind are sent to a replica that does not lead."""
+    """Redirect consumers with a large lag to a follower."""
     memory_ratio: int = _key("accessMessageInMemoryMaxRatio", values.integer(1, 100, unit="percent"), 40)
-    """What counts as far behind: more than this share of the machine's memory."""
+    """A lag counts as large when it exceeds this percentage of the machine's memory."""
 
     # --- replication
     strategy: Strategy = _key("replicationStrategy", values.choice(Strategy), Strategy.AUTO)
@@ -515,13 +532,13 @@ class BrokerConfig:
     heartbeat_ms: int = _key("raftHeartbeatMs", values.integer(10, 10_000, unit="ms"), 100)
     election_ms: int = _key("raftElectionMs", values.integer(40, 60_000, unit="ms"), 400)
     unsafe_async_flush: bool = _key("raftUnsafeAsyncFlush", values.boolean(), False)
-    """Raft acknowledges before the disk has it: loses acknowledged messages when power fails. For comparison only."""
+    """Let Raft acknowledge before fsync. A power failure then loses acknowledged messages. For benchmarks only."""
     duplicate_window_s: int = _key("duplicateWindowSeconds", values.integer(0, 3600, unit="seconds"), 30)
-    """How long a foreign client's message id is remembered; 0 turns the check off."""
+    """The deduplication window for the message ids of RocketMQ's clients. 0 disables it."""
 
     @property
     def replication(self) -> Strategy:
-        """The strategy that the keys ask for: never `auto`."""
+        """The effective replication strategy, never `auto`."""
         if self.strategy is not Strategy.AUTO:
             return self.strategy
         if self.dleger:
@@ -530,19 +547,19 @@ class BrokerConfig:
 
     @property
     def master_slave(self) -> bool:
-        """Is a group that is formed here replicated from a master to slaves (of which there may be none)?"""
+        """Whether a replica group created with this configuration has a master and zero or more slaves."""
         return self.replication in (Strategy.SYNC, Strategy.ASYNC)
 
     @property
     def sync_flush(self) -> bool:
-        """Whether an acknowledgement waits for this replica's own disk."""
+        """Whether an acknowledgement waits for this replica's own fsync."""
         if self.replication is Strategy.RAFT:
             return not self.unsafe_async_flush
         return self.flush_disk_type is FlushDiskType.SYNC_FLUSH
 
     @property
     def tls(self) -> ServerTls | None:
-        """TLS with the configured certificate, if there is one."""
+        """The TLS settings with the configured certificate, or None if there is none or TLS is disabled."""
         if not self.tls_certificate or self.tls_mode is TlsMode.DISABLED:
             return None
         return ServerTls(
@@ -555,23 +572,23 @@ class BrokerConfig:
 
     @property
     def client_port_tls(self) -> ServerTls | None:
-        """TLS for clients: without a configured certificate, with a generated one."""
+        """The TLS settings of the client port. A self-signed certificate is used if none is configured."""
         return None if self.tls_mode is TlsMode.DISABLED else self.tls or SelfSignedTls()
 
     @property
     def peer_tls(self) -> ServerTls | None:
-        """How replicas speak TLS with each other: with the certificates for clients, and one authority for all."""
+        """The TLS settings between replicas, which reuse the client port's certificates and share one CA."""
         tls = self.tls
         return replace(tls, authority=self.tls_trusted) if tls is not None and self.tls_trusted else None
 
     @property
     def accounts_required(self) -> bool:
-        """Whether requests are checked even while there is no account."""
+        """Whether authentication is required even while no account exists."""
         return self.acl or self.authentication or self.authorization
 
     @property
     def retention(self) -> RetentionConfig:
-        """When old messages go."""
+        """The retention policy of the log."""
         return RetentionConfig(
             reserved_ms=self.reserved_s * 1000 or self.reserved_hours * 3_600_000,
             delete_hours=frozenset(range(24) if self.reserved_s else self.delete_when),
@@ -582,7 +599,7 @@ class BrokerConfig:
 
     @property
     def listens_everywhere(self) -> bool:
-        """On every address of this host, so that clients must be told one."""
+        """Whether the broker binds to all addresses of this host, and so must choose one to advertise."""
         return self.bind_address.strip("0.:") == ""
 
     @property
@@ -591,93 +608,94 @@ class BrokerConfig:
 
     @property
     def node_id(self) -> str:
-        """The name of this replica within its group."""
+        """The name of this replica within its replica group."""
         return self.self_id or f"n{self.broker_id}"
 
     @property
     def address_page(self) -> str:
-        """The page that names the name servers; empty when they are configured, or nobody is to be asked."""
+        """The URL that lists the name servers. Empty if namesrvAddr is set or fetching is disabled."""
         return page_of(self.address_server, self.address_group) if self.fetch_namesrv and not self.namesrv else ""
 
     def check(self) -> Self:
-        """Return self, or raise `ConfigError` where two settings contradict each other."""
+        """Validate the configuration and return it. Raises `ConfigError` if settings conflict."""
         if self.replication is Strategy.RAFT:
             self._check_raft()
         if self.master_slave:
             self._check_master_slave()
         if self.disk_clean_ratio < self.disk_used_ratio:
             raise ConfigError(
-                f"diskSpaceCleanForciblyRatio = {self.disk_clean_ratio}: allowed is diskMaxUsedSpaceRatio"
-                f" ({self.disk_used_ratio}) or more"
+                f"diskSpaceCleanForciblyRatio = {self.disk_clean_ratio}: must be at least diskMaxUsedSpaceRatio "
+                f"({self.disk_used_ratio})"
             )
         if self.tier.startswith("http") != (self.tier_account is not None):
-            raise ConfigError("tierCredentials and a bucket's URL in tierLocation: both are needed, or none")
+            raise ConfigError("tierCredentials and a bucket URL in tierLocation must be set together")
         if self.tier_addressing != "auto" and self.tier_account is None:
-            raise ConfigError("tierAddressing needs a bucket's URL in tierLocation")
+            raise ConfigError("tierAddressing requires a bucket URL in tierLocation")
         if self.segment_bytes % 4096:
-            raise ConfigError(f"mappedFileSizeCommitLog = {self.segment_bytes}: allowed is a multiple of 4096")
+            raise ConfigError(f"mappedFileSizeCommitLog = {self.segment_bytes}: must be a multiple of 4096")
         if self.fetch_namesrv and not self.namesrv and not self.address_server:
-            raise ConfigError("fetchNamesrvAddrByAddressServer = 'true': needs rmqAddressServerDomain (or namesrvAddr)")
+            raise ConfigError(
+                "fetchNamesrvAddrByAddressServer = 'true': requires rmqAddressServerDomain (or namesrvAddr)"
+            )
         check_tls(self.tls_mode, self.tls_certificate, self.tls_key, self.tls_authority)
         if self.acl_file and not self.acl:
-            raise ConfigError("aclFile is read only with aclEnable=true")
+            raise ConfigError("aclFile requires aclEnable=true")
         first, inner = self.first_account, self.inner_account
         if first is not None and inner is not None and first.user == inner.user and first != inner:
             raise ConfigError(
-                f"initAuthenticationUser and innerClientAuthenticationCredentials give {first.user} different secrets:"
-                " use two names, or one secret"
+                f"initAuthenticationUser and innerClientAuthenticationCredentials give {first.user} different "
+                "secrets: use different names or the same secret"
             )
         admins = [each.user for each in (first, inner) if each is not None]
         if self.monitoring_account is not None and (not admins or self.monitoring_account.user in admins):
-            raise ConfigError("initMonitoringUser needs an admin with another name in initAuthenticationUser")
+            raise ConfigError("initMonitoringUser requires an admin with a different name in initAuthenticationUser")
         if self.peers_proven and self.inner_account is None:
-            raise ConfigError("peerAuthenticationRequired = 'true': needs innerClientAuthenticationCredentials")
+            raise ConfigError("peerAuthenticationRequired = 'true': requires innerClientAuthenticationCredentials")
         if self.listen_port == 1:
-            raise ConfigError("listenPort = 1: allowed is 0, or a port from 3")
+            raise ConfigError("listenPort = 1: must be 0, or at least 3")
         return self
 
     def _check_master_slave(self) -> None:
         if self.broker_role is BrokerRole.SLAVE and self.broker_id == 0:
-            raise ConfigError("brokerRole = 'SLAVE': needs brokerId above 0")
+            raise ConfigError("brokerRole = 'SLAVE': requires a brokerId greater than 0")
         if self.broker_role is not BrokerRole.SLAVE and self.broker_id:
             raise ConfigError(
-                f"brokerId = {self.broker_id}: allowed is 0 for brokerRole {self.broker_role.value}; above 0 is a SLAVE"
+                f"brokerId = {self.broker_id}: must be 0 for brokerRole {self.broker_role.value}; only a SLAVE "
+                "has a higher id"
             )
         if self.broker_id > _BROKER_ID_MAX:
-            raise ConfigError(f"brokerId = {self.broker_id}: allowed is a whole number from 0 to {_BROKER_ID_MAX}")
+            raise ConfigError(f"brokerId = {self.broker_id}: must be an integer from 0 to {_BROKER_ID_MAX}")
         if self.min_in_sync_replicas > self.in_sync_replicas:
             raise ConfigError(
-                f"minInSyncReplicas = {self.min_in_sync_replicas}: allowed is at most inSyncReplicas"
-                f" ({self.in_sync_replicas})"
+                f"minInSyncReplicas = {self.min_in_sync_replicas}: must be at most inSyncReplicas "
+                f"({self.in_sync_replicas})"
             )
 
     def _check_raft(self) -> None:
         ids = [peer.id for peer in self.peers]
         if not ids:
-            raise ConfigError(
-                "dLegerPeers is missing: Raft needs it, for example n0-10.0.0.1:40911;n1-10.0.0.2:40911;..."
-            )
+            raise ConfigError("dLegerPeers is required for Raft, for example n0-10.0.0.1:40911;n1-10.0.0.2:40911;...")
         if self.self_id not in ids:
             raise ConfigError(
-                f"dLegerSelfId = {self.self_id!r}: allowed is one of the ids in dLegerPeers: {', '.join(ids)}"
+                f"dLegerSelfId = {self.self_id!r}: must be one of the ids in dLegerPeers: {', '.join(ids)}"
             )
         if self.preferred_leader and self.preferred_leader not in ids:
             raise ConfigError(
-                f"preferredLeaderId = {self.preferred_leader!r}: allowed is one of the ids in dLegerPeers:"
-                f" {', '.join(ids)}"
+                f"preferredLeaderId = {self.preferred_leader!r}: must be one of the ids in dLegerPeers: "
+                f"{', '.join(ids)}"
             )
         if self.dleger_group and self.dleger_group != self.broker_name:
-            raise ConfigError(f"dLegerGroup = {self.dleger_group!r}: allowed is the brokerName, {self.broker_name!r}")
+            raise ConfigError(f"dLegerGroup = {self.dleger_group!r}: must equal brokerName ({self.broker_name!r})")
         if self.heartbeat_ms * 4 > self.election_ms:
             raise ConfigError(
-                f"raftHeartbeatMs = {self.heartbeat_ms}: allowed is at most a quarter of raftElectionMs"
-                f" ({self.election_ms})"
+                f"raftHeartbeatMs = {self.heartbeat_ms}: must be at most a quarter of raftElectionMs "
+                f"({self.election_ms})"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A configuration and what its operator should be told once."""
+    """A configuration, and the notices to log once for the operator."""
 
     config: BrokerConfig
     notices: tuple[str, ...] = ()
@@ -700,15 +718,16 @@ _KNOWN = (*_SPELLINGS, *REFUSED, *NO_EFFECT)
 
 
 def parse_settings(settings: Mapping[str, str], *, defaults: Mapping[str, str] | None = None) -> Loaded:
-    """Turn keys and texts into a checked configuration; the letter case of keys does not count.
+    """Parse and validate settings. Keys are case-insensitive.
 
-    `defaults` are keys that count only when `settings` leaves them out (the process knows host name and environment;
-    nothing here reads them). Raises `ConfigError` for the first bad value.
+    `defaults` apply only to keys that `settings` omits. The caller derives them from the host name and the environment,
+    which this module never reads. Raises `ConfigError` for the first invalid value.
     """
     found: dict[str, Any] = {}  # Any: values of every field type
     unknown: list[str] = []
     idle: dict[str, list[str]] = {}
-    for key, value in settings.items():  # first of all: what must not be ignored explains the rest of such a file
+    # Check unsupported settings first, because they explain any other errors in such a file.
+    for key, value in settings.items():
         stopping, why = REFUSED.get(_spelled(key), (frozenset[str](), ""))
         wanted = values.plain(value)
         if why and wanted and (wanted.lower() in stopping or not stopping):
@@ -729,14 +748,15 @@ def parse_settings(settings: Mapping[str, str], *, defaults: Mapping[str, str] |
     for name in ("register_period_s", "slave_timeout_s", "flush_timeout_s"):
         if name in found:
             found[name] = found[name] / 1000
-    if "disk_used_ratio" in found:  # alone in a file it moves the limit above it along, which RocketMQ does not compare
+    # If only this ratio is set, raise the forced-cleanup ratio to match. RocketMQ does not compare the two.
+    if "disk_used_ratio" in found:
         found.setdefault("disk_clean_ratio", max(BrokerConfig().disk_clean_ratio, found["disk_used_ratio"]))
     notices = [f"unknown setting, ignored: {key}{nearest(key, _SPELLINGS)}" for key in unknown]
     notices += [f"no effect: {', '.join(keys)} ({reason})" for reason, keys in idle.items()]
     if (wanted_bytes := found.get("max_message_bytes", 0)) > _MESSAGE_BYTES_MAX:
         found["max_message_bytes"] = _MESSAGE_BYTES_MAX
         notices.append(
-            f"maxMessageSize = {wanted_bytes}: {_MESSAGE_BYTES_MAX} bytes is the most here; larger messages are refused"
+            f"maxMessageSize = {wanted_bytes}: capped at {_MESSAGE_BYTES_MAX} bytes; larger messages are rejected"
         )
     config = replace(BrokerConfig(), **found).check()
     provided = Protection(config.tls, config.acl, bool(config.tls_trusted))
@@ -746,7 +766,7 @@ def parse_settings(settings: Mapping[str, str], *, defaults: Mapping[str, str] |
 
 
 def _spelled(key: str) -> str:
-    """The key as this module and `broker.config` spell it; itself when they do not have it."""
+    """Return the canonical spelling of a key, or the key unchanged if it is unknown."""
     if (known := known_key(key, _KNOWN)) is not None:
         return known
     for old, new in _OLDER.items():
@@ -758,9 +778,9 @@ def _spelled(key: str) -> str:
 def load_config(
     path: Path, *, defaults: Mapping[str, str] | None = None, environment: Mapping[str, str] | None = None
 ) -> Loaded:
-    """Read, parse and check one file. Raises `ConfigError` that begins with the file's name.
+    """Read, parse and validate one file. Raises `ConfigError` with a message that starts with the path.
 
-    With an `environment`, storePathRootDir is the folder itself: `~` and variables are replaced.
+    If `environment` is given, `~` and variables in storePathRootDir are expanded.
     """
     settings = Settings()
     try:
@@ -775,12 +795,12 @@ def load_config(
             loaded = replace(loaded, config=config)
     except ConfigError as error:
         key = str(error).partition(" ")[0]
-        elsewhere = " (from the environment: the file does not set it)" if key in (defaults or {}) else ""
+        elsewhere = " (from the environment; the file does not set it)" if key in (defaults or {}) else ""
         raise ConfigError(f"{path}: {settings.placed(error)}{'' if settings.text(key) else elsewhere}") from None
     return replace(loaded, notices=(*settings.notices, *loaded.notices))
 
 
 def _plain_acl(path: Path, environment: Mapping[str, str]) -> str:
-    """The folder where RocketMQ would look for files of accounts, or that of the configuration; "": there are none."""
+    """Return the first of ROCKETMQ_HOME/conf and the configuration's directory that has ACL files, or ""."""
     owners = [Path(home) / "conf" for home in (environment.get("ROCKETMQ_HOME"),) if home]
     return next((str(folder) for folder in (*owners, path.parent) if plain_files(folder)), "")

@@ -1,8 +1,8 @@
-"""Replica groups that a running process takes on by command, and reopens at its next start.
+"""Replica groups that are added to a running process, and reopened when it restarts.
 
-A new group's replica has the settings of the process's first replica, except for its name, node, peers, port and
-folder. These are kept in a file in the first replica's store, written atomically *before* the replica is opened. A
-crash in between leaves an empty replica that waits for its peers, and repeating the command finds it again.
+The replica of a new group has the settings of the process's first replica, except for its name, node, peers, port and
+directory. These are saved in a file in the first replica's store, which is written atomically *before* the replica is
+opened. A crash in between leaves an empty replica that waits for its peers, and repeating the command finds it again.
 """
 
 from __future__ import annotations
@@ -42,24 +42,24 @@ MAX_BYTES = 1 << 20
 _peers = peers_parser()
 
 PORT_STRIDE, PORT_TRIES = 20, 100
-"""Where a group taken by command looks for a client port, from the first replica's on."""
+"""The step and number of attempts in the search for a free client port, starting from the first replica's port."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TakenGroup:
-    """One group, as it is remembered."""
+    """The saved settings of a replica group that was added at run time."""
 
     group: str
     node: str
     peers: str
-    """As in dLegerPeers. Empty: the group was removed, and only its folder's number stays used."""
+    """In the format of dLegerPeers. Empty if the group was removed; the entry then only reserves `number`."""
     preferred: str
     port: int
     number: int
-    """Counts the groups taken; names the folder, since no name from outside names a file."""
+    """A sequence number that names the store directory, so that no client-supplied name becomes a path."""
 
     def config(self, base: BrokerConfig) -> BrokerConfig:
-        """The replica's configuration. Raises ConfigError."""
+        """Return the replica's configuration. Raises `ConfigError`."""
         config = replace(
             base,
             strategy=Strategy.RAFT,
@@ -76,12 +76,12 @@ class TakenGroup:
         own = config.own_peer
         theirs = base.own_peer
         if own is None or theirs is None or (own.host, own.port) != (theirs.host, theirs.port):
-            raise ConfigError(f"dLegerPeers = {self.peers}: {self.node} must have this process's own peer address")
+            raise ConfigError(f"dLegerPeers = {self.peers}: {self.node} must have the peer address of this process")
         return config
 
 
 async def load_taken(fs: FileSystem) -> list[TakenGroup]:
-    """The replica groups that were added at run time. Raises OSError, ValueError (the file is not readable)."""
+    """Load the replica groups that were added at run time. Raises `OSError`, or `ValueError` for a corrupt file."""
     try:
         data = await read_whole(fs, PATH, limit=MAX_BYTES)
     except FileNotFoundError:
@@ -90,12 +90,12 @@ async def load_taken(fs: FileSystem) -> list[TakenGroup]:
 
 
 async def save_taken(fs: FileSystem, taken: Sequence[TakenGroup]) -> None:
-    """Remember these. Raises OSError."""
+    """Save the list of added replica groups atomically. Raises `OSError`."""
     await write_whole(fs, PATH, [json.dumps([asdict(each) for each in taken], indent=1).encode()])
 
 
 class DynamicGroups:
-    """Groups that the process takes while it runs."""
+    """Adds and removes the replica groups of a running process."""
 
     def __init__(
         self, broker: Broker, configs: Sequence[BrokerConfig], node: RaftNode, env: Env, nursery: trio.Nursery
@@ -111,21 +111,23 @@ class DynamicGroups:
         self._one_at_a_time = trio.Lock()
 
     async def reopen(self) -> None:
-        """At the start: what was taken in an earlier life. One that does not open is logged and costs no other."""
+        """Reopen the replica groups that were added before the restart. A group that fails is logged and skipped."""
         try:
             taken = await load_taken(self._broker.replicas[0].parts.fs)
         except (OSError, ValueError, TypeError) as error:
-            log.error("groups taken by command are not remembered", extra={"error": str(error)})
+            log.error("cannot load the replica groups added at run time", extra={"error": str(error)})
             return
         for each in [each for each in taken if each.peers]:
             self._ports.add(each.port)
             try:
                 await self._open(each.config(self._base))
             except (ConfigError, StartError) as error:
-                log.error("a group taken by command is not opened", extra={"group": each.group, "error": str(error)})
+                log.error(
+                    "cannot open a replica group added at run time", extra={"group": each.group, "error": str(error)}
+                )
 
     async def take(self, header: CreateGroupHeader) -> str:
-        """Open a replica of a new group here; returns its client address. Raises Refused."""
+        """Open a replica of a new group in this process, and return its client address. Raises `Refused`."""
         async with self._one_at_a_time:
             with trio.CancelScope(shield=True):  # waits for the disk, and for the recovery of an empty store
                 address = await self._take(header)
@@ -135,18 +137,19 @@ class DynamicGroups:
         for replica in self._broker.replicas:
             if replica.config.broker_name == header.group:
                 if self._broker.stops[replica.config.store_dir].is_set():
-                    raise Refused(ResponseCode.SYSTEM_BUSY, f"group {header.group} is being removed: try again")
+                    raise Refused(ResponseCode.SYSTEM_BUSY, f"replica group {header.group} is being removed: try again")
                 if str(replica.config.self_id) == header.node:
-                    return replica.address  # asked again
-                raise Refused(
-                    ResponseCode.ILLEGAL_OPERATION, f"this process has a replica of group {header.group} already"
-                )
+                    return replica.address  # a retried request
+                raise Refused(ResponseCode.ILLEGAL_OPERATION, f"this process already hosts a replica of {header.group}")
         if header.group in self._configured:
-            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"a -c file of this process names group {header.group}")
+            raise Refused(
+                ResponseCode.ILLEGAL_OPERATION,
+                f"replica group {header.group} is already configured in a -c file of this process",
+            )
         try:
             names.check_group(header.group)
         except BadName as error:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"bad group name: {error}") from None
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid replica group name: {error}") from None
         fs = self._first_store()
         taken = await load_taken(fs)
         others = [each for each in taken if each.group != header.group]
@@ -176,16 +179,20 @@ class DynamicGroups:
                     break
             else:
                 self._ports.add(port)
-                log.info("group taken", extra={"group": header.group, "node": header.node, "address": address})
+                log.info("replica group added", extra={"group": header.group, "node": header.node, "address": address})
                 return address
-        raise Refused(ResponseCode.SYSTEM_ERROR, f"group {header.group} was not taken: {reason}")
+        raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot add replica group {header.group}: {reason}")
 
     async def remove(self, header: RemoveGroupHeader) -> bool:
-        """Close a replica, and leave its files. False: the next start opens it again. Raises Refused."""
+        """Close a replica and keep its files.
+
+        Returns False if a `-c` file configures the group, so that the next start reopens it. Raises `Refused`.
+        """
         if header.group == self._base.broker_name:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
-                f"{header.group} is the first group of this process, which lives by its settings: stop the process",
+                f"cannot remove {header.group}, the first replica group of this process, which supplies its "
+                "settings: stop the process instead",
             )
         async with self._one_at_a_time:
             fs = self._first_store()
@@ -197,12 +204,12 @@ class DynamicGroups:
                 for replica in self._broker.replicas:
                     if replica.config.broker_name == header.group:
                         self._broker.stops[replica.config.store_dir].set()
-                log.info("group removed", extra={"group": header.group})
+                log.info("replica group removed", extra={"group": header.group})
         return header.group not in self._configured
 
     def _first_store(self) -> FileSystem:
         if not self._broker.replicas or self._broker.replicas[0].config is not self._base:
-            raise Refused(ResponseCode.SYSTEM_BUSY, "the first replica of this process does not run: try again later")
+            raise Refused(ResponseCode.SYSTEM_BUSY, "the first replica of this process is not running: try again later")
         return self._broker.replicas[0].parts.fs
 
     def _free_ports(self) -> list[int]:
@@ -211,7 +218,7 @@ class DynamicGroups:
         return [port for port in wanted if port not in self._ports and port < 65_500]
 
     async def _open(self, config: BrokerConfig) -> str:
-        """Raises StartError."""
+        """Start a supervised replica and return its client address. Raises `StartError`."""
         number = self._broker.add()
         supervisor = Supervisor(self._broker, number, config, self._node, self._env, self)
         self._nursery.start_soon(supervisor.run)

@@ -1,4 +1,4 @@
-"""The broker's interface to the outside world: time, network, disk and chance. The simulator passes its own."""
+"""The broker's interface to the outside world: time, network, disk and randomness. The simulator supplies its own."""
 
 from __future__ import annotations
 
@@ -22,28 +22,30 @@ __all__ = ["Env"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Env:
-    """The world as a broker process sees it."""
+    """The external dependencies of a broker process."""
 
     clock: Clock
     network: Network
     open_fs: Callable[[str], AbstractAsyncContextManager[FileSystem]]
-    """A file system rooted at a `storePathRootDir` and held alone: in the real world `store.fs.open_file_system`."""
+    """Opens a file system rooted at a `storePathRootDir`, exclusively. In production, `store.fs.open_file_system`."""
     open_tier: Callable[[BrokerConfig], ObjectStore] = object_store
-    """What a `tierLocation` stands for."""
+    """Returns the object store for a `tierLocation`."""
     seed: str
-    """Every component draws from a stream of its own. A new life of a process needs a new seed: store ids, message
-    ids and election timeouts come from it."""
+    """The seed from which each component derives its own random stream.
+
+    Every process run needs a new seed, because store ids, message ids and election timeouts are derived from it.
+    """
     connections_max: int = 10_000
-    """Clients that one replica accepts; the process knows its descriptor limit."""
+    """The maximum number of client connections per replica, derived from the file descriptor limit."""
     boot_id: str = ""
-    """Changes with every start of the machine: what was written but not synced before may be gone. "": not known."""
+    """Changes when the machine reboots, after which unsynced writes may be lost. Empty if unknown."""
     memory_bytes: int = 4 << 30
-    """Of the machine: consumers that lack more than a share of it are far behind."""
+    """The machine's memory. A consumer's lag counts as large when it exceeds a share of this."""
     pid: int = 0
-    """Process id, for operators; 0 when it means nothing."""
+    """The process id reported to operators, or 0 if not applicable."""
     version: str = VERSION
-    """Reported to operators. A real process adds its commit; a simulation must not depend on that."""
+    """The version reported to operators. A real process appends its commit; a simulation must not depend on it."""
 
     def rng(self, node: str, purpose: str) -> random.Random:
-        """The random stream of one purpose at one node: independent of all others, repeatable."""
+        """Return a reproducible random stream for one purpose on one node, independent of all other streams."""
         return random.Random(f"{self.seed}/{node}/{purpose}")

@@ -1,11 +1,11 @@
-"""Extensions: installed code that is asked before a message is stored, before it is delivered, and who may log in.
+"""Extensions: installed plug-ins that are called before a message is stored or delivered, and before a login.
 
-An entry point of the group `trimq.extensions` names a class with one or more of the methods in `HOOKS`. A method agrees
-by returning nothing. `Refuse`, and any failure, refuses that one request.
+An entry point in the group `trimq.extensions` names a class with one or more of the methods in `HOOKS`. A method
+accepts a request by returning None, and rejects it by raising `Refuse`. Any other exception also rejects that request.
 
-Extensions change nothing and drop nothing: a message that one of them will not deliver holds up its queue for that
-consumer group, with an error, until it agrees. Where no extension has a method, no request runs through this module:
-`Extensions.before_store`, `Extensions.screen` and `Extensions.login` are None.
+Extensions cannot modify or drop messages. If an extension rejects a delivery, the message blocks its queue for that
+consumer group, and reads fail until the extension accepts it. A hook that no extension implements costs nothing:
+`Extensions.before_store`, `Extensions.screen` or `Extensions.login` is then None.
 """
 
 from __future__ import annotations
@@ -39,55 +39,56 @@ HOOKS: Final = {
     "before_deliver": ResponseCode.SYSTEM_ERROR,
     "before_login": ResponseCode.NO_PERMISSION,
 }
-"""Method → the code of its refusals. Producers give a message up at the first; consumers ask again after the second."""
+"""The response code for a rejection by each method. Producers do not retry the first; consumers retry the second."""
 REASON_MAX: Final = 500
 
 
 def _load(name: str) -> dict[str, Callable[..., object]]:
-    """The methods of one extension. Raises `ConfigError`."""
+    """Instantiate an extension and return its hook methods. Raises `ConfigError`."""
     installed = entry_points(group=GROUP)
     if (count := len(installed.select(name=name))) != 1:
         there = ", ".join(sorted(installed.names)) or "none"
-        raise ConfigError(f"extensions: {count or 'no'} installed packages offer {name!r} (there are: {there})")
+        raise ConfigError(f"extensions: {count or 'no'} installed packages provide {name!r} (available: {there})")
     try:
         extension = installed[name].load()()
     except (Exception, SystemExit) as error:
-        raise ConfigError(f"extensions: {name} cannot be started: {error!r}") from error
+        raise ConfigError(f"extensions: cannot start {name}: {error!r}") from error
     methods = {hook: getattr(extension, hook) for hook in dir(extension) if hook.startswith("before_")}
     if not methods or methods.keys() - HOOKS or any(map(inspect.iscoroutinefunction, methods.values())):
         raise ConfigError(
-            f"extensions: {name} has {', '.join(methods) or 'no method'}; allowed are {', '.join(HOOKS)}, without async"
+            f"extensions: {name} defines {', '.join(methods) or 'no hooks'}; expected one or more of "
+            f"{', '.join(HOOKS)}, none of them async"
         )
     log.info("extension started", extra={"extension": name, "methods": ",".join(methods)})
     return methods
 
 
 class Extensions:
-    """Those of one replica, in the configured order. Raises `ConfigError` for one that cannot work."""
+    """The extensions of one replica, called in the configured order. Raises `ConfigError` if one cannot be used."""
 
     def __init__(self, config: BrokerConfig, counters: Counters) -> None:
         loaded = {name: _load(name) for name in config.extensions}
         self._methods = {hook: {name: each[hook] for name, each in loaded.items() if hook in each} for hook in HOOKS}
         self._counters = counters
         self._complaints = ThrottledLog(log)
-        self._failed: set[str] = set()  # membership only
+        self._failed: set[str] = set()  # never iterated
         self._inner = config.inner_account.user if config.inner_account is not None else None
         self.before_store = self._before_store if self._methods["before_store"] else None
         self.screen = self._screen if self._methods["before_deliver"] else None
         self.login = self._login if self._methods["before_login"] else None
         if self.login is not None and not config.accounts_required:
-            raise ConfigError("extensions: before_login needs aclEnable=true, or nobody would have to log in")
+            raise ConfigError("extensions: before_login requires aclEnable=true; without it, clients need not log in")
 
     def _request(self, hook: str, about: str, *arguments: object) -> None:
-        """Raises `Refused` unless all agree."""
+        """Call `hook` on each extension. Raises `Refused` unless all of them accept."""
         for name, method in self._methods[hook].items():
             try:
-                if method(*arguments) is not None:  # `return False` must not pass for a yes
-                    raise TypeError(f"{hook} returns nothing: to refuse, raise Refuse")
+                if method(*arguments) is not None:  # `return False` must not count as acceptance
+                    raise TypeError(f"{hook} must return None; raise Refuse to reject a request")
             except Refuse as refusal:
                 self._counters.extension_refusals += 1
                 reason = str(refusal)[:REASON_MAX].encode(errors="replace").decode()
-                raise Refused(HOOKS[hook], f"extension {name} refuses {about}: {reason}") from None
+                raise Refused(HOOKS[hook], f"extension {name} rejected {about}: {reason}") from None
             except (Exception, SystemExit) as error:
                 self._counters.extension_failures += 1
                 event = f"extension {name} failed in {hook} with {type(error).__name__}"
@@ -96,14 +97,14 @@ class Extensions:
                 else:
                     self._failed.add(event)
                     log.exception(event)
-                raise Refused(HOOKS[hook], f"{event}, so {about} is refused: see the broker's log") from None
+                raise Refused(HOOKS[hook], f"{event}, so {about} was rejected: see the broker's log") from None
 
     def _login(self, user: str, address: str) -> None:
-        if user != self._inner:  # brokers have to reach each other, whatever an extension does
+        if user != self._inner:  # an extension must not be able to lock brokers out
             self._request("before_login", f"the login of {user}", user, address)
 
     def _screen(self, found: Found, topic: str, group: str) -> Found:
-        """What was read, up to the first message that is refused. Raises `Refused` where that is the very first."""
+        """Return the messages before the first rejected one. Raises `Refused` if the very first is rejected."""
         data, size = b"".join(found.parts), 0
         for count, record in enumerate(unpack_records(data)):
             message = Message(topic, record.body, record.properties, record.sys_flag)

@@ -1,4 +1,4 @@
-"""Builds the core of a replica from its configuration: store settings, admission and replicator."""
+"""Factories that build the core of a replica from its configuration: store settings, admission and replicator."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = ["make_admission", "make_replicator", "store_config"]
 
 
 def store_config(config: BrokerConfig, boot_id: str = "") -> StoreConfig:
-    """The store's part of the configuration."""
+    """Return the store's part of the configuration."""
     return StoreConfig(
         retention=config.retention,
         cluster=config.cluster_name,
@@ -36,7 +36,7 @@ def store_config(config: BrokerConfig, boot_id: str = "") -> StoreConfig:
 
 
 def make_admission(config: BrokerConfig, env: Env, state: GroupState, store: MessageStore, address: str) -> Admission:
-    """The admission, which turns requests into log entries while this replica leads."""
+    """Create the admission, which turns requests into log entries while this replica is the leader."""
     node = f"{config.broker_name}/{config.node_id}"
     ids = IdSource(env.rng(node, "ids"), env.clock)
     return Admission(
@@ -57,7 +57,7 @@ def make_admission(config: BrokerConfig, env: Env, state: GroupState, store: Mes
 
 
 def _host_bytes(address: str) -> bytes:
-    """The store host of records. A host name does not fit into them, so only its port is kept."""
+    """Return the store host field for records. It cannot hold a host name, so for one only the port is kept."""
     try:
         return host_bytes(address)
     except BadRequest:
@@ -65,7 +65,7 @@ def _host_bytes(address: str) -> bytes:
 
 
 def _peer_is_a_name(config: BrokerConfig) -> bool:
-    """Whether dLegerPeers tells this replica's name, which may stand for another address by now (a container's)."""
+    """Return whether this replica's dLegerPeers entry is a host name, whose address may change, as in a container."""
     if config.own_peer is None or config.own_peer.host == "localhost":
         return False
     try:
@@ -85,7 +85,7 @@ def make_replicator(
     address: str,
     ha_address: str,
 ) -> RaftReplicator:
-    """This replica's part in its group, as the configuration asks for it."""
+    """Create the replicator for the configured replication strategy."""
     alone = config.replication is Strategy.LOCAL
     peers = tuple(RaftPeer(p.id, p.host, p.port) for p in config.peers)
     if alone:

@@ -24,18 +24,18 @@ DELAY_S = (60, 600, 3_600, 43_200, 86_400)
 
 MARKS = 6
 MEDIAN_OF = 10
-"""Of fewer values no median is told."""
+"""The minimum number of values for which a median is reported."""
 
 
 class Histogram:
-    """Counts by upper bounds, each of which belongs to its class."""
+    """A histogram whose buckets have inclusive upper bounds."""
 
     __slots__ = ("_marks", "bounds", "counts", "sum")
 
     def __init__(self, bounds: tuple[float, ...]) -> None:
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
-        """The last: above all bounds."""
+        """The last bucket counts the values above all bounds."""
         self.sum = 0.0
         self._marks: deque[list[int]] = deque(maxlen=MARKS)
 
@@ -44,7 +44,7 @@ class Histogram:
         self.sum += value * times
 
     def add_all(self, values: Sequence[float]) -> None:
-        """Without a step of the interpreter for each value."""
+        """Add many values, with one loop iteration per bucket instead of per value."""
         ordered, below = sorted(values), 0
         self.sum += sum(ordered)
         while below < len(ordered):
@@ -54,11 +54,11 @@ class Histogram:
             below = end
 
     def mark(self) -> None:
-        """Called every 10 s, for `median`."""
+        """Snapshot the counts for `median`. Called every 10 s."""
         self._marks.append(self.counts.copy())
 
     def median(self) -> float | None:
-        """The bound that half of the values of the last minute do not pass; None: there were too few."""
+        """Return the upper bound of the last minute's median bucket, or None if there were too few values."""
         before = self._marks[0] if self._marks else [0] * len(self.counts)
         counts = [now - then for now, then in zip(self.counts, before, strict=True)]
         if sum(counts) < MEDIAN_OF:
@@ -70,20 +70,20 @@ class Histogram:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timings:
-    """What one replica measures."""
+    """The histograms of one replica."""
 
     disk: Histogram
-    """Seconds of a write to the log with its sync."""
+    """Seconds per log write, including the fsync."""
     commit: Histogram
-    """Seconds from a batch's first message until it was acknowledged; leaders only."""
+    """Seconds from a batch's first message to its acknowledgement. Recorded only on leaders."""
     batch: Histogram
-    """Messages of such a batch."""
+    """Messages per batch."""
     late: Histogram
-    """Seconds by which the process came late to its regular tick."""
+    """Seconds by which the process's periodic tick was late."""
     sizes: Histogram
-    """Bytes of each stored message; leaders only."""
+    """Bytes per stored message. Recorded only on leaders."""
     sends: Histogram
-    """`commit` in milliseconds, once for each message of the batch."""
+    """The same as `commit`, but in milliseconds and recorded once per message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,31 +95,31 @@ class Latencies:
     delays: Histogram = field(default_factory=lambda: Histogram(DELAY_S))
     """Seconds from the send of a delivered timer message to its due time."""
     requests: defaultdict[int, Histogram] = field(default_factory=lambda: defaultdict(lambda: Histogram(REQUEST_MS)))
-    """By code, milliseconds of the requests that run in a worker or a task."""
+    """Milliseconds per request, by request code. Covers the requests that run in a worker or a task."""
 
 
 TIME_CLASSES: Final = {
     "<=0ms": 1, "0~10ms": 10, "10~50ms": 50, "50~100ms": 100, "100~200ms": 200, "200~500ms": 500, "500ms~1s": 1_000,
     "1~2s": 2_000, "2~3s": 3_000, "3~4s": 4_000, "4~5s": 5_000, "5~10s": 10_000, "10s~": 1 << 63,
 }  # fmt: skip
-"""RocketMQ's names of how long a message took to be stored → below so many milliseconds."""
+"""Maps RocketMQ's labels for store latency buckets to their exclusive upper bounds in milliseconds."""
 _BOUNDS: Final = tuple(TIME_CLASSES.values())
 
 
 class PutTimes:
-    """How long messages took until their entry was acknowledged."""
+    """Statistics on the time until a message's entry is acknowledged."""
 
     def __init__(self) -> None:
         self.longest_ms = 0
         self.commits, self.batches = Histogram(COMMIT_S), Histogram(COUNTS)
-        """Seconds from a batch's first message until it was acknowledged, and its messages."""
+        """Seconds from a batch's first message to its acknowledgement, and messages per batch."""
         self.sizes, self.sends = Histogram(MESSAGE_BYTES), Histogram(REQUEST_MS)
         """See `Timings`."""
         self._minute = 0
         self._counts = self._before = [0] * len(_BOUNDS)
 
     def add(self, count: int, took_ms: int, now_ms: int) -> None:
-        """One batch: its messages, and milliseconds since it was opened."""
+        """Record a batch of `count` messages that was acknowledged `took_ms` after it was opened."""
         self.commits.add(took_ms / 1000)
         self.batches.add(count)
         self.sends.add(took_ms, count)
@@ -128,7 +128,7 @@ class PutTimes:
         self.longest_ms = max(self.longest_ms, took_ms)
 
     def last_minute(self, now_ms: int) -> dict[str, int]:
-        """Messages by class, of the last minute that is over."""
+        """Return the message counts per latency bucket for the last complete minute."""
         self._turn(now_ms)
         return dict(zip(TIME_CLASSES, self._before, strict=True))
 

@@ -1,4 +1,4 @@
-"""Decorators with which a part of a replica declares when it wants to be called.
+"""Decorators with which a replica's components subscribe to lifecycle events.
 
 ```python
 class TimerService(Feature):
@@ -6,7 +6,7 @@ class TimerService(Feature):
     async def run_term(self) -> None: ...
 ```
 
-`broker.wiring` constructs the components and asks each hook for its methods, so no list has to be kept up to date.
+`broker.wiring` constructs the components and collects the methods of each hook, so there is no list to maintain.
 Request handlers are declared the same way (`broker.server.routes`).
 """
 
@@ -39,7 +39,7 @@ M = TypeVar("M", bound="Marker")
 
 
 class Marker:
-    """A decorator that attaches itself to a method of a `Component`, and leaves the method as it is."""
+    """A decorator that attaches itself to a method of a `Component` and returns the method unchanged."""
 
     def __call__(self, method: Method) -> Method:
         vars(method).setdefault("markers", []).append(self)
@@ -47,12 +47,12 @@ class Marker:
 
 
 class Component:
-    """A part of a replica whose methods may carry markers. A method that overrides a marked one inherits them."""
+    """A part of a replica whose methods may carry markers. An overriding method inherits the markers."""
 
     __slots__ = ()
 
     markers: ClassVar[dict[str, list[Marker]]] = {}
-    """By method name."""
+    """The markers, by method name."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -61,7 +61,7 @@ class Component:
 
 
 def marked(components: Iterable[Component], kind: type[M]) -> Iterator[tuple[M, Any]]:  # Any: see each marker
-    """Every marker of one kind with its bound method, in the order of the components."""
+    """Yield every marker of one kind with its bound method, in component order."""
     for component in components:
         for name, markers in component.markers.items():
             for marker in markers:
@@ -70,7 +70,7 @@ def marked(components: Iterable[Component], kind: type[M]) -> Iterator[tuple[M, 
 
 
 class Hook(Marker):
-    """Marks the methods that are called for one event."""
+    """A marker for the methods to call on one event."""
 
     def methods(self, components: Iterable[Component]) -> list[Any]:  # Any: see each hook
         return [method for hook, method in marked(components, Hook) if hook is self]
@@ -95,13 +95,13 @@ on_role_change = Hook()
 """`(RoleEvent)`: this replica's role, term or known leader has changed."""
 
 on_connection_closed = Hook()
-"""`(connection)`: a client's connection has ended, in either protocol."""
+"""`(connection)`: a remoting or gRPC client connection has closed."""
 
 on_stored = Hook()
 """`(ends by key)`: messages became visible in these physical queues."""
 
 on_queues_changed = Hook()
-"""`(ends by key)`: consumers may find something new in these queues: messages, another owner, or a reset offset."""
+"""`(ends by key)`: these queues have new messages, a new owner or a reset offset, so consumers should check again."""
 
 on_topics_changed = Hook()
 """`()`: a topic was created, changed or deleted."""
@@ -110,4 +110,4 @@ on_accounts_changed = Hook()
 """`()`: an account or its rights have changed."""
 
 retains_log = Hook()
-"""`async () -> int | None`: the oldest log position that is still needed. Retention deletes nothing from there on."""
+"""`async () -> int | None`: returns the oldest log position still needed. Retention deletes nothing at or after it."""

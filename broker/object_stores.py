@@ -1,7 +1,7 @@
-"""Where a tier lies: a folder, or a bucket of a server that speaks S3 (`broker.store.tier.ObjectStore`).
+"""Backends for tiered storage (`broker.store.tier.ObjectStore`): a directory, or an S3-compatible bucket.
 
-Both block, and may hang for good. So they work in threads of their own, which a caller that gives up leaves behind.
-A bucket is reached at the configured endpoint with the configured account: nothing is discovered or redirected.
+Both block and may hang forever, so they run in worker threads, which a cancelled caller abandons. A bucket is accessed
+only at the configured endpoint with the configured credentials, with no discovery and no redirects.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ PART_BYTES: Final = 8 << 20
 CONNECT_S: Final = 3.0
 RETRIES: Final = 5
 BACKOFF_S: Final = 0.1
-"""Doubles with each retry. All delays together stay below a reader's timeout of 4 s."""
+"""The initial backoff, doubled on each retry. The total stays below a reader's timeout of 4 s."""
 RETRY_AFTER_MAX_S: Final = 5.0
-"""A server may ask for hours, but a waiting request occupies one of the few threads."""
+"""The cap on `Retry-After`. A server may request hours, but a waiting request occupies one of the few threads."""
 VIRTUAL_HOSTS: Final = (".myqcloud.com", ".tencentcos.cn")
-"""Services that require the bucket in the host name. The library already knows Amazon's and Alibaba's."""
+"""Services that require the bucket in the host name. The S3 library already handles Amazon's and Alibaba's."""
 
 
 def object_store(config: BrokerConfig) -> ObjectStore:
-    """The tier that is configured. It is not asked anything yet. Raises `StoreRefused`."""
+    """Return the configured object store, without contacting it. Raises `StoreRefused`."""
     if config.tier_account is None:
         return Folder(Path(config.tier))
     return Bucket(config.tier, config.tier_account, config.tier_region, config.tier_addressing)
 
 
 class _Source:
-    """Lets a thread read what the loop has."""
+    """A file-like adapter that lets a worker thread read from the event loop."""
 
     def __init__(self, read: Read) -> None:
         self._read = read
@@ -92,7 +92,10 @@ class _Blocking(ABC):
 
 
 class Folder(_Blocking):
-    """The root is never made here: where it is missing, a mount is, and files would land on the disk below it."""
+    """An object store in a directory.
+
+    The root is never created. A missing root means a missing mount, and files would end up on the underlying disk.
+    """
 
     def __init__(self, root: Path) -> None:
         super().__init__()
@@ -106,18 +109,18 @@ class Folder(_Blocking):
         folders = [self._root / each for each in reversed(Path(name).parents)]
         for folder in folders[1:]:
             folder.mkdir(0o700, exist_ok=True)
-        # Each attempt has a file of its own: one that was given up may still be writing.
+        # Each attempt uses its own file, because an abandoned attempt may still be writing.
         owner = name.rpartition("@")[2]
         for left in folders[-1].glob(f"part-{owner}-*"):
             left.unlink(missing_ok=True)
         part = folders[-1] / f"part-{owner}-{os.getpid()}-{id(source)}"
         with part.open("xb") as file:
-            with suppress(OSError):  # some mounts have no modes
-                part.chmod(0o600)  # the log holds the secrets of accounts
+            with suppress(OSError):  # some file systems do not support permissions
+                part.chmod(0o600)  # the log contains account secrets
             shutil.copyfileobj(source, file, COPY_BYTES)
             file.flush()
             sync_file(file.fileno())
-            evict_from_cache(file.fileno())  # so that the verification reads the medium
+            evict_from_cache(file.fileno())  # so that verification reads from the device
         part.replace(self._root / name)
         for folder in folders:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -148,11 +151,11 @@ class Folder(_Blocking):
 
     def _check_root(self) -> None:
         if not self._root.is_dir():
-            raise OSError("there is no such folder: make it, or mount it")
+            raise OSError("the directory does not exist: create or mount it")
 
 
 def _retry_policy() -> Any:  # Any: urllib3 is optional
-    """Retry throttling and server errors, with exponential back-off and jitter."""
+    """Return a policy that retries throttling and server errors, with exponential backoff and jitter."""
     import urllib3
 
     class Retry(urllib3.Retry):  # type: ignore[misc]
@@ -169,14 +172,14 @@ def _retry_policy() -> Any:  # Any: urllib3 is optional
         other=0,
         redirect=False,
         status_forcelist=(429, 500, 502, 503, 504),
-        allowed_methods=None,  # also POST: repeating one leaves at most an incomplete multipart upload
+        allowed_methods=None,  # includes POST: a retry leaves at most an incomplete multipart upload
         backoff_factor=BACKOFF_S,
         backoff_jitter=BACKOFF_S,
     )
 
 
 class Bucket(_Blocking):
-    """`location` is `http[s]://host[:port]/bucket[/prefix]`."""
+    """An object store in an S3 bucket. `location` is `http[s]://host[:port]/bucket[/prefix]`."""
 
     def __init__(self, location: str, account: Credentials, region: str, addressing: str = "auto") -> None:
         super().__init__()
@@ -184,7 +187,7 @@ class Bucket(_Blocking):
             import minio
             import urllib3
         except ImportError:
-            raise StoreRefused("a tier in a bucket needs a library: pip install 'trimq[s3]'") from None
+            raise StoreRefused("tiering to a bucket requires the S3 library: pip install 'trimq[s3]'") from None
         url = urlsplit(location)
         self._location = location
         self._bucket, _, self._prefix = f"{url.path.strip('/')}/".partition("/")
@@ -211,8 +214,8 @@ class Bucket(_Blocking):
         elif addressing == "virtual" or host.endswith(VIRTUAL_HOSTS):
             if not re.search(r"[a-z]", host) or ":" in host or (url.scheme == "https" and "." in self._bucket):
                 raise StoreRefused(
-                    f"tierLocation = {location!r}: virtual-host addressing needs a host name, and with https a bucket"
-                    " name without dots; or set tierAddressing=path"
+                    f"tierLocation = {location!r}: virtual-host addressing requires a host name and, with https, "
+                    "a bucket name without dots; otherwise set tierAddressing=path"
                 )
             self._client.enable_virtual_style_endpoint()
 
@@ -224,7 +227,7 @@ class Bucket(_Blocking):
             return await super()._run(call)
         except self._refusal as error:
             raise OSError(f"{error.code}: {error.message}") from None
-        except Exception as error:  # of three libraries, which have no common base
+        except Exception as error:  # the three libraries involved have no common base exception
             raise OSError(str(getattr(error, "reason", error))[:300]) from None
 
     def _put(self, name: str, size: int, source: _Source) -> None:

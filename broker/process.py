@@ -1,8 +1,9 @@
-"""The broker process: its replicas, opened together and supervised one by one.
+"""The broker process, which opens its replicas together and supervises each separately.
 
-Promise: inside `async with open_broker(...)` every listener is bound and every store is recovered; on the way out each
-replica hands leadership over, answers what is in flight, and its store closes last, flushed. Several configurations
-make one process host several groups (RocketMQ's broker container). See `broker.supervisor` for failures.
+Inside `async with open_broker(...)`, every listener is bound and every store is recovered. On exit, each replica
+transfers leadership, completes its in-flight requests, and finally flushes and closes its store. With several
+configurations, one process hosts several replica groups, like RocketMQ's broker container. `broker.supervisor` handles
+failures.
 """
 
 from __future__ import annotations
@@ -32,16 +33,18 @@ __all__ = ["Broker", "Env", "Replica", "StartError", "open_broker"]
 log = logging.getLogger(__name__)
 TICKS_PER_ELECTION = 10
 TICK_MIN_MS, TICK_MAX_MS = 10, 50
-"""The clock's grain: 40 ms at the default raftElectionMs of 400; patient clusters need not look so often."""
+"""Bounds on the Raft tick. It is 40 ms at the default raftElectionMs of 400, and grows with the election timeout."""
 
 
 @asynccontextmanager
 async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterator[Broker]:
-    """Run the replicas of `configs` for as long as the block runs.
+    """Run the replicas of `configs` for the duration of the block.
 
-    Entering returns when all stores are recovered and all listeners are bound; a group may still be electing. Raises
-    `StartError` with one sentence: port in use, store of another cluster or of a newer format, unbuilt strategy.
-    Leaving stops gracefully: hand over leadership, answer what is in flight, flush, close.
+    The block is entered once all stores are recovered and all listeners are bound; an election may still be in
+    progress. Leaving it shuts down gracefully: each replica transfers leadership, completes in-flight requests, flushes
+    and closes.
+
+    Raises `StartError` with a one-line reason, such as a port in use, or a store of another cluster or a newer format.
     """
     _check(configs)
     broker = Broker(len(configs))
@@ -50,12 +53,12 @@ async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterato
         node_scope = trio.CancelScope(shield=True)
         node = await _start_node(configs, env, nursery, node_scope)
         try:
-            # Leaving this nursery waits for the replicas: each is shielded, and bounds its own stop.
+            # This nursery waits for the replicas. Each is shielded and has its own shutdown deadlines.
             async with trio.open_nursery() as supervised:
                 try:
-                    growth = DynamicGroups(broker, configs, node, env, supervised)
+                    hosting = DynamicGroups(broker, configs, node, env, supervised)
                     supervisors = [
-                        Supervisor(broker, number, config, node, env, growth) for number, config in enumerate(configs)
+                        Supervisor(broker, number, config, node, env, hosting) for number, config in enumerate(configs)
                     ]
                     for supervisor in supervisors:
                         supervised.start_soon(supervisor.run)
@@ -63,7 +66,7 @@ async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterato
                         await supervisor.settled.wait()
                         failure = failure or supervisor.failure
                     if failure is None:
-                        await growth.reopen()
+                        await hosting.reopen()
                         yield broker
                 finally:
                     for stop in (broker.stop, *broker.stops.values()):
@@ -77,7 +80,7 @@ async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterato
 async def _start_node(
     configs: Sequence[BrokerConfig], env: Env, nursery: trio.Nursery, scope: trio.CancelScope
 ) -> RaftNode:
-    """The process's part in all its groups: one tick, one listener, one link per pair of nodes."""
+    """Start the Raft node, which all replica groups share: one tick, one listener, and one connection per peer."""
     grouped = _replicated(configs)
     first = (grouped or configs)[0]
     node = RaftNode(
@@ -102,18 +105,18 @@ async def _start_node(
 
 
 def _peer_network(grouped: Sequence[BrokerConfig], env: Env) -> Network:
-    """The way to other replicas: in TLS, where there are certificates. Raises StartError."""
+    """Return the network for replication, with TLS if certificates are configured. Raises `StartError`."""
     if any(config.tls_mode is TlsMode.ENFORCING and not config.tls_trusted for config in grouped):
-        log.warning("replicas speak plain text among themselves: tls.client.trustCertPath is needed for TLS")
+        log.warning("replication traffic is not encrypted: set tls.client.trustCertPath to use TLS between replicas")
     tls = next((config.peer_tls for config in grouped if config.peer_tls is not None), None)
     try:
         return TlsNetwork(env.network, tls) if tls is not None else env.network
     except (OSError, ValueError) as error:
-        raise StartError(f"TLS between replicas: {error}") from None
+        raise StartError(f"cannot set up TLS between replicas: {error}") from None
 
 
 def _cluster_key(configs: Sequence[BrokerConfig]) -> ClusterKey | None:
-    """What this process proves to its peers. The groups share their links, so it is one for all of them."""
+    """Return the key that authenticates this process to its peers. The groups share connections, and so one key."""
     for config in configs:
         if config.inner_account is not None:
             return ClusterKey(
@@ -125,14 +128,14 @@ def _cluster_key(configs: Sequence[BrokerConfig]) -> ClusterKey | None:
 
 
 def _replicated(configs: Sequence[BrokerConfig]) -> list[BrokerConfig]:
-    """Those whose groups have other replicas, so that timing matters."""
+    """Return the configurations of the replicated groups, for which Raft timing matters."""
     return [config for config in configs if config.replication is not Strategy.LOCAL]
 
 
 def _check(configs: Sequence[BrokerConfig]) -> None:
-    """What can be known to be wrong before anything is opened."""
+    """Validate the configurations before anything is opened. Raises `StartError`."""
     if not configs:
-        raise StartError("no configuration: give at least one -c FILE")
+        raise StartError("no configuration: pass at least one -c FILE")
     seen: dict[tuple[str, str], int] = {}
     for number, config in enumerate(configs):
         try:
@@ -146,18 +149,22 @@ def _check(configs: Sequence[BrokerConfig]) -> None:
             before = seen.setdefault((what, value), number) if value else number
             if before != number:
                 raise StartError(
-                    f"{what} = {value} is used by {configs[before].broker_name} and {config.broker_name}:"
-                    " every replica needs its own"
+                    f"{what} = {value} is used by both {configs[before].broker_name} and {config.broker_name}: "
+                    "each replica needs its own"
                 )
         if len({(each.heartbeat_ms, each.election_ms) for each in _replicated(configs)}) > 1:
-            raise StartError("raftHeartbeatMs and raftElectionMs must be equal in all files of one process")
+            raise StartError(
+                "raftHeartbeatMs and raftElectionMs must be the same in all configuration files of a process"
+            )
     secrets: dict[tuple[str, str], str] = {}
     for config in configs:
         for each in filter(None, (config.first_account, config.inner_account, config.monitoring_account)):
             if secrets.setdefault((config.cluster_name, each.user), each.secret) != each.secret:
-                raise StartError(f"the files of this process give the account {each.user} two different secrets")
+                raise StartError(
+                    f"the configuration files of this process set different secrets for account {each.user}"
+                )
     if any(config.peers_proven for config in configs) and len({(c.peers_proven, c.inner_account) for c in configs}) > 1:
         raise StartError(
-            "peerAuthenticationRequired and innerClientAuthenticationCredentials must be equal in all files of one"
-            " process"
+            "peerAuthenticationRequired and innerClientAuthenticationCredentials must be the same in all "
+            "configuration files of a process"
         )

@@ -1,16 +1,16 @@
-"""One replica of one group: store, state, admission, replicator, services, listener, opened in this order.
+"""Startup and shutdown of one replica: store, state, admission, replicator, services and listener, in that order.
 
-`broker.wiring` makes the parts and connects them; this module opens and closes them. The client port is bound first, so
-that a port in use is found before anything is touched and port 0 can be told to others; but connections are served only
-once everything that answers them runs. On the way out it is the other way round: hand leadership over, unregister from
-the name servers, let the connections send what is queued, then stop the services, the replicator and last the store.
+`broker.wiring` constructs and connects the parts; this module opens and closes them. The client port is bound first, so
+a port conflict is detected before the store is opened, and a port chosen by the system can be advertised. Connections
+are served only once everything else is running. Shutdown goes in reverse: transfer leadership, unregister from the name
+servers, drain the connections, then stop the services, the replicator and finally the store.
 
-Beside the client port there may be two more (`Listeners`), served by the same `RemotingServer`:
+The same `RemotingServer` may serve two more ports (`Listeners`):
 
-- `listenPort` + 4: the WebSocket gateway. In use already: a warning, since the broker works without it.
-- `listenPort` - 2: the VIP channel, when asked. RocketMQ keeps a listener apart there, so that sends do not queue up
-  after pulls; here nothing waits for pulls, and the port is for old clients that were told to use it. In use already:
-  no start, since those clients would be lost without a word.
+- `listenPort` + 4 is the WebSocket gateway. If it is in use, the broker logs a warning and runs without it.
+- `listenPort` - 2 is the VIP channel, if enabled. RocketMQ uses a separate listener so that sends do not queue up after
+  pulls. In trimq nothing waits for pulls, so the port exists only for old clients that are configured to use it. If it
+  is in use, startup fails, because those clients would otherwise fail silently.
 """
 
 from __future__ import annotations
@@ -63,18 +63,18 @@ __all__ = ["VIP_OFFSET", "Listeners", "Replica", "client_tls", "open_listeners",
 log = logging.getLogger(__name__)
 
 DRAIN_S = 5.0
-"""Longest wait for handing leadership over on a clean stop."""
+"""The timeout for transferring leadership in a graceful shutdown."""
 VIP_OFFSET = -2
 
 
 class _Front:
-    """What the listener serves: the dispatcher, once everything behind it runs."""
+    """The listener's handler, which delegates to the dispatcher once the replica is running."""
 
     def __init__(self) -> None:
         self.opened = trio.Event()
         self._wired: Wired | None = None
         self.on_frames: Callable[[Connection, Sequence[bytes]], bool]
-        """No connection is served before the front is open."""
+        """Set by `open`. No connection is served before then."""
 
     def screen(self, conn: Connection, head: bytes, size: int) -> bool:
         return self._wired is not None and self._wired.dispatcher.screen(conn, head, size)
@@ -90,7 +90,7 @@ class _Front:
 
 
 class _GatedNetwork:
-    """Accepts connections at once and hands them on only when the gate is open."""
+    """A network that accepts connections immediately, but serves them only once `opened` is set."""
 
     def __init__(self, network: Network, opened: trio.Event) -> None:
         self._network = network
@@ -109,13 +109,13 @@ class _GatedNetwork:
 
 @dataclass(slots=True)
 class Replica:
-    """One replica of one group, running."""
+    """A running replica."""
 
     config: BrokerConfig
     port: int
     """The bound client port."""
     address: str
-    """`ip:port` that clients are told."""
+    """The `ip:port` advertised to clients."""
     replicator: RaftReplicator
     admission: Admission
     state: GroupState
@@ -127,21 +127,21 @@ class Replica:
     metrics_port: int = 0
     """The bound port of the HTTP endpoints; 0 if there is none."""
     aborted: bool = False
-    """Leave at once, without handing over: what a test does instead of kill -9."""
+    """Skip the graceful shutdown. Tests use this in place of kill -9."""
 
     @property
     def ready(self) -> bool:
-        """Whether this replica leads its group and is ready."""
+        """Whether this replica is the leader of its group and is ready."""
         return self.replicator.is_ready
 
     async def wait_ready(self) -> None:
-        """Until the group has a leader that this replica knows; if that is itself, until it is ready."""
+        """Wait until another replica is known to be the leader, or this replica is the ready leader."""
         async for event in self.replicator.subscribe():
             if event.ready or (event.leader.leader_id and event.leader.leader_id != self.replicator.node_id):
                 return
 
     def statistics(self) -> dict[str, object]:
-        """Roles, marks and counters, as a snapshot."""
+        """Return a snapshot of the replica group's status and this replica's counters."""
         return {"status": group_status(self.parts), "counters": self.parts.counters.snapshot()}
 
 
@@ -149,11 +149,12 @@ class Replica:
 async def open_replica(
     config: BrokerConfig, node: RaftNode, env: Env, hosting: Hosting | None = None
 ) -> AsyncIterator[Replica]:
-    """Run one replica for as long as the block runs; everything serves when it is entered.
+    """Run one replica for the duration of the block. It is serving requests when the block is entered.
 
-    `hosting` lets an operator's request open and close groups in this process.
+    `hosting` lets admin requests add and remove replica groups in this process.
 
-    Raises `OSError` (port, disk) and the store's and the replicator's own errors, at any time, as a group.
+    May raise, at any time and in an exception group, `OSError` (port or disk) and errors of the store and the
+    replicator.
     """
     front = _Front()
     async with env.open_fs(config.store_dir) as fs, trio.open_nursery() as listeners:
@@ -163,7 +164,7 @@ async def open_replica(
             address_max=config.connections_per_address,
         )
         if config.tls is not None:
-            config.tls.context()  # files that cannot be used stop the start
+            config.tls.context()  # fail startup if the certificate files are unusable
         tls = config.client_port_tls
         grpc = GrpcClients(isolate_namespaces=config.isolate_namespaces)
         server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc, screen=front.screen)
@@ -215,7 +216,7 @@ async def open_replica(
 
 
 def client_tls(config: BrokerConfig) -> ssl.SSLContext | None:
-    """TLS for the broker's own connections, with its certificate for servers that require one."""
+    """Return the TLS context for outgoing connections, with the broker's certificate for servers that require one."""
     context = client_context(config.tls_trusted) if config.tls_trusted else None
     if context is not None and config.tls_certificate:
         context.load_cert_chain(config.tls_certificate, config.tls_key, config.tls_password)
@@ -223,15 +224,15 @@ def client_tls(config: BrokerConfig) -> ssl.SSLContext | None:
 
 
 def _look_up(config: BrokerConfig, env: Env) -> Callable[[], Awaitable[tuple[str, ...]]] | None:
-    """How to find the name servers when they are not configured."""
+    """Return a function that fetches the name server addresses, or None if they are not to be fetched."""
     page = config.address_page
     return partial(fetch_addresses, env.network, page) if page else None
 
 
 async def _ha_port(config: BrokerConfig, port: int, network: Network) -> int:
-    """Where a master or slave is reached by its like: `haListenPort`, else the client port + 1.
+    """Return the master-slave replication port: `haListenPort`, or else the client port + 1.
 
-    Beside a client port that the system chose (listenPort = 0) that one may be in use: then it chooses this one too.
+    If the system chose the client port (listenPort = 0), the next port may be in use, so it chooses this one too.
     """
     if config.ha_listen_port or config.listen_port or not config.master_slave:
         return config.ha_listen_port or port + 1
@@ -246,7 +247,7 @@ async def _refuse(stream: Stream) -> None:
 
 
 def _address(config: BrokerConfig, port: int) -> str:
-    """What clients are told: the configured address, else the one bound, else loopback."""
+    """Return the address to advertise: the configured one, or else the bound one, or else loopback."""
     return config.broker_ip if _names_port(config.broker_ip) else f"{_host(config)}:{port}"
 
 
@@ -258,13 +259,13 @@ def _host(config: BrokerConfig) -> str:
 
 
 def _names_port(advertised: str) -> bool:
-    """`host:port` or `[::1]:port`, and no bare IPv6 address."""
+    """Return whether the address is `host:port` or `[::1]:port`, as opposed to a host or a bare IPv6 address."""
     host, _, port = advertised.rpartition(":")
     return bool(host) and port.isdecimal() and (":" not in host or host.endswith("]"))
 
 
 async def _leave(replica: Replica, registration: Registration, server: RemotingServer) -> None:
-    """Hand over, then leave. Shielded by the caller: each step has its own deadline."""
+    """Transfer leadership, unregister and drain. The caller shields this, so each step has its own deadline."""
     if replica.aborted:
         return
     with trio.move_on_after(DRAIN_S):
@@ -272,35 +273,35 @@ async def _leave(replica: Replica, registration: Registration, server: RemotingS
             replica.admission.leader_term.flush()
             await replica.replicator.drain()
         except ReplicatorError as error:
-            log.info("leadership was not handed over", extra={"reason": str(error)})
+            log.info("leadership was not transferred", extra={"reason": str(error)})
     await registration.unregister()
     await server.drain()
 
 
 class Listeners:
-    """Which of them are open."""
+    """The state of the listeners other than the client port."""
 
     def __init__(self, web_socket_port: int, gateway: Gateway) -> None:
         self.web_socket_port = web_socket_port
-        """0: none."""
+        """0 if the gateway is not listening."""
         self._gateway = gateway
 
     def statistics(self) -> GatewayStatistics:
         return self._gateway.statistics()
 
     def metrics(self) -> list[Family]:
-        """For the metrics page."""
+        """Return the gateway's metrics."""
         statistics = self._gateway.statistics()
         return [
-            gauge("trimq_websocket_connections", "WebSocket connections now.", statistics.connections),
-            gauge("trimq_websocket_refused", "Refused WebSocket handshakes.", statistics.refused),
+            gauge("trimq_websocket_connections", "Open WebSocket connections.", statistics.connections),
+            gauge("trimq_websocket_refused", "Rejected WebSocket handshakes.", statistics.refused),
         ]
 
 
 async def open_listeners(
     listeners: trio.Nursery, network: Network, server: RemotingServer, config: BrokerConfig, port: int
 ) -> Listeners:
-    """Start the listeners beside the client `port` in `listeners`. Raises `OSError` when the VIP port is in use."""
+    """Start the WebSocket and VIP listeners next to the client `port`. Raises `OSError` if the VIP port is in use."""
     gateway = Gateway(
         server.handle,
         allowed_origins=config.web_socket_origins,
@@ -315,7 +316,7 @@ async def open_listeners(
             )
         except OSError as error:
             log.warning(
-                "no WebSocket gateway: its port cannot be bound (webSocketEnable=false does without)",
+                "cannot bind the WebSocket gateway's port, continuing without it (webSocketEnable=false disables it)",
                 extra={"port": port + PORT_OFFSET, "error": error.strerror or str(error)},
             )
     if config.vip_channel:
@@ -323,10 +324,12 @@ async def open_listeners(
         try:
             await listeners.start(partial(network.serve, server.handle, config.bind_address, vip_port))
         except OSError as error:
-            raise OSError(0, f"vipChannelEnable needs port {vip_port} (listenPort - 2): {error.strerror}") from error
+            raise OSError(
+                0, f"cannot bind port {vip_port} (listenPort - 2) for vipChannelEnable: {error.strerror}"
+            ) from error
     else:
         log.info(
-            "no VIP channel, which Java clients up to 4.4 send to: vipChannelEnable=true opens it",
+            "the VIP channel is disabled; set vipChannelEnable=true for Java clients up to 4.4, which send to it",
             extra={"port": port + VIP_OFFSET},
         )
     return Listeners(web_socket_port, gateway)

@@ -1,7 +1,7 @@
-"""Keeps each replica of a process open, and holds the list of those that run.
+"""Supervision of the replicas of a process.
 
-A replica that cannot start stops the whole start with one clear sentence. A replica that fails later is closed and
-reopened after a back-off; the other groups of the process are not affected.
+If a replica cannot start, the whole process fails to start, with a one-line reason. A replica that fails later is
+closed and reopened after a backoff, without affecting the process's other replica groups.
 """
 
 from __future__ import annotations
@@ -29,49 +29,49 @@ log = logging.getLogger(__name__)
 
 REOPEN_FIRST_S = 1.0
 REOPEN_MAX_S = 30.0
-"""Pause before a replica that failed is opened again; it doubles each time ..."""
+"""The bounds of the backoff before a failed replica is reopened. It doubles with each failure."""
 CALM_S = 10.0
-"""... unless the replica had run for so long: longer than one whose disk fails at once stays open."""
+"""The uptime after which the backoff is reset. A replica whose disk fails immediately does not stay open this long."""
 
 
 class StartError(Exception):
-    """The broker cannot start; the text says why and what to do."""
+    """The broker cannot start. The message gives the reason and the remedy."""
 
 
 class Broker:
-    """The running process."""
+    """A running broker process."""
 
     def __init__(self, count: int) -> None:
         self.stop = trio.Event()
         self.stops: dict[str, trio.Event] = {}
-        """By store: ends one replica."""
+        """An event that stops each replica, by store directory."""
         self.scopes: list[trio.CancelScope] = []
         self._replicas: list[Replica | None] = [None] * count
         self._failures = [""] * count
 
     @property
     def replicas(self) -> tuple[Replica, ...]:
-        """The replicas that run now, in the order of their configurations."""
+        """The running replicas, in configuration order."""
         return tuple(replica for replica in self._replicas if replica is not None)
 
     @property
     def failures(self) -> tuple[str, ...]:
-        """Why replicas that do not run failed last."""
+        """The last error of each replica that is not running."""
         return tuple(failure for failure in self._failures if failure)
 
     def add(self) -> int:
-        """Room for one more replica; returns its number."""
+        """Add a slot for another replica and return its index."""
         self._replicas.append(None)
         self._failures.append("")
         return len(self._replicas) - 1
 
     async def wait_ready(self) -> None:
-        """Until every group has a leader known here; a leader among these replicas is ready."""
+        """Wait until every replica knows its leader, and every leader in this process is ready."""
         for replica in self.replicas:
             await replica.wait_ready()
 
     def abort(self) -> None:
-        """End all replicas at once, without handing over or flushing: what a test does instead of kill -9."""
+        """Stop all replicas at once, without leadership transfer or flush. Tests use this in place of kill -9."""
         for replica in self.replicas:
             replica.aborted = True
         for scope in self.scopes:
@@ -87,7 +87,7 @@ class Broker:
 
 
 class Supervisor:
-    """Keeps one replica open."""
+    """Runs one replica, and reopens it after a failure."""
 
     def __init__(
         self,
@@ -106,12 +106,12 @@ class Supervisor:
         self._env = env
         self._stop = broker.stops.setdefault(config.store_dir, broker.stop if broker.stop.is_set() else trio.Event())
         self.settled = trio.Event()
-        """The replica runs, or `failure` says why it cannot."""
+        """Set once the replica is running, or has failed to start (see `failure`)."""
         self.failure: StartError | None = None
 
     async def run(self) -> None:
-        """Open the replica, and again when it failed, until the broker stops."""
-        # Shielded, so that whoever cancels the broker gets the graceful stop: the event ends it from within.
+        """Run the replica until the broker stops, reopening it after failures."""
+        # Shielded, so that cancelling the broker still shuts down gracefully, through the stop event.
         with trio.CancelScope(shield=True) as scope:
             self._broker.scopes.append(scope)
             await self._keep_open()
@@ -131,13 +131,13 @@ class Supervisor:
                     self._broker.left(self._number, "")
                 return
             except Exception as error:
-                # The failure domain of one group ends here, whatever broke in it.
+                # Contain any failure to this replica group.
                 failure = first_cause(error)
             self._broker.left(self._number, str(failure))
             if not isinstance(failure, OSError | StoreError | GroupFailed | NewerVersion | ConfigError):
-                log.error("a replica failed by our own mistake", exc_info=failure)
+                log.error("replica failed with an internal error", exc_info=failure)
             if isinstance(failure, ReopenPlanned):
-                log.info("group is opened anew", extra={"broker": self._config.broker_name, "reason": str(failure)})
+                log.info("reopening replica", extra={"broker": self._config.broker_name, "reason": str(failure)})
                 continue
             if not self.settled.is_set():
                 self.failure = StartError(explain(failure, self._config))
@@ -145,13 +145,15 @@ class Supervisor:
                 self.settled.set()
                 return
             if isinstance(failure, NewerVersion | StoreRefused):
-                log.error("group stopped for good", extra={"broker": self._config.broker_name, "error": str(failure)})
+                log.error(
+                    "replica stopped permanently", extra={"broker": self._config.broker_name, "error": str(failure)}
+                )
                 await self._stop.wait()
                 return
             if trio.current_time() - opened > CALM_S:
                 pause = REOPEN_FIRST_S
             log.error(
-                "group failed, it is opened again after a pause",
+                "replica failed, reopening after a backoff",
                 extra={"broker": self._config.broker_name, "error": str(failure), "pause_s": pause},
                 exc_info=failure,
             )
@@ -161,10 +163,10 @@ class Supervisor:
 
 
 def explain(error: BaseException, config: BrokerConfig) -> str:
-    """One sentence for the operator: what is wrong with this replica, and what to do."""
+    """Return a one-line message for the operator that describes the error and the remedy."""
     name = config.broker_name
     if isinstance(error, StoreRefused | NewerVersion):
-        return f"{name}: the store in {config.store_dir} cannot be used: {error}"
+        return f"{name}: cannot use the store in {config.store_dir}: {error}"
     if isinstance(error, BlockingIOError):
         return f"{name}: {error.strerror}: stop that process, or choose another storePathRootDir"
     if isinstance(error, OSError):
@@ -176,14 +178,17 @@ def explain(error: BaseException, config: BrokerConfig) -> str:
 
 def _os_error(error: OSError, config: BrokerConfig) -> str:
     if error.errno == errno.EADDRINUSE:
-        peer = f", or dLegerPeers' own port {config.own_peer.port}" if config.own_peer is not None else ""
+        peer = f" or {config.own_peer.port} (dLegerPeers)" if config.own_peer is not None else ""
         if config.master_slave and (config.ha_listen_port or config.listen_port):
-            peer = f", or {config.ha_listen_port or config.listen_port + 1} (haListenPort)"
-        return f"port {config.listen_port} (listenPort){peer} is in use: stop what listens there, or choose another"
+            peer = f" or {config.ha_listen_port or config.listen_port + 1} (haListenPort)"
+        return (
+            f"port {config.listen_port} (listenPort){peer} is in use: stop the process that uses it, or choose "
+            "another port"
+        )
     if error.errno in (errno.EADDRNOTAVAIL, errno.EACCES) and error.filename is None:
         return f"cannot listen on {config.bind_address}:{config.listen_port}: {error.strerror}"
-    if error.errno == 0:  # ours, a whole sentence
+    if error.errno == 0:  # raised by trimq, with a complete message
         return str(error.strerror)
     if error.errno == errno.ENOSPC:
-        return f"the disk of {config.store_dir} is full: make room"
+        return f"the disk that holds {config.store_dir} is full: free up space"
     return f"{config.store_dir}: {error.strerror or error}"

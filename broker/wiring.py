@@ -1,7 +1,7 @@
-"""Constructs the features of a replica. `broker.replica` opens and closes them.
+"""Construction of a replica's features. `broker.replica` opens and closes them.
 
-A feature gets the replica's parts (`ReplicaContext`) and the features that it uses. It declares its own routes, tasks
-and hooks (`broker.hooks`), so this module only constructs, and then connects whatever was declared.
+A feature receives the replica's parts (`ReplicaContext`) and the features that it uses. It declares its own routes,
+tasks and hooks (`broker.hooks`), so this module only constructs the features and connects what they declare.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ if TYPE_CHECKING:
 __all__ = ["Service", "Wired", "Wiring"]
 
 Service = Callable[..., Awaitable[None]]
-"""Runs until cancelled; reports by `task_status` when it works."""
+"""A task that runs until cancelled, and calls `task_status.started` when it is ready."""
 C = TypeVar("C", bound=hooks.Component)
 
 
@@ -119,10 +119,10 @@ class Wired:
     parts: Parts
     services: Sequence[Service]
     before_serving: Sequence[Callable[[], Awaitable[None]]]
-    on_close: Sequence[Callable[[Any], None]]  # Any: a connection of either protocol
+    on_close: Sequence[Callable[[Any], None]]  # Any: a remoting or gRPC connection
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Start the background tasks in order; return when requests may be served."""
+        """Start the background tasks in order, and return when requests may be served."""
         for service in self.services:
             await nursery.start(service)
         for wait in self.before_serving:
@@ -143,9 +143,9 @@ class Wiring:
     registration: Registration
     address: str
     client: RemotingClient
-    """For requests to other brokers."""
+    """The client for requests to other brokers."""
     hosting: Hosting | None = None
-    """Opens another replica group in this process on command; None if the process cannot."""
+    """Adds replica groups to this process at run time. None if the process does not support that."""
     _components: list[hooks.Component] = field(default_factory=list)
 
     def _add(self, component: C) -> C:
@@ -404,7 +404,7 @@ class Wiring:
     def _routes(
         self, replica: ReplicaContext, producing: _Producing, consuming: _Consuming, plain: PlainSends
     ) -> dict[int, RequestRoute]:
-        """The declared routes, with the batch paths for sends, acknowledgements and the ends of transactions."""
+        """Return the declared routes, plus the batch paths for sends, acknowledgements and transaction ends."""
         routes = make_routes(self._components, replica.pools, replica.access, self.config.admin_allow)
         routes[RequestCode.SEND_MESSAGE_V2] = replace(routes[RequestCode.SEND_MESSAGE_V2], take=plain.take)
         routes[RequestCode.ACK_MESSAGE] = replace(routes[RequestCode.ACK_MESSAGE], take=consuming.acks.take)
@@ -463,6 +463,6 @@ class _Consuming:
     requests: ConsumerProcessor
     holds: HoldTable
     pulls: PullProcessor
-    pop_waits: Sequence[HeldRequests[Any]]  # Any: of ordinary and of lite pops
+    pop_waits: Sequence[HeldRequests[Any]]  # Any: ordinary and lite pops
     acks: AckProcessor
     send_back: SendBackProcessor

@@ -1,7 +1,7 @@
-"""Decides whether an account may act on one topic, consumer group or cluster.
+"""Authorization of one action on a topic, consumer group or cluster.
 
-Most names are decided by the account's policies alone. This module adds the rules for the names that the broker
-creates itself. Requests and `trimq account test` both go through `Decider.decide`.
+For most names, the account's policies alone decide. This module adds the rules for the names that the broker creates
+itself. Requests and `trimq account test` both go through `Decider.decide`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from trimq.message.names import (
 __all__ = ["Decider", "Decision"]
 
 READERS: Final = "TRIMQ_PULL"
-"""The consumer group of clients that read without one. They need only the right on the topic."""
+"""The consumer group used by clients that read without one. They need only the right on the topic."""
 REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
-"""With a group's name, the consumer group whose offsets record which of its dead letters were redriven."""
+"""The offsets of the consumer group `REDRIVE_PREFIX + name` record which dead letters of `name` were redriven."""
 _QUARANTINE: Final = frozenset({QUARANTINE_GROUP, REDRIVE_PREFIX + QUARANTINE_GROUP})
 
 
@@ -37,11 +37,11 @@ class Decision(NamedTuple):
     allowed: bool
     reason: str
     conflict: bool = False
-    """It is denied because the name leads to another group's retry topic."""
+    """Whether access was denied because the name maps to another consumer group's retry topic."""
 
 
 class Decider:
-    """The rules of one cluster."""
+    """The authorization rules of one cluster."""
 
     def __init__(self, cluster: str, trace_topic: str, tables: Tables | None) -> None:
         self._tables = tables
@@ -51,26 +51,26 @@ class Decider:
     def decide(
         self, account: Account, kind: str, name: str, actions: Sequence[str], address: str, group: str = ""
     ) -> Decision:
-        """Whether one of `actions` is allowed from `address`. `group` is the consumer group of the request, if any."""
+        """Decide whether any of `actions` is allowed from `address`. `group` is the request's consumer group, if any."""
         if account.disabled:
-            return Decision(False, "it is disabled")
+            return Decision(False, "the account is disabled")
         if account.admin:
-            return Decision(True, "it is an admin")
+            return Decision(True, "the account is an admin")
         if actions == SEE and account.may(CLUSTER, self._cluster, (GET,), address):
-            return Decision(True, "it may see the state of the cluster")
+            return Decision(True, "the account may read the cluster's state")
         if name in _QUARANTINE or owned_by(name) == QUARANTINE_GROUP:
-            return Decision(False, "the quarantine holds messages of all topics, and is for admins")
+            return Decision(False, "only admins may access the quarantine, which holds messages of all topics")
         decision = _of(None)
         for action in actions:
             if action in MANAGE and self._belongs_to_system(kind, name):
-                decision = Decision(False, "only an admin may change what belongs to the system")
+                decision = Decision(False, "only admins may change system resources")
             elif kind == TOPIC:
                 decision = self._topic(account, name, action, address, group)
             elif kind == GROUP and action == SUB and (actions == (SUB,) or name.startswith(REDRIVE_PREFIX)):
                 decision = self._use_group(account, name, address)
             elif kind == GROUP and action in MANAGE:
                 decision = _of(account.deciding(GROUP, name, action, address))
-                if decision.allowed:  # a group is created and deleted with the retry topic of its name
+                if decision.allowed:  # a group's retry topic is created and deleted with it
                     decision = self._retries(account, retry_topic(name), action, address, "")
             else:
                 decision = _of(account.deciding(kind, self._cluster if kind == CLUSTER else name, action, address))
@@ -84,11 +84,11 @@ class Decider:
         return kind != GROUP or name == READERS or is_system_group(name)
 
     def _mixes_topics(self, topic: str) -> bool:
-        """Whether reading it shows messages of any topic. `*` stands for a request that names no topic."""
+        """Return whether the topic can contain messages of any other topic. `*` means that no topic is named."""
         return topic == "*" or is_reserved(topic) or topic in self._open_topics
 
     def is_stable(self, kind: str, name: str, group: str = "") -> bool:
-        """Whether decisions on this name hold until accounts or consumer groups change."""
+        """Return whether decisions on this name stay valid until accounts or consumer groups change."""
         if self._tables is None or not (kind == GROUP or is_retry(name)):
             return True
         if kind == GROUP:
@@ -106,7 +106,7 @@ class Decider:
         if policy is None and group.startswith(REDRIVE_PREFIX):
             return _of(account.deciding(GROUP, group.removeprefix(REDRIVE_PREFIX), SUB, address))
         decision = _of(policy)
-        # Its first use creates a group, which then owns the retry topic of its name.
+        # A consumer group is created on first use, and then owns the retry topic named after it.
         return self._retries(account, retry_topic(group), SUB, address, "") if decision.allowed else decision
 
     def _topic(self, account: Account, topic: str, action: str, address: str, group: str) -> Decision:
@@ -124,7 +124,11 @@ class Decider:
         return _of(policy)
 
     def _retries(self, account: Account, name: str, action: str, address: str, group: str) -> Decision:
-        """A retry topic needs the rights of all who use it. An unused one needs those of the requester."""
+        """Authorize access to a retry topic.
+
+        The account needs the rights on every owner of the topic or, if it has none yet, on the owner that the request
+        implies.
+        """
         owners, decision = self._owners(name), _of(None)
         for owner in owners or [retry_topics.named_owner(name, group)]:
             if not (owner.topic and owner.group == READERS):
@@ -142,14 +146,18 @@ def _names_exactly(policy: Policy | None, topic: str) -> bool:
 
 
 def _read_all(account: Account, address: str) -> Decision:
-    """Allowed if a policy covers all topics, and no other makes an exception."""
+    """Allow access only if a policy covers all topics and no other policy makes an exception."""
     exceptions = [each.resource.partition(":")[2] for each in account.policies if each.resource.startswith(TOPIC)]
     exceptions += [
         f"{each.resource.partition(':')[2]}%" for each in account.policies if each.resource.startswith(NAMESPACE)
     ]
     decisions = [_of(account.deciding(TOPIC, name, SUB, address)) for name in ("*", *exceptions)]
     denial = next((each for each in decisions if not each.allowed), None)
-    return decisions[0] if denial is None else Decision(False, f"it holds messages of all topics, and {denial.reason}")
+    return (
+        decisions[0]
+        if denial is None
+        else Decision(False, f"the topic holds messages of all topics, and {denial.reason}")
+    )
 
 
 def _of(policy: Policy | None) -> Decision:

@@ -1,4 +1,4 @@
-"""Who sent a request, where it is compiled (`fast_login.pyx`)."""
+"""Type stubs for `fast_login.pyx`, the compiled check of request signatures."""
 
 class Key:
     def __init__(self, secret: str, *, direct: bool = True) -> None: ...

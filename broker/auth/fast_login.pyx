@@ -1,12 +1,12 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""What a request says of who sent it, read without an object per field, and whether that is true.
+"""Compiled verification of request signatures, without creating a Python object per header field.
 
-Only for JSON headers as clients write them: compact, every field once, with texts, whole numbers and booleans. Anything
-else is left to `broker.server.access`, which reads all headers and alone refuses. Every length is checked before it is
-followed.
+This module handles only *plain* JSON headers, as clients write them: compact, with no duplicate fields, and with only
+strings, integers and booleans as values. Any other header falls back to `broker.server.access`, which parses every
+header and is the only place that rejects a request. Every length is bounds-checked before use.
 
-The HMAC is OpenSSL's, by its public functions in the library that Python's `hashlib` uses: through `hashlib` itself a
-check takes twice as long, most of it for objects. Where Python has OpenSSL built in, it goes through `hmac`.
+The HMAC calls OpenSSL's public functions directly, in the library that `hashlib` uses. Through `hashlib` a check takes
+twice as long, mostly to create objects. If OpenSSL is built into the interpreter, the `hmac` module is used instead.
 """
 
 import ctypes
@@ -37,7 +37,7 @@ cdef struct Signed:
     Py_ssize_t count
     Field[FIELDS] fields
 
-cdef tuple _names = (b"AccessKey", b"topic", b"b", b"consumerGroup", b"group")  # pointed to
+cdef tuple _names = (b"AccessKey", b"topic", b"b", b"consumerGroup", b"group")  # `_naming` points into these
 cdef Value[NAMING] _naming
 cdef Py_ssize_t _each
 for _each in range(NAMING):
@@ -46,11 +46,11 @@ for _each in range(NAMING):
 
 
 cdef uint8_t[0x10000 + 2 * NAMING] _written
-"""What is made of a header, which is shorter, before it becomes an object or a hash."""
+"""Scratch buffer for data extracted from a header. The data is never longer than the header."""
 
 
 cdef const uint8_t* _fields(const uint8_t* at, const uint8_t* end, Field* fields, Py_ssize_t* count) noexcept nogil:
-    """The ext fields from their opening brace on, sorted by name; returns what follows them."""
+    """Parse the ext fields at their opening brace, sorted by name. Return the position after them, or NULL."""
     cdef Field field
     cdef Py_ssize_t place, shorter
     cdef int order
@@ -70,7 +70,7 @@ cdef const uint8_t* _fields(const uint8_t* at, const uint8_t* end, Field* fields
             order = memcmp(field.name.at, fields[place - 1].name.at, shorter)
             if order == 0:
                 if field.name.size == fields[place - 1].name.size:
-                    return NULL  # twice
+                    return NULL  # duplicate field
                 order = -1 if field.name.size < fields[place - 1].name.size else 1
             if order > 0:
                 break
@@ -85,7 +85,7 @@ cdef const uint8_t* _fields(const uint8_t* at, const uint8_t* end, Field* fields
 
 
 cdef bint _read(bytes frame, Signed* found) noexcept:
-    """Whether the request is plain, and signed."""
+    """Parse the frame into `found`. Return whether it is a plain request with a signature."""
     cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(frame)
     cdef Py_ssize_t size = PyBytes_GET_SIZE(frame), header, each
     cdef const uint8_t* at
@@ -116,7 +116,7 @@ cdef bint _read(bytes frame, Signed* found) noexcept:
                 found.code = value
             elif equals(&name, b"flag", 4):
                 if seen & 4 or at == NULL or value.size != 1 or (value.at[0] != 48 and value.at[0] != 50):
-                    return False  # a response, or nothing known
+                    return False  # a response, or an unknown flag
                 seen |= 4
         if at == NULL or at == end:
             return False
@@ -136,7 +136,7 @@ cdef bint _read(bytes frame, Signed* found) noexcept:
 
 
 cdef Py_ssize_t _values(const Signed* found, uint8_t* to) noexcept nogil:
-    """Write the signed values, no longer than the header; returns their length, -1 when they are not plain."""
+    """Write the signed values, which are no longer than the header. Return their length, or -1 if not plain."""
     cdef uint8_t* begin = to
     cdef const Value* value
     cdef Py_ssize_t each
@@ -150,14 +150,14 @@ cdef Py_ssize_t _values(const Signed* found, uint8_t* to) noexcept nogil:
 
 
 cdef bytes _requested(const Signed* found):
-    """The code and the names that rights depend on."""
+    """Return a cache key made of the request code and the names that authorization depends on."""
     cdef uint8_t* to = _written
     cdef const Field* field
     cdef Py_ssize_t word, each
     memcpy(to, found.code.at, found.code.size)
     to += found.code.size
     for word in range(NAMING):
-        to[0] = 0  # in no text
+        to[0] = 0  # a separator that cannot occur in a JSON string
         to += 1
         for each in range(found.count):
             field = &found.fields[each]
@@ -170,9 +170,9 @@ cdef bytes _requested(const Signed* found):
 
 
 def read_signed(bytes frame not None):
-    """(code and names that rights depend on, signature, signed bytes) of a request, None when it is not plain.
+    """Return (cache key, signature, signed bytes) for a request, or None if it is not plain and signed.
 
-    Equal first parts ask for the same rights.
+    Requests with equal cache keys need the same rights.
     """
     cdef Signed found
     cdef Py_ssize_t size
@@ -198,7 +198,7 @@ cdef enum:
     DIGEST = 20
 
 cdef void* _work = NULL
-"""The context of the hash that is being made; NULL: OpenSSL's functions are not to be had."""
+"""The context of the hash being computed, or NULL if OpenSSL's functions are unavailable."""
 cdef list _found = []
 try:
     import _hashlib
@@ -221,14 +221,14 @@ if _found[0]:
 
 
 cdef class Key:
-    """A secret, ready to check signatures: the two halves of its HMAC-SHA1, begun."""
+    """A secret prepared for verifying signatures, with the inner and outer HMAC-SHA1 states precomputed."""
 
     cdef bytes _text
     cdef void* _inner
     cdef void* _outer
 
     def __init__(self, str secret not None, *, bint direct=True):
-        """Not `direct`: by Python's `hmac`."""
+        """If `direct` is false, use Python's `hmac` instead of calling OpenSSL."""
         self._text = secret.encode()
         if direct and _work != NULL:
             self._inner, self._outer = self._half(0x36), self._half(0x5C)
@@ -250,7 +250,7 @@ cdef class Key:
         return context
 
     cdef bytes _digest(self, Py_ssize_t size, const Value* body):
-        """The HMAC of so much of `_written`, and the body."""
+        """Return the HMAC of the first `size` bytes of `_written` followed by the body."""
         cdef uint8_t[DIGEST] digest
         if self._outer == NULL:
             return hmac.digest(self._text, _written[:size] + body.at[: body.size], "sha1")
@@ -268,7 +268,10 @@ cdef class Key:
 
 
 def is_known(dict known not None, bytes frame not None):
-    """Whether the request is plain, and signed with the `Key` that is `known` for what it asks (see `read_signed`)."""
+    """Return whether the request is plain and signed with the `Key` that `known` has for its cache key.
+
+    See `read_signed` for the cache key.
+    """
     cdef Signed found
     cdef Key key
     cdef Py_ssize_t size

@@ -1,4 +1,4 @@
-"""RocketMQ's ACL 1.0: its file `plain_acl.yml`, and its words for rights, as accounts and policies of ours."""
+"""Conversion of RocketMQ's ACL 1.0 (`plain_acl.yml` and its permission names) to trimq accounts and policies."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ __all__ = ["Imported", "plain_files", "read_plain_acl", "read_plain_files", "upd
 
 
 def updated_policies(old: Sequence[Policy], fields: Mapping[str, str]) -> tuple[Policy, ...]:
-    """Apply the fields of an ACL 1.0 account, with lists joined by commas. Raises `ValueError`.
+    """Return `old` updated with the fields of an ACL 1.0 account, whose lists are comma-separated.
 
-    As in RocketMQ, a given list or default replaces the old one, and a field that is left out changes nothing.
+    As in RocketMQ, a given list or default replaces the old one, and an omitted field changes nothing. Raises
+    `ValueError` for an invalid field.
     """
     policies = tuple(old)
     listed: dict[str, frozenset[str]] = {}
@@ -35,7 +36,7 @@ def updated_policies(old: Sequence[Policy], fields: Mapping[str, str]) -> tuple[
 
 
 def _policies(resource: str, allowed: frozenset[str], *, fallback: bool = False) -> list[Policy]:
-    """Allow these actions and deny the rest, so that no default or wider rule adds to them."""
+    """Return policies that allow these actions and deny the rest, so that no default or broader rule adds to them."""
     if not allowed:
         return [Policy(resource, (ALL,), allow=False, fallback=fallback).check()]
     return [
@@ -47,15 +48,19 @@ def _policies(resource: str, allowed: frozenset[str], *, fallback: bool = False)
 
 @dataclass
 class Imported:
-    """What files say in our terms."""
+    """The accounts read from ACL files."""
 
     accounts: list[Account] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
-    """What is left out, and why."""
+    """One note for each skipped item, with the reason."""
 
 
 def plain_files(path: Path) -> list[Path]:
-    """The file; of a folder, those that RocketMQ reads in its `conf`: plain_acl.yml and all below acl."""
+    """Return the ACL files at `path`.
+
+    For a directory, these are the files that RocketMQ reads in its `conf`: `plain_acl.yml` and all YAML files under
+    `acl`.
+    """
     if not path.is_dir():
         return [path]
     below = sorted(each for each in (path / "acl").rglob("*") if each.suffix in (".yml", ".yaml"))
@@ -63,9 +68,9 @@ def plain_files(path: Path) -> list[Path]:
 
 
 def read_plain_files(path: Path, now_ms: int = 0) -> Imported:
-    """The accounts of all these files; one that stands in several counts where it is read first.
+    """Read the accounts of all ACL files at `path`. If several files define an account, the first one wins.
 
-    Raises `OSError`, and `ValueError` with the file and line that are wrong.
+    Raises `OSError`, or `ValueError` with the file and line of the error.
     """
     found = Imported()
     for file in plain_files(path):
@@ -75,13 +80,15 @@ def read_plain_files(path: Path, now_ms: int = 0) -> Imported:
             raise ValueError(f"{file}: {problem}") from None
         known = {account.name for account in found.accounts}
         found.accounts += [account for account in each.accounts if account.name not in known]
-        each.notices += [f"{it.name} is left out: an earlier file has it" for it in each.accounts if it.name in known]
+        each.notices += [
+            f"{it.name} is skipped: an earlier file defines it" for it in each.accounts if it.name in known
+        ]
         found.notices += [f"{file}: {notice}" for notice in each.notices]
     return found
 
 
 def read_plain_acl(text: str | bytes, now_ms: int = 0) -> Imported:
-    """The accounts of a plain_acl.yml. Raises `ValueError` with the line that is wrong."""
+    """Parse the accounts of a `plain_acl.yml`. Raises `ValueError` with the line of the error."""
     entries, notices = read_accounts(text)
     accounts = [
         Account(

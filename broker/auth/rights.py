@@ -1,8 +1,8 @@
-"""The rights that requests ask for. Which request asks for which stands with its route (`broker.server.routes`).
+"""The rights that requests require. Each route declares its own (`broker.server.routes`).
 
-A right is a sequence of needs that must all be met; an empty one asks only for a login. A route that names none is for
-admins: a new request is closed until somebody has thought about it. Where a request names what it touches only by a
-position in the log, the route has what can be known before, and the handler asks for the rest (`Access.require`).
+A right is a sequence of needs, all of which must be met. An empty right requires only authentication. A route that
+declares no right is admin-only, so a new request is denied by default. If a request identifies its target only by a log
+position, the route checks what is known up front and the handler checks the rest (`Access.require`).
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from trimq.wire.headers.admin import ConsumeStatsHeader
 
 
 class Need(NamedTuple):
-    """One of `actions` on every resource of a kind that the request names."""
+    """A requirement for one of `actions` on every resource of one kind that the request names."""
 
     kind: str
     actions: Sequence[str]
     names: Sequence[str] | Callable[[Command], Iterable[str]]
-    """Ext fields with the names, of which each that is there counts; or what finds them in the body."""
+    """The ext fields that hold the names (all that are present are checked), or a function that extracts the names."""
     optional: bool = False
-    """A request that names none means none; otherwise it means all there are."""
+    """Whether the need is met if the request names no resource. If false, such a request means all resources."""
     by_fields: Callable[[Command], bool] = lambda command: False
-    """Where `names` is a function: whether its result follows from the request's topic and group fields alone."""
+    """If `names` is a function, returns whether its result depends only on the request's topic and group fields."""
 
 
 Right = tuple[Need, ...]
 
 OPEN: Final[Right] = (Need("", (), ()),)
-"""Served to everybody. It must say nothing of the cluster."""
+"""Needs no authentication. The response must reveal nothing about the cluster."""
 LOGIN: Final[Right] = ()
 ADMIN: Final[Right] = (Need(CLUSTER, (), ()),)
-"""No policy gives this right."""
+"""Only admins have this right; no policy can grant it."""
 INSPECT: Final[Right] = (Need(CLUSTER, (GET,), ()),)
-"""State and figures of the whole cluster: for monitoring."""
+"""Read access to the state and statistics of the whole cluster, for monitoring."""
 
 
 _READ: Final = Need(TOPIC, (SUB,), ("topic",))
@@ -64,11 +64,14 @@ def _is_ordinary_send(command: Command) -> bool:
 
 
 def _claimed_origins(command: Command) -> Iterable[str]:
-    """The topics from which messages for a retry or dead-letter topic claim to come. A redrive stores them there."""
+    """Return the origin topics claimed by messages sent to a retry or dead-letter topic.
+
+    A redrive would store the messages in those topics.
+    """
     if _is_ordinary_send(command):
         return ()
     texts = [command.ext.get(field, "").encode(errors="replace") for field in ("properties", "i")]
-    with suppress(RecordError):  # it is no batch
+    with suppress(RecordError):  # not a batch
         texts += [each.properties for each in iter_batch(command.body)] if b"RETRY_TOPIC" in command.body else ()
     return {topic.decode(errors="replace") for text in texts for topic in _ORIGIN.findall(text)}
 
@@ -77,7 +80,7 @@ SEND: Final[Right] = (
     Need(TOPIC, (PUB,), ("topic", "b")),
     Need(TOPIC, (SUB,), _claimed_origins, optional=True, by_fields=_is_ordinary_send),
 )
-"""Both spellings of the header are checked, whichever the handler reads."""
+"""Both the long and the short field name are checked, whichever the handler reads."""
 READ: Final[Right] = (_READ,)
 USE: Final[Right] = (_USE,)
 CONSUME: Final[Right] = (_READ, _USE)
@@ -90,21 +93,21 @@ def _popped_topic(command: Command) -> Iterable[str]:
 
 
 ACK: Final[Right] = (Need(TOPIC, (SUB,), _popped_topic, by_fields=lambda command: True), _USE)
-"""The acknowledgement of a retry names its retry topic, and needs the right on the topic that was popped."""
+"""Acknowledging a retried message names its retry topic, but requires the right on the topic that was popped."""
 
 
 def use_group(field: str) -> Right:
-    """Consuming as the group that this field names."""
+    """Return the right to consume as the consumer group named in `field`."""
     return (Need(GROUP, (SUB,), (field,)),)
 
 
 def see_group(field: str) -> Right:
-    """The state of the group that this field names."""
+    """Return the right to read the state of the consumer group named in `field`."""
     return (Need(GROUP, SEE, (field,)),)
 
 
 def see_progress(field: str) -> Right:
-    """The state of that group in the topic of the request."""
+    """Return the right to read the progress, in the request's topic, of the consumer group named in `field`."""
     return (*see_group(field), *SEE_TOPIC)
 
 
@@ -117,7 +120,7 @@ REDRIVE_MARKS: Final[Right] = (
     Need(TOPIC, (SUB,), _if_marking("topic"), optional=True),
     Need(GROUP, (SUB,), _if_marking("consumerGroup"), optional=True),
 )
-"""Reading them is part of monitoring. Adding some needs the rights to consume."""
+"""Reading redrive marks counts as monitoring. Adding marks requires the rights to consume."""
 
 
 def _listed_topics(command: Command) -> Iterable[str]:
@@ -125,7 +128,7 @@ def _listed_topics(command: Command) -> Iterable[str]:
 
 
 CONSUME_STATS: Final[Right] = (*see_group("consumerGroup"), Need(TOPIC, SEE, _listed_topics, optional=True))
-"""Without a topic, the handler leaves out those that the account may not see."""
+"""If the request names no topic, the handler omits the topics that the account may not see."""
 
 
 def _in_batch(command: Command) -> Iterable[str]:
@@ -209,7 +212,7 @@ CLONE_OFFSETS: Final[Right] = (
 
 
 def is_administrative(right: Right) -> bool:
-    """Whether requests with this right belong in the audit trail."""
+    """Return whether requests with this right are recorded in the audit trail."""
     return right is ADMIN or any(action in MANAGE for need in right for action in need.actions)
 
 
@@ -237,13 +240,14 @@ TO_CLIENTS: Final[Mapping[int, Right]] = {
     Code.GET_CONSUMER_RUNNING_INFO: USE,
     Code.PUSH_REPLY_MESSAGE_TO_CLIENT: LOGIN,
 }
-"""The rights that a client needs to receive a request from the broker. Other codes go to admins only.
+"""The rights that a client needs to receive a request from the broker. Other codes are sent only to admins.
 
-A notice of changed members (40) needs no row: it holds only the name of a group that its receiver is a member of.
+The membership change notification (40) needs no entry, because it contains only the name of a consumer group that the
+receiver belongs to.
 """
 
 ACCOUNT_CODES: Final = frozenset({*range(50, 54), *range(3001, 3011), int(Code.LIST_AUDIT)})
-"""Requests about accounts: they look, or write a line of the trail with the change itself."""
+"""Account requests. They are read-only, or write their own audit record together with the change."""
 
 SET_UP_CODES: Final = ACCOUNT_CODES | {
     Code.GROUP_STATUS,
@@ -253,7 +257,7 @@ SET_UP_CODES: Final = ACCOUNT_CODES | {
     Code.TRUST_LOG,
     Code.MERGE_CATALOG,
 }
-"""The requests that a group serves while it waits for accounts. All but the status are `destructive`."""
+"""The requests that a replica group serves while it waits for accounts. All but the status are `destructive`."""
 
 NAME_SERVER: Final[Mapping[int, Right]] = {
     Code.GET_ROUTEINFO_BY_TOPIC: LOGIN,
@@ -282,5 +286,7 @@ NAME_SERVER: Final[Mapping[int, Right]] = {
     Code.QUERY_DATA_VERSION: ADMIN,
     Code.BROKER_HEARTBEAT: ADMIN,
 }
-"""What name servers serve. They have no table of accounts and check nothing yet, like RocketMQ's; clients sign for them
-all the same."""
+"""The requests that name servers serve.
+
+Like RocketMQ's, name servers have no account table and do not check these rights yet. Clients sign the requests anyway.
+"""

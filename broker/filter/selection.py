@@ -1,17 +1,16 @@
-"""Subscription filters: from a client's expression (TAG or SQL92) to a test that reads can use, with a cache.
+"""Subscription filters: compiles and caches a client's TAG or SQL92 expression.
 
-`parse_filter` makes a set of hashes of a tag expression, which the index is asked for, and of a SQL92 condition a test
-of the property bytes of each record. Both bound what a client can make the broker do: see `broker.filter.sql` for
-expressions, `broker.store.pulls` for one read.
+`parse_filter` turns a tag expression into a set of hashes to match in the index, and a SQL92 condition into a predicate
+on each record's property bytes. The work that a client can cause is bounded: see `broker.filter.sql` for expressions
+and `broker.store.pulls` for a read.
 
-**The cache** (`FilterCache`). Clients repeat their subscription in every pull, so its filter is compiled once and kept.
-What is kept is bounded by the length of all expressions together (compiled, one takes some twenty times its text),
-refusals are kept as well, and the least recently used goes first. Tag expressions are cheap and compiled on the spot; a
-SQL92 condition that is not known yet is worth a turn of its own (`known` says so by None), since a long one takes
-milliseconds.
+**Caching** (`FilterCache`). Clients repeat their subscription in every pull, so compiled filters and errors are kept in
+an LRU cache. Its size is bounded by the total length of the expressions; a compiled filter is about twenty times the
+size of its text. Tag expressions are cheap and are compiled inline. A long SQL92 condition takes milliseconds to
+compile, so on a cache miss `known` returns None and the caller compiles it in a separate step.
 
-**Time to live** is one more test (`Unexpired`), for topics that have ever been sent a message with one. The leader
-notes these in the log, before that message; reads of other topics look at no record.
+**Time to live** is an additional predicate (`Unexpired`), applied only to topics that have ever received a message with
+a TTL. The leader records such a topic in the log ahead of that message, so reads of other topics inspect no records.
 """
 
 from __future__ import annotations
@@ -39,19 +38,19 @@ __all__ = [
 
 
 PARSE_FROM = 4
-"""With so many looks at properties, taking the string apart once is cheaper than searching it each time."""
+"""With at least this many property lookups, parsing the string once is cheaper than searching it each time."""
 
 
 @dataclass(frozen=True, slots=True)
 class SqlFilter:
-    """A compiled SQL92 condition; a test of property bytes."""
+    """A compiled SQL92 condition, callable as a predicate on property bytes."""
 
     expression: str
     condition: Condition
 
     @property
     def codes(self) -> None:
-        """Tag hashes say nothing about a condition."""
+        """Always None, because tag hashes cannot prefilter a condition."""
         return None
 
     @property
@@ -60,37 +59,37 @@ class SqlFilter:
 
     @property
     def cost(self) -> int:
-        """Passes over the property bytes that one test may take."""
+        """The maximum number of passes over the property bytes per evaluation."""
         return 1 + self.condition.lookups
 
     def __call__(self, raw: bytes) -> bool:
-        """Whether a message with these properties is wanted."""
+        """Return whether a message with these properties matches."""
         return self.condition.matches(_lookup(raw, self.condition.lookups))
 
 
 Selection: TypeAlias = "TagFilter | SqlFilter"
-"""`codes` are the tag hashes wanted (None: all), `test` the test of property bytes (None: none)."""
+"""A filter. `codes` holds the matching tag hashes (None for all), and `test` is a predicate on properties, or None."""
 
 
 EXPIRING: Final = "expiring"
-"""The kind of progress (op 11) whose keys are those topics. `%RETRY%` stands for all retry topics."""
+"""The progress kind (op 11) keyed by the topics with expiring messages. `%RETRY%` stands for all retry topics."""
 _EXPIRES: Final = properties.EXPIRES.encode()
 
 
 def expiry_ms(raw: bytes) -> int | None:
-    """When a message with these properties expires. None: never, or what it says is no time in milliseconds."""
+    """Return a message's expiry time in ms, or None if it has none or the value is not a valid timestamp."""
     expires = properties.get(raw, _EXPIRES)
     return int(expires) if expires is not None and expires.isdigit() and 13 <= len(expires) <= 15 else None
 
 
 @dataclass(slots=True)
 class Unexpired:
-    """What a selection wants, without the messages whose time to live is over. For one read."""
+    """A filter that wraps another and also excludes expired messages. An instance serves one read."""
 
     wanted: Selection
     now_ms: Callable[[], int]
     count: Callable[[], None]
-    """Called for each wanted message that has expired."""
+    """Called for each matching message that has expired."""
     codes = None
 
     @property
@@ -125,7 +124,7 @@ def _find(raw: bytes, name: str) -> str | None:
 
 
 def parse_filter(expression: str, expression_type: str = "TAG") -> Selection:
-    """The filter of a subscription. Raises `FilterError` (with line and column where it is SQL92)."""
+    """Compile a subscription's filter. Raises `FilterError`, with line and column for SQL92."""
     if expression_type == "SQL92":
         return SqlFilter(expression, compile_sql(expression))
     return parse_tags(expression, expression_type)
@@ -136,14 +135,14 @@ COUNT_MAX: Final = 4096
 
 
 class FilterCache:
-    """The filters of one replica."""
+    """An LRU cache of one replica's compiled filters."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[str, str], Selection | FilterError] = {}
         self._chars = 0
 
     def known(self, expression: str, kind: str) -> Selection | None:
-        """The filter, or None when compiling it is worth a turn of its own. Raises `FilterError`."""
+        """Return the filter, or None for an uncached SQL92 condition, which needs `compile`. Raises `FilterError`."""
         key = expression, kind
         found = self._found.pop(key, None)
         if found is None:
@@ -154,7 +153,7 @@ class FilterCache:
         return found
 
     def compile(self, expression: str, kind: str) -> Selection:
-        """Compile and keep. Raises `FilterError`."""
+        """Compile a filter and cache the result. Raises `FilterError`."""
         try:
             found: Selection | FilterError = parse_filter(expression, kind)
         except FilterError as error:

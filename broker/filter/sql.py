@@ -1,8 +1,8 @@
 """SQL92 subscriptions: compiles a condition into a closure over the properties of a message.
 
-**Grammar.** It is that of RocketMQ's filter module, with its peculiarities: NOT and signs bind tighter than
-comparisons, IN and the text operators take literals only, `<`, `>` and BETWEEN take numbers and properties, there is no
-arithmetic.
+**Grammar.** The grammar is that of RocketMQ's filter module, including its quirks: NOT and signs bind tighter than
+comparisons; IN and the text operators accept only literals; `<`, `>` and BETWEEN accept numbers and properties; and
+there is no arithmetic.
 
     condition  = and { OR and }
     and        = equality { AND equality }
@@ -13,27 +13,27 @@ arithmetic.
                        | [ NOT ] ( CONTAINS | STARTSWITH | ENDSWITH ) string }
     unary      = [ "+" | "-" | NOT ] unary | literal | property | "(" condition ")"
 
-A condition is *compiled once* into nested closures; AND and OR chains are flat loops, so that neither parsing nor
-evaluating recurses deeper than `DEPTH_MAX` levels of nesting. What an expression may cost is bounded by its length,
-its nesting and the number of properties it looks at; nothing in it is a pattern that could be matched in two ways.
+A condition is compiled once into nested closures. AND and OR chains are flat loops, so neither parsing nor evaluation
+recurses deeper than `DEPTH_MAX` levels. The cost of an expression is bounded by its length, its nesting and its number
+of property lookups. No operator backtracks.
 
-Written by hand: a grammar tool was measured and costs a broker's start more than the rest of its imports together
-(docs/decisions/0003), and these errors say what to write instead.
+The parser is hand-written. A parser generator added more to the broker's startup time than all other imports together
+(docs/decisions/0003), and hand-written errors can suggest a fix.
 
-**Words.** The lexical rules are RocketMQ's too (its `SelectorParser` grammar): keywords in any case, property names of
-letters, digits, `_` and `$` whose case counts, strings in single quotes with `''` for a quote, decimal and floating
-literals, `--` and `/* */` comments. Unlike there, text that is no word is an error with its place, also after a
-complete condition: RocketMQ stops reading there, so `a LIKE 'x'` quietly becomes `a`, which no message matches. Linear
-in the length of the text, whatever the text: no pattern here can be matched in two ways.
+**Tokens.** The lexical rules are also RocketMQ's (its `SelectorParser` grammar): case-insensitive keywords;
+case-sensitive property names of letters, digits, `_` and `$`; single-quoted strings with `''` for a quote; integer and
+floating-point literals; and `--` and `/* */` comments. Unlike in RocketMQ, unexpected text is an error even after a
+complete condition. RocketMQ stops parsing there, so `a LIKE 'x'` silently becomes `a`, which matches no message.
+Tokenizing takes linear time for any input, because no pattern is ambiguous.
 
-**Values** are compared as RocketMQ does it: Java's types, Java's conversions, Java's refusals. A property is always
-text. Compared with a literal it is converted to the literal's type, and text that does not convert makes the *whole*
-condition no match (`NoMatch`), whatever else it says: `a > 3 OR b = 'x'` matches no message whose `a` is `3.5`, since 3
-is an Integer. That is surprising, and it is what a consumer that moves between brokers relies on. `tests/compat` holds
-these rules to the answers of RocketMQ's own module.
+**Values** are compared as in RocketMQ, with Java's types, conversions and conversion errors. A property is always a
+string. When it is compared with a literal, it is converted to the literal's type. If the conversion fails, the *whole*
+condition fails to match (`NoMatch`): `a > 3 OR b = 'x'` matches no message whose `a` is `3.5`, because 3 is an Integer.
+This is surprising, but a consumer that moves between RocketMQ and trimq depends on it. `tests/compat` checks these
+rules against the results of RocketMQ's own module.
 
-Absent properties are null (None) and comparisons with them are null, in the order in which Java looks: a missing left
-side is null, a missing right side is unequal.
+A missing property is null (None), and so is a comparison with it. Equality follows Java's evaluation order: a missing
+left operand gives null, and a missing right operand gives false.
 """
 
 from __future__ import annotations
@@ -71,15 +71,15 @@ __all__ = [
 
 
 class NoMatch(Exception):
-    """The condition cannot be evaluated for this message: it does not match."""
+    """The condition cannot be evaluated for this message, which therefore does not match."""
 
 
 class Long(int):
-    """An integer literal beyond 32 bits: text is compared with it as a 64-bit number."""
+    """An integer literal that exceeds 32 bits. A string compared with it is parsed as a 64-bit number."""
 
 
 Value: TypeAlias = "str | int | float | bool | None"
-"""Text, Integer (`int`), `Long`, Double (`float`), boolean or null."""
+"""A String, Integer (`int`), `Long`, Double (`float`), Boolean or null."""
 
 _DOUBLE: Final = re.compile(
     r"[+-]?(?:NaN|Infinity|(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?[fFdD]?)", re.ASCII
@@ -89,12 +89,13 @@ _HEX_DOUBLE: Final = re.compile(
 )
 _DIGITS_MAX: Final = 19
 _BLANKS: Final = "".join(map(chr, range(33)))
-"""What Java trims: everything up to the space."""
+"""The characters that Java trims: all up to and including the space."""
 
 
 def _whole(text: str, bits: int) -> int:
     digits = text[1:] if text[:1] in ("+", "-") else text
-    if not digits.isdecimal() or max(digits) > "\uffff":  # decimal digits of any script, of those that Java sees as one
+    # Java accepts decimal digits of any script that fit in one UTF-16 unit.
+    if not digits.isdecimal() or max(digits) > "\uffff":
         raise NoMatch
     digits = digits.lstrip("0") or "0"
     if len(digits) > _DIGITS_MAX:
@@ -106,17 +107,17 @@ def _whole(text: str, bits: int) -> int:
 
 
 def to_integer(text: str) -> int:
-    """`Integer.valueOf`. Raises `NoMatch`."""
+    """Parse like Java's `Integer.valueOf`. Raises `NoMatch`."""
     return _whole(text, 32)
 
 
 def to_long(text: str) -> int:
-    """`Long.valueOf`. Raises `NoMatch`."""
+    """Parse like Java's `Long.valueOf`. Raises `NoMatch`."""
     return _whole(text, 64)
 
 
 def to_double(text: str) -> float:
-    """`Double.valueOf`: decimal, hexadecimal, NaN and Infinity, with blanks around. Raises `NoMatch`."""
+    """Parse like Java's `Double.valueOf`: decimal, hexadecimal, NaN or Infinity, trimmed. Raises `NoMatch`."""
     stripped = text.strip(_BLANKS)
     if _DOUBLE.fullmatch(stripped) is not None:
         return float(stripped.rstrip("fFdD") if stripped[-1] in "fFdD" else stripped)
@@ -130,12 +131,12 @@ def to_double(text: str) -> float:
 
 
 def to_boolean(text: str) -> bool:
-    """`Boolean.valueOf`: anything but `true` (in any case) is false."""
+    """Parse like Java's `Boolean.valueOf`: anything but a case-insensitive `true` is false."""
     return text.lower() == "true"
 
 
 def _of_double(left: float, right: float) -> int:
-    """`Double.compare`: NaN equals itself and is above all, -0.0 is below 0.0."""
+    """Compare like Java's `Double.compare`: NaN equals itself and is the greatest value, and -0.0 is less than 0.0."""
     if left < right:
         return -1
     if left > right:
@@ -152,9 +153,9 @@ def _of_int(left: int, right: int) -> int:
 
 
 def order(left: Value, right: Value) -> int | None:
-    """The sign of left − right for `<`, `<=`, `>`, `>=`; None when one is null. Raises `NoMatch`.
+    """Return the sign of left − right for `<`, `<=`, `>` and `>=`, or None if either is null.
 
-    Two texts are compared as doubles; text that is no number has no order.
+    Two strings are compared as doubles. Raises `NoMatch` if a string is not a number.
     """
     if left is None or right is None:
         return None
@@ -164,12 +165,12 @@ def order(left: Value, right: Value) -> int | None:
 
 
 def compare(left: str | float | bool, right: str | float | bool) -> int:
-    """The sign of left − right after conversion to one type, -1 for types that have none in common. `NoMatch`."""
+    """Return the sign of left − right after conversion to a common type, or -1 if there is none. Raises `NoMatch`."""
     if isinstance(left, bool):
         if isinstance(right, bool):
             return _of_int(left, right)
         if isinstance(right, str):
-            raise NoMatch  # a class cast that fails there
+            raise NoMatch  # a failed cast in RocketMQ
         return -1
     if isinstance(left, str):
         if isinstance(right, bool):
@@ -193,7 +194,10 @@ def _of_text(text: str, number: float) -> int:
 
 
 def equal(left: Value, right: Value) -> bool | None:
-    """`left = right`. Two nulls are equal, a null on the left is null, one on the right unequal. Raises `NoMatch`."""
+    """Evaluate `left = right`. Raises `NoMatch`.
+
+    Two nulls are equal. Otherwise, a null on the left gives null, and a null on the right gives false.
+    """
     if left is None:
         return True if right is None else None
     if right is None:
@@ -205,22 +209,22 @@ END: Final = "end"
 
 KEYWORDS: Final = frozenset(
     ["NOT", "AND", "OR", "BETWEEN", "IN", "TRUE", "FALSE", "NULL", "IS", "CONTAINS", "STARTSWITH", "ENDSWITH"]
-)  # also words that cannot be property names
+)  # reserved: these cannot be property names
 
 
 class Token(NamedTuple):
-    """One word."""
+    """A lexical token."""
 
     kind: str
     """A keyword, an operator, or one of `name`, `string`, `integer`, `float`, `end`."""
     text: str
-    """As it was written; of a string what it means."""
+    """The source text. For a string, the unquoted value."""
     at: int
-    """Index of its first character."""
+    """The index of the token's first character."""
 
 
 class SqlError(FilterError):
-    """An expression that cannot be used; says where and what to write instead."""
+    """An invalid expression. The message gives the position and suggests a fix."""
 
     def __init__(self, text: str, at: int, problem: str) -> None:
         line = text.count("\n", 0, at) + 1
@@ -241,7 +245,7 @@ _WORD: Final = re.compile(
 
 
 def tokens(text: str) -> list[Token]:
-    """All words of the text, `end` last. Raises `SqlError` at the first character that begins none."""
+    """Return all tokens of the text, followed by `end`. Raises `SqlError` at the first invalid character."""
     found: list[Token] = []
     at, end = 0, len(text)
     while at < end:
@@ -254,7 +258,7 @@ def tokens(text: str) -> list[Token]:
             continue
         match = _WORD.match(text, at)
         if match is None:
-            raise SqlError(text, at, f"{text[at]!r} has no meaning here{_ADVICE.get(text[at], '')}")
+            raise SqlError(text, at, f"unexpected character {text[at]!r}{_ADVICE.get(text[at], '')}")
         kind, word = match.lastgroup or "", match[0]
         if kind == "name" and word.upper() in KEYWORDS:
             kind = word.upper()
@@ -268,25 +272,25 @@ def tokens(text: str) -> list[Token]:
 
 
 _ADVICE: Final = {
-    '"': ": strings stand in single quotes",
-    "!": ": write <> for not equal",
-    "&": ": write AND",
-    "|": ": write OR",
-    ".": ": a property name has letters, digits, _ and $",
-    "*": ": there is no arithmetic in a filter",
-    "/": ": there is no arithmetic in a filter",
-    "%": ": there is no arithmetic in a filter",
+    '"': ": use single quotes for strings",
+    "!": ": use <> for not equal",
+    "&": ": use AND",
+    "|": ": use OR",
+    ".": ": property names may contain only letters, digits, _ and $",
+    "*": ": filters do not support arithmetic",
+    "/": ": filters do not support arithmetic",
+    "%": ": filters do not support arithmetic",
 }
 
 
 def _comment(text: str, at: int) -> int:
-    """Where the text goes on after a comment; one that begins with `--` may end with the text."""
+    """Return the index after the comment at `at`. A `--` comment may run to the end of the text."""
     if text[at] == "-":
         stops = [stop for stop in (text.find("\n", at), text.find("\r", at)) if stop >= 0]
         return min(stops) + 1 if stops else len(text)
     stop = text.find("*/", at + 2)
     if stop < 0:
-        raise SqlError(text, at, "the comment that begins here has no end: close it with */")
+        raise SqlError(text, at, "unterminated comment: close it with */")
     return stop + 2
 
 
@@ -295,22 +299,22 @@ def _string(text: str, at: int) -> tuple[Token, int]:
     while stop >= 0 and text.startswith("'", stop + 1):
         stop = text.find("'", stop + 2)
     if stop < 0:
-        raise SqlError(text, at, "the string that begins here has no end: close it with '")
+        raise SqlError(text, at, "unterminated string: close it with '")
     return Token("string", text[at + 1 : stop].replace("''", "'"), at), stop + 1
 
 
 LENGTH_MAX: Final = 8_192
-"""Characters of one expression."""
+"""The maximum length of an expression, in characters."""
 DEPTH_MAX: Final = 32
-"""Nested parentheses, NOTs, signs, and comparisons of comparisons."""
+"""The maximum nesting of parentheses, NOTs, signs and chained comparisons."""
 LOOKUPS_MAX: Final = 256
-"""Times that one evaluation may look at a property."""
+"""The maximum number of property lookups per evaluation."""
 
 _DOUBLE_MAX: Final = 1.7976931348623157e308
 _DOUBLE_MIN: Final = 4.9e-324
 
 Lookup: TypeAlias = "Callable[[str], str | None]"
-"""The value of a property by name; None when the message has none."""
+"""Returns the value of a property by name, or None if the message does not have it."""
 Evaluate: TypeAlias = "Callable[[Lookup], Value]"
 
 
@@ -319,14 +323,14 @@ class Condition:
     """A compiled expression."""
 
     evaluate: Callable[[Lookup], Value]
-    """True, False or None (unknown). Raises `NoMatch` when the properties cannot be compared as the text asks."""
+    """Returns True, False or None (unknown). Raises `NoMatch` if a property cannot be converted for a comparison."""
     names: frozenset[str]
-    """The properties that it looks at."""
+    """The properties that the condition reads."""
     lookups: int
-    """How often, at most."""
+    """The maximum number of property lookups per evaluation."""
 
     def matches(self, lookup: Lookup) -> bool:
-        """Whether a message with these properties is wanted: only a clear yes counts."""
+        """Return whether a message with these properties matches. An unknown result is not a match."""
         try:
             return self.evaluate(lookup) is True
         except NoMatch:
@@ -335,29 +339,29 @@ class Condition:
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """A parsed piece: how to evaluate it, and what the checks of the pieces around it need to know."""
+    """A parsed subexpression: its evaluator, and the facts needed to type-check the enclosing expression."""
 
     evaluate: Evaluate
     at: int
     depth: int = 0
     name: str | None = None
-    """A property."""
+    """The property name, if the subexpression is a property."""
     literal: bool = False
     value: Value = None
-    """Of a literal."""
+    """The value, if the subexpression is a literal."""
     boolean: bool = False
-    """A condition, or TRUE, FALSE, NULL."""
+    """Whether the subexpression is a condition, TRUE, FALSE or NULL."""
 
 
 def compile_sql(text: str) -> Condition:
-    """Compile an expression. Raises `SqlError` with line, column and advice."""
+    """Compile an expression. Raises `SqlError` with the line, the column and a hint."""
     if len(text) > LENGTH_MAX:
-        raise SqlError(text, LENGTH_MAX, f"the expression has {len(text)} characters, at most {LENGTH_MAX} are allowed")
+        raise SqlError(text, LENGTH_MAX, f"the expression has {len(text)} characters, over the limit of {LENGTH_MAX}")
     return _Parser(text).condition()
 
 
 class _Parser:
-    """Recursive descent over the tokens; bounded by `DEPTH_MAX`."""
+    """A recursive descent parser whose depth is bounded by `DEPTH_MAX`."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -372,7 +376,9 @@ class _Parser:
             raise self._error("the expression is empty: write a condition, such as price > 10")
         part = self._boolean(self._or())
         if self._token.kind != END:
-            raise self._error(f"{_show(self._token)} is unexpected: expected AND, OR, a comparison or the end")
+            raise self._error(
+                f"expected AND, OR, a comparison or the end of the expression, found {_show(self._token)}"
+            )
         return Condition(part.evaluate, frozenset(self._names), self._lookups)
 
     # --- tokens
@@ -401,8 +407,8 @@ class _Parser:
         if part.boolean:
             return part
         if part.name is None:
-            raise self._error("this is a value, not a condition: compare it with something", part.at)
-        # A property as a condition: never a boolean itself, since all properties are text.
+            raise self._error("expected a condition, found a value: use it in a comparison", part.at)
+        # A bare property is never true, because all properties are strings.
         evaluate = part.evaluate
         return _Part(lambda lookup: None if evaluate(lookup) is None else False, part.at, part.depth, boolean=True)
 
@@ -440,7 +446,7 @@ class _Parser:
                 return left
             if token.kind == "IS":
                 negated = self._take("NOT") is not None
-                self._expect("NULL", "NULL or NOT NULL behind IS")
+                self._expect("NULL", "NULL or NOT NULL after IS")
                 evaluate = _is_null(left.evaluate, negated)
                 left = _Part(evaluate, left.at, self._deeper(token.at, left), boolean=True)
             else:
@@ -449,7 +455,7 @@ class _Parser:
     def _equal(self, left: _Part, right: _Part, token: Token) -> _Part:
         for part in (left, right):
             if part.literal and part.value is None:
-                raise self._error(f"NULL cannot be compared by {token.text}: write IS NULL or IS NOT NULL", part.at)
+                raise self._error(f"cannot compare NULL with {token.text}: use IS NULL or IS NOT NULL", part.at)
         if left.literal and left.boolean and right.literal and not right.boolean:
             raise self._error("a boolean cannot be compared with a number or a string", right.at)
         evaluate = _equals(left, right)
@@ -480,9 +486,7 @@ class _Parser:
     def _check_order(self, word: str, *parts: _Part) -> None:
         for part in parts:
             if part.boolean or (part.literal and not _is_number(part.value)):
-                raise self._error(
-                    f"{word} compares numbers and properties only: use = or <> for anything else", part.at
-                )
+                raise self._error(f"{word} compares only numbers and properties: use = or <> for other values", part.at)
 
     def _worded(self, left: _Part, word: str, token: Token, negated: bool) -> _Part:
         if word == "BETWEEN":
@@ -490,30 +494,30 @@ class _Parser:
         if word == "IN":
             wanted = self._strings()
             if left.name is None:
-                raise self._error("IN wants a property on its left side", left.at)
+                raise self._error("the left side of IN must be a property", left.at)
             evaluate = _in(left.evaluate, wanted, negated)
         else:
-            text = self._expect("string", f"a string in single quotes behind {word}").text
+            text = self._expect("string", f"a single-quoted string after {word}").text
             evaluate = _TEXT_TESTS[word](left.evaluate, text, negated)
         return _Part(evaluate, left.at, self._deeper(token.at, left), boolean=True)
 
     def _strings(self) -> frozenset[str]:
-        self._expect("(", "'(' behind IN")
-        found = [self._expect("string", "a string in single quotes: IN lists hold strings only").text]
+        self._expect("(", "'(' after IN")
+        found = [self._expect("string", "a single-quoted string (IN accepts only strings)").text]
         while self._take(","):
-            found.append(self._expect("string", "a string in single quotes: IN lists hold strings only").text)
+            found.append(self._expect("string", "a single-quoted string (IN accepts only strings)").text)
         self._expect(")", "',' or ')'")
         return frozenset(found)
 
     def _between(self, value: _Part, token: Token, negated: bool) -> _Part:
         low = self._unary()
-        self._expect("AND", "AND between the two limits of BETWEEN")
+        self._expect("AND", "AND after the lower bound of BETWEEN")
         high = self._unary()
         if not negated and low.literal and high.literal:
             if low.value is None or high.value is None:
-                raise self._error("the limits of BETWEEN cannot be NULL", low.at)
+                raise self._error("the bounds of BETWEEN cannot be NULL", low.at)
             if _is_number(low.value) and _is_number(high.value) and compare(high.value, low.value) < 0:
-                raise self._error("the first limit of BETWEEN must not be above the second", low.at)
+                raise self._error("the lower bound of BETWEEN must not exceed the upper bound", low.at)
         self._check_order("BETWEEN", value, low, high)
         depth = self._deeper(token.at, value, low, high)
         below, above = ("<", ">") if negated else (">=", "<=")
@@ -558,7 +562,7 @@ class _Parser:
             case "(":
                 self._enter(token)
                 inside = self._or()
-                self._expect(")", "')' for the '(' before")
+                self._expect(")", "a closing ')'")
                 self._depth -= 1
                 return inside
         self._next -= 1
@@ -567,7 +571,7 @@ class _Parser:
     def _property(self, token: Token) -> _Part:
         self._lookups += 1
         if self._lookups > LOOKUPS_MAX:
-            raise self._error(f"looks at properties more than {LOOKUPS_MAX} times", token.at)
+            raise self._error(f"more than {LOOKUPS_MAX} property references", token.at)
         name = token.text
         self._names[name] = None
         return _Part(lambda lookup: lookup(name), token.at, name=name)
@@ -575,14 +579,14 @@ class _Parser:
     def _integer(self, token: Token) -> int:
         digits = token.text.rstrip("lL")
         if len(digits) > 19 or int(digits) >= 1 << 63:
-            raise self._error("the number does not fit 64 bits", token.at)
+            raise self._error("the number does not fit in 64 bits", token.at)
         value = int(digits)
         return value if value < 1 << 31 else Long(value)
 
     def _double(self, token: Token) -> float:
         value = float(token.text)
         if not _DOUBLE_MIN <= value <= _DOUBLE_MAX:
-            raise self._error("the number is outside 4.9E-324 to 1.8E308: write 0 for zero", token.at)
+            raise self._error("the number is outside the range 4.9E-324 to 1.8E308: write zero as 0", token.at)
         return value
 
 
@@ -596,7 +600,7 @@ def _is_number(value: Value) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-# --- closures. Each takes `lookup` and gives a value; the common cases have one of their own.
+# --- closures. Each takes `lookup` and returns a value. Common cases are specialized.
 
 
 def _literal(value: Value, at: int, *, boolean: bool = False) -> _Part:
@@ -690,11 +694,11 @@ _ORDERS: Final[dict[str, Callable[[int], bool]]] = {
 
 
 def _ordered(left: _Part, right: _Part, word: str) -> Evaluate:
-    one, two, responses = left.evaluate, right.evaluate, _ORDERS[word]
+    one, two, holds = left.evaluate, right.evaluate, _ORDERS[word]
 
     def evaluate(lookup: Lookup) -> Value:
         sign = order(one(lookup), two(lookup))
-        return None if sign is None else responses(sign)
+        return None if sign is None else holds(sign)
 
     return evaluate
 

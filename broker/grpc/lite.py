@@ -1,7 +1,7 @@
-"""gRPC's lite consumers: SyncLiteSubscription, and the pops behind their ReceiveMessage.
+"""Lite consumers over gRPC: SyncLiteSubscription, and the pops that implement their ReceiveMessage.
 
-Push consumers call every replica group of the parent topic. Simple consumers call only the first, so that one polls the
-others in turn, and relays the acknowledgements of their messages.
+Push consumers call every replica group of the parent topic. Simple consumers call only the first, which therefore polls
+the others in turn and relays the acknowledgements of their messages.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ __all__ = ["LiteCalls", "checked_name", "unsubscribe_all"]
 
 ROUTE_S: Final = 5.0
 TURN_MS: Final = 200
-"""How long a simple consumer's poll waits in one of several replica groups."""
+"""The time that a simple consumer's poll waits in each replica group, if there are several."""
 _LITE_CLIENTS: Final = (pb.LITE_PUSH_CONSUMER, pb.LITE_SIMPLE_CONSUMER)
 _ACTIONS: Final[tuple[LiteAction, ...]] = ("PARTIAL_ADD", "PARTIAL_REMOVE", "COMPLETE_ADD", "COMPLETE_REMOVE")
 
 
 def checked_name(name: str) -> str:
-    """Raises `Refusal`."""
+    """Validate and return a lite topic name. Raises `Refusal`."""
     try:
         return check_lite_topic(name)
     except BadName as error:
@@ -47,7 +47,7 @@ def checked_name(name: str) -> str:
 
 
 def unsubscribe_all(client: GrpcClient) -> list[Command]:
-    """The requests for a client that shuts down."""
+    """Return the requests that remove the lite subscriptions of a client that is shutting down."""
     if client.data is None or client.data.client_type not in _LITE_CLIENTS:
         return []
     declared = client.data.subscription
@@ -87,7 +87,7 @@ class LiteCalls(Feature):
 
     def sync(self, exchange: Exchange, request: pb.SyncLiteSubscriptionRequest) -> Steps:
         if not 0 <= request.action < len(_ACTIONS):
-            raise Refusal(Code.BAD_REQUEST, f"action {request.action} is unknown")
+            raise Refusal(Code.BAD_REQUEST, f"unknown action {request.action}")
         change = LiteSubscription(
             action=_ACTIONS[request.action],
             clientId=exchange.client.id,
@@ -100,7 +100,7 @@ class LiteCalls(Feature):
         return pb.SyncLiteSubscriptionResponse(status=status_of(response))
 
     def is_lite(self, client: GrpcClient, group: str) -> bool:
-        """By the client's type; by its group while it has not declared that to this replica."""
+        """Return whether the client is a lite consumer, by its declared type or, until it declares one, by its group."""
         if client.data is not None:
             return client.data.client_type in _LITE_CLIENTS
         return bool(bound_topic(self._state.groups.get(group)))
@@ -108,9 +108,11 @@ class LiteCalls(Feature):
     def pop(
         self, client: GrpcClient, pop: PopHeader, *, everywhere: bool
     ) -> Generator[Commands, Commands, tuple[Command, str]]:
-        """The response to a lite consumer's pop, and the replica group that gave it."""
+        """Pop for a lite consumer. Return the response and the replica group that served it."""
         if pop.exp.strip() not in ("", "*"):
-            raise Refusal(Code.ILLEGAL_FILTER_EXPRESSION, "a lite consumer has no filter: it subscribes to lite topics")
+            raise Refusal(
+                Code.ILLEGAL_FILTER_EXPRESSION, "a lite consumer cannot use a filter: subscribe to lite topics instead"
+            )
         header = PopLiteHeader(
             client_id=client.id,
             consumer_group=pop.consumer_group,
@@ -136,7 +138,7 @@ class LiteCalls(Feature):
                 return response, owner
 
     def routed(self, command: Command, group: str, owner: str) -> Command:
-        """A consumer's request for the replica group `owner`, wrapped if this one has to relay it."""
+        """Return a consumer's request for the replica group `owner`, wrapped in a relay request if necessary."""
         if owner == self._config.broker_name or not bound_topic(self._state.groups.get(group)):
             return command
         relay = RelayLiteHeader(relay_code=command.code, relay_to=owner, consumer_group=group)
@@ -147,7 +149,10 @@ class LiteCalls(Feature):
         if bound_topic(self._state.groups.get(group)):
             owner = Handle.parse(receipt).broker
             if owner != self._config.broker_name:
-                raise Refusal(Code.BAD_REQUEST, f"the message is in {owner}: ask there, or let its attempts run out")
+                raise Refusal(
+                    Code.BAD_REQUEST,
+                    f"the message is stored in replica group {owner}: send the request there, or let its attempts run out",
+                )
 
     def _replica_groups(self, topic: str) -> Generator[Commands, Commands, list[str]]:
         own = self._config.broker_name

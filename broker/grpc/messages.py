@@ -1,13 +1,13 @@
-"""Messages between the two protocols: what a gRPC client's message is in the log, and how it sees one of any client.
+"""Conversion between gRPC messages and log records, and the SendMessage call.
 
-In a record everything but the body stands in one string of properties, with RocketMQ's names; gRPC has fields for what
-the system gives a meaning, and a map for the rest. Bodies are delivered unpacked with an MD5, which some clients check.
+A record keeps its metadata in one property string, under RocketMQ's names. gRPC has dedicated fields for the system
+properties and a map for the rest. Bodies are delivered decompressed, with an MD5 digest that some clients verify.
 
-The time at which a message was born is the record's own and no property: clients renew it with each attempt, and a
-repeated message is recognised by all its properties.
+The born timestamp is a record field, not a property, because clients renew it on each attempt and deduplication
+compares all properties.
 
-A producer has no group here, so its topics stand for it: a transaction is checked with any producer that named the
-topic in its settings (`broker.grpc.service`).
+A gRPC producer has no producer group, so its topics serve as groups: a transaction is checked with any producer that
+declared the topic in its settings (`broker.grpc.service`).
 """
 
 from __future__ import annotations
@@ -71,13 +71,13 @@ BORN_HOST: Final = "__BORNHOST"
 USER_PROPERTIES_MAX: Final = 128
 GROUP_BYTES_MAX: Final = 64
 DELIVERED_MAX_BYTES: Final = 16 << 20
-"""A body that expands to more is delivered compressed. Clients refuse to send more than 4 MiB."""
+"""A body that decompresses to more than this is delivered compressed. Clients do not send more than 4 MiB."""
 _LAST_MS: Final = 253_402_300_799_999
-"""The end of the year 9999: protobuf libraries reject a later timestamp."""
+"""The end of the year 9999. Protobuf libraries reject later timestamps."""
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 _HIDDEN: Final = properties.RESERVED | {PRIORITY, LITE}
-"""No user's properties."""
+"""The properties that are not exposed as user properties."""
 
 
 def timestamp(ms: int) -> Timestamp:
@@ -96,7 +96,7 @@ def milliseconds(time: Duration | Timestamp) -> int:
 
 
 def type_of(message: pb.Message) -> int:
-    """What kind of message it is, and that its fields agree. Raises `Refusal`."""
+    """Return the type of a message. Raises `Refusal` if its fields conflict with the type."""
     system = message.system_properties
     kinds = {
         pb.FIFO: system.HasField("message_group"),
@@ -111,28 +111,30 @@ def type_of(message: pb.Message) -> int:
     if requested not in ([], [kind]) or (kind in kinds and not requested):
         raise Refusal(
             Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
-            "a message has one type: a message group makes it FIFO, a delivery time delayed, a priority prioritised,"
-            " a lite topic lite, and none of these may be transactional",
+            "conflicting message types: a message can have only one of a message group (FIFO), a delivery time, "
+            "a priority and a lite topic, it must match the message type, and a transactional message can have "
+            "none",
         )
     return kind
 
 
 def properties_of(message: pb.Message, kind: int) -> str:
-    """The property string of the record. Raises `Refusal`, `BadRequest`."""
+    """Return the property string for the message's record. Raises `Refusal` or `BadRequest`."""
     system = message.system_properties
     if len(message.user_properties) > USER_PROPERTIES_MAX:
         raise Refusal(
             Code.MESSAGE_PROPERTIES_TOO_LARGE,
-            f"{len(message.user_properties)} properties: a message has at most {USER_PROPERTIES_MAX}",
+            f"the message has {len(message.user_properties)} properties, over the limit of {USER_PROPERTIES_MAX}",
         )
     for name in message.user_properties:
         if name in _HIDDEN:
-            raise Refusal(
-                Code.ILLEGAL_MESSAGE_PROPERTY_KEY, f"property {name!r} has a meaning of its own: choose another name"
-            )
+            raise Refusal(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, f"property name {name!r} is reserved: choose another name")
     if "|" in system.tag or system.tag != system.tag.strip():
-        raise Refusal(Code.ILLEGAL_MESSAGE_TAG, f"tag {system.tag!r}: it has neither | nor blanks around it")
-    found = dict(sorted(message.user_properties.items()))  # a map has no order, and a repeat must be equal
+        raise Refusal(
+            Code.ILLEGAL_MESSAGE_TAG,
+            f"invalid tag {system.tag!r}: it must not contain | or start or end with whitespace",
+        )
+    found = dict(sorted(message.user_properties.items()))  # sorted, so that a retry produces the same string
     found[properties.UNIQ_KEY] = system.message_id
     if system.tag:
         found[properties.TAGS] = system.tag
@@ -143,7 +145,9 @@ def properties_of(message: pb.Message, kind: int) -> str:
     found[BORN_HOST] = system.born_host
     if kind == pb.FIFO:
         if not 0 < len(system.message_group.encode()) < GROUP_BYTES_MAX:
-            raise Refusal(Code.ILLEGAL_MESSAGE_GROUP, f"a message group has 1 to {GROUP_BYTES_MAX - 1} bytes")
+            raise Refusal(
+                Code.ILLEGAL_MESSAGE_GROUP, f"the message group must be 1 to {GROUP_BYTES_MAX - 1} bytes long"
+            )
         found[GROUP] = system.message_group
     elif kind == pb.LITE:
         found[LITE] = checked_name(system.lite_topic)
@@ -160,9 +164,9 @@ def properties_of(message: pb.Message, kind: int) -> str:
 
 
 def body_of(message: pb.Message, kind: int, max_bytes: int) -> tuple[bytes, int, int]:
-    """The verified body, the record's flags, and the bytes decompressed: at most `max_bytes`. Raises `Refusal`.
+    """Verify the body. Return it with the record's flags and the number of bytes decompressed, at most `max_bytes`.
 
-    One that is packed as gzip says is stored unpacked: clients of the other protocol know zlib's own form only.
+    A gzip body is stored decompressed, because remoting clients support only the zlib format. Raises `Refusal`.
     """
     flags = TRANSACTION_PREPARED if kind == pb.TRANSACTION else 0
     digest = message.system_properties.body_digest
@@ -174,13 +178,11 @@ def body_of(message: pb.Message, kind: int, max_bytes: int) -> tuple[bytes, int,
     try:
         body = unpacker.decompress(message.body, max_bytes + 1)
     except zlib.error:
-        if message.body.startswith(_GZIP_MAGIC):  # it may have failed after any amount of work
+        if message.body.startswith(_GZIP_MAGIC):  # it may have failed late, so charge the whole budget
             return message.body, flags | COMPRESSED | COMPRESSION_ZLIB, max_bytes
         body = b""
     if len(body) > max_bytes:
-        raise Refusal(
-            Code.MESSAGE_BODY_TOO_LARGE, "decompressed, the bodies of this call are over the limit (maxMessageSize)"
-        )
+        raise Refusal(Code.MESSAGE_BODY_TOO_LARGE, "the decompressed bodies of this call exceed maxMessageSize")
     if unpacker.eof:
         return body, flags, len(body)
     return message.body, flags | COMPRESSED | COMPRESSION_ZLIB, len(body)
@@ -197,14 +199,15 @@ def _checksum(body: bytes, kind: int) -> str:
 
 
 def received(record: Record, topic: str, into: pb.Message | None = None) -> pb.Message:
-    """A stored message as a gRPC client sees it, under the name of its own topic.
+    """Convert a record to the message that a gRPC client receives from `topic`.
 
-    Fields are set in place: a constructor would copy every nested message, and with `into` the body too.
+    Fields are set in place, because a constructor would copy every nested message. Passing `into` also avoids a copy of
+    the body.
     """
     found = properties.parse(record.properties)
     try:
         body, encoding = decompress(record.body, record.sys_flag, DELIVERED_MAX_BYTES), pb.IDENTITY
-    except (RecordError, BadRequest):  # as it came: one such message must not keep the others from their consumers
+    except (RecordError, BadRequest):  # Deliver it as stored, so that one bad message does not block the others.
         body, encoding = bytes(record.body), pb.GZIP
     message = pb.Message() if into is None else into
     message.topic.name, message.body = topic, body
@@ -227,7 +230,7 @@ def received(record: Record, topic: str, into: pb.Message | None = None) -> pb.M
         system.message_group = group
     if LITE in found:
         system.lite_topic = found[LITE]
-    if due := found.get(TIME) or found.get("TIMER_OUT_MS", ""):  # the second one says when it was due
+    if due := found.get(TIME) or found.get("TIMER_OUT_MS", ""):  # TIMER_OUT_MS holds the due time
         set_time(system.delivery_timestamp, _number(due, 14))
     if trace := found.get(TRACE):
         system.trace_context = trace
@@ -243,7 +246,7 @@ def received(record: Record, topic: str, into: pb.Message | None = None) -> pb.M
 
 
 def _number(text: str, digits: int) -> int:
-    """0 for what does not fit its field: clients of the other protocol may write anything into a property."""
+    """Parse a number, or return 0 if it does not fit its field. Remoting clients can put anything in a property."""
     return int(text) if text.isdecimal() and len(text) <= digits else 0
 
 
@@ -267,7 +270,7 @@ ACCEPTED: Final = {
     "PRIORITY": (pb.PRIORITY,),
     "LITE": (pb.LITE,),
 }
-"""A topic's `message.type` → what it takes. All others take everything."""
+"""The message types that a topic accepts, by its `message.type`. Other topics accept all types."""
 
 _STORED: Final = frozenset(
     {
@@ -285,15 +288,15 @@ def _check_type(name: str, topic: Topic | None, kind: int) -> None:
     if topic is not None and kind not in ACCEPTED.get(topic.message_type, (kind,)):
         raise Refusal(
             Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
-            f"topic {name} takes {topic.message_type} messages only: that is its message.type",
+            f"topic {name} accepts only {topic.message_type} messages, as set by its message.type",
         )
 
 
 class Sending(Feature):
-    """Serves producers."""
+    """The gRPC calls of producers."""
 
     def __init__(self, replica: ReplicaContext, start: Callable[[GrpcClient, Steps], None]) -> None:
-        """`start` runs steps in the background, in a client's name."""
+        """`start` runs steps in the background on behalf of a client."""
         super().__init__(replica)
         self._start = start
         self._keys = KeyRouter(self._config.broker_name, self._state.tables, QUEUES_OF_NEW)
@@ -302,9 +305,11 @@ class Sending(Feature):
 
     def send(self, exchange: Exchange, request: pb.SendMessageRequest) -> Steps:
         if not request.messages:
-            raise Refusal(Code.MESSAGE_CORRUPTED, "a send has a message")
+            raise Refusal(Code.MESSAGE_CORRUPTED, "the request contains no messages")
         if len(request.messages) > ENTRIES_MAX:
-            raise Refusal(Code.BAD_REQUEST, f"{len(request.messages)} messages are over the limit of {ENTRIES_MAX}")
+            raise Refusal(
+                Code.BAD_REQUEST, f"the request has {len(request.messages)} messages, over the limit of {ENTRIES_MAX}"
+            )
         requests, budget = [], self._config.max_message_bytes
         for message in request.messages:
             kind = type_of(message)
@@ -336,7 +341,7 @@ class Sending(Feature):
     def _request(self, message: pb.Message, owner: str, queue: int, raw: str, body: bytes, flags: int) -> Command:
         topic = message.topic.name
         born = message.system_properties.born_timestamp
-        # `SendHeader.to_short_ext`, written out: it would take a tenth of the whole call.
+        # `SendHeader.to_short_ext` inlined, because it would cost a tenth of the whole call.
         header = {
             "a": topic,
             "b": topic,
@@ -351,12 +356,12 @@ class Sending(Feature):
         }
         if not owner:
             return Command(code=RequestCode.SEND_MESSAGE_V2, ext=header, body=body)
-        # Code 10, since the compiled path ignores fields that it does not know.
+        # Use code 10, because the compiled path ignores unknown fields.
         spelled_out = SendHeader(**{**structs.asdict(SendHeader.from_ext(header)), "key_owner": owner})
         return Command(code=RequestCode.SEND_MESSAGE, ext=spelled_out.to_ext(), body=body)
 
     def _in_turn(self, topic: Topic | None) -> int:
-        """The next queue. It is named where possible, since only then the compiled path takes the message."""
+        """Return the next queue in round-robin order, or -1. The compiled path handles only sends that name a queue."""
         self._turn += 1
         if topic is None or not topic.write_count:
             return -1
@@ -364,7 +369,10 @@ class Sending(Feature):
         return queues[self._turn % len(queues)]
 
     def _by_key(self, exchange: Exchange, topic: str, key: str) -> Generator[Commands, Commands, tuple[str, int]]:
-        """The replica group of a key, "" for this one, and its queue. Clients choose too, each language differently."""
+        """Return the replica group ("" for this one) and the queue of a key.
+
+        The client's own choice is ignored, because it differs between languages.
+        """
         config = self._config
         if config.namesrv or config.fetch_namesrv:
             if self._keys.needs_route(topic, trio.current_time()):
@@ -375,15 +383,13 @@ class Sending(Feature):
         if owner == config.broker_name:
             return "", queue
         if self._access.on and not config.inner_account and (known := self._state.topics.get(topic.encode())):
-            event = (
-                "message groups keep their order only within a replica group: set innerClientAuthenticationCredentials"
-            )
+            event = "message groups are ordered only within a replica group: set innerClientAuthenticationCredentials"
             self._log.warning(event, "", topic=topic)
             return "", queue % max(1, known.write_count)
         return owner, queue
 
     def _learn_route(self, topic: str) -> Generator[Commands, Commands, tuple[()]]:
-        """Raises `Refusal` if no route is known: the message might go to another queue than those before it."""
+        """Fetch the topic's route. Raises `Refusal` if none is known, since a guess could break a key's order."""
         learn: Callable[[str, TopicRouteData, float], None] = self._keys.learn
         (response,) = yield [route_request(topic)]
         if response.code == ResponseCode.TOPIC_NOT_EXIST:
@@ -395,11 +401,13 @@ class Sending(Feature):
             learn(topic, TopicRouteData(), trio.current_time())
         elif not self._keys.keep(topic, trio.current_time()):
             status = status_of(response)
-            raise Refusal(Code(status.code), f"the queue of a key needs the route of {topic}: {status.message}")
+            raise Refusal(
+                Code(status.code), f"cannot choose a queue for the key without the route of {topic}: {status.message}"
+            )
         return ()
 
     def _enter(self, entry: pb.SendResultEntry, message: pb.Message, response: Command) -> None:
-        """What became of a message."""
+        """Fill in the result entry for one message."""
         entry.status.MergeFrom(status_of(response))
         entry.message_id = message.system_properties.message_id
         if response.code == ResponseCode.MESSAGE_ILLEGAL and len(message.body) > self._config.max_message_bytes:

@@ -1,22 +1,22 @@
-"""What consumers call: receive, acknowledge, change the invisible time, give up.
+"""The gRPC calls of consumers: receive, acknowledge, change the invisible time, and dead-letter.
 
-All of it is pop consumption (`broker.features.pop`): a message is given out under a handle and comes again unless it is
-acknowledged in time. A receipt handle is the pop's handle and the message's position in the log, by which a dead letter
-is made.
+All of them map to pop consumption (`broker.features.pop`): a message is leased under a handle, and is redelivered
+unless it is acknowledged in time. A receipt handle consists of the pop handle and the message's log position, which is
+needed to dead-letter it.
 
-A response holds `BODY_MAX` decompressed bytes; the pop leaves the rest in the queue. A larger or undecodable message
-comes alone, since a client that cannot read one message of a response drops all of them.
+A response holds at most `BODY_MAX` decompressed bytes; the pop leaves the rest in the queue. A larger or undecodable
+message is delivered alone, because a client that cannot decode one message drops the whole response.
 
-Push consumers set `auto_renew`: their messages stay out while the client is there (`broker.grpc.renewal`).
+Push consumers set `auto_renew`, and their leases are renewed while they are connected (`broker.grpc.renewal`).
 
-**QueryAssignment** says from where a consumer receives.
-Pop shares the messages, not the queues, so every member gets the same list: each replica group with any of its queues.
-Members of an ordered group read each queue by itself, since a queue gives nothing more until its messages are settled.
+**QueryAssignment** returns the queues that a consumer should poll. Pop shares messages rather than queues, so every
+member gets the same list, with one "any queue" entry per replica group. Members of an ordered consumer group poll each
+queue separately, because a queue delivers nothing more until its in-flight messages are settled.
 
-**Members that pull** (all but gRPC's and other pop consumers) own queues. They divide them among all members by id,
-gRPC's included, each for itself and all alike. So where there are some, a gRPC client gets messages only of the queues
-that this division leaves to it (`share`), and each message has one reader. The leader knows the members: it is asked,
-and its answer holds for a few seconds.
+**Mixed groups.** Members that pull (all but gRPC and other pop consumers) own queues. Each of them runs the same
+allocation over all member ids, including those of gRPC clients. If a consumer group has such members, a gRPC client
+therefore receives only from the queues that this allocation gives it (`share`), so each message has one reader. The
+share is requested from the leader, which has the member list, and is cached for a few seconds.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ from trimq.wire.pop import Popped, ack_request, hidden, hide_request, read_poppe
 __all__ = ["SHARE_S", "Assigning", "Receiving"]
 
 SHARE_S: Final = 5.0
-"""How long a share holds: push consumers ask for their assignment as often."""
+"""The cache lifetime of a share. Push consumers query their assignment at the same interval."""
 
 
 class Assigning(Feature):
-    """Answers from the topic's route, and from the group's members."""
+    """Computes assignments from the topic's route and the consumer group's members."""
 
     def __init__(self, replica: ReplicaContext, routing: Routing, address: str) -> None:
         super().__init__(replica)
@@ -75,7 +75,7 @@ class Assigning(Feature):
         return assignment(route, by_queue=ordered and not bound_topic(group))
 
     def _note_address(self, client: GrpcClient, configured: pb.Endpoints) -> None:
-        """A client that found this broker by a name server on the same host reaches both by the same name."""
+        """If the client found this broker through a name server on the same host, advertise the host name it used."""
         namesrv = [each.rpartition(":") for each in self._config.namesrv]
         own, _, port = self._address.rpartition(":")
         if (
@@ -88,7 +88,7 @@ class Assigning(Feature):
             client.dialled = pb.Endpoints(scheme=configured.scheme, addresses=[there])
 
     def share(self, exchange: Exchange, group: str, topic: str) -> Generator[Commands, Commands, frozenset[int] | None]:
-        """The queues here from which this member may take; None: all, since nobody pulls."""
+        """Return the local queues that this member may receive from, or None for all, as when no member pulls."""
         members = self._clients.consumer_group(group)
         if members is None or not members.pulls:
             return None
@@ -101,7 +101,7 @@ class Assigning(Feature):
         found = None
         if response.code == ResponseCode.SUCCESS:
             found = QueryAssignmentResponse.from_json(response.body).messageQueueAssignments
-        if found is not None:  # else nothing can be said now: it keeps what it has
+        if found is not None:  # otherwise keep the previous share
             queues = [each.messageQueue for each in found]
             names = self._config.broker_name, LOGICAL_GROUP
             here = frozenset(each.queueId for each in queues if each.brokerName in names)
@@ -112,15 +112,15 @@ class Assigning(Feature):
 
 BATCH_MAX: Final = 32
 POLL_MS: Final = 20_000
-"""The longest poll, and that of a client that names none."""
+"""The default and maximum long polling time."""
 RESERVE_MS: Final = 1_500
-"""Before the client's deadline: the answer has to travel."""
+"""The margin before the client's deadline, which leaves time for the response to arrive."""
 INVISIBLE_MIN_MS: Final = 1_000
-"""Of a failed message, unless the group has a retry policy."""
+"""The minimum invisible time of a failed message, unless the consumer group has a retry policy."""
 
 
 class Receiving(Feature):
-    """Serves consumers."""
+    """The gRPC calls of consumers."""
 
     def __init__(self, replica: ReplicaContext, renewal: Renewal, assigning: Assigning, lite: LiteCalls) -> None:
         super().__init__(replica)
@@ -139,12 +139,12 @@ class Receiving(Feature):
         own = yield from self._assigning.share(exchange, group, topic)
         own_retries = yield from self._assigning.share(exchange, group, retry_topic(group))
         if own is not None or own_retries is not None:
-            poll_ms = min(poll_ms, int(SHARE_S * 1000))  # then its share may be another one
+            poll_ms = min(poll_ms, int(SHARE_S * 1000))  # the share may change after that
         left_ms = min(exchange.left_s * 1000 - RESERVE_MS, POLL_MS)
         header = PopHeader(
             consumer_group=group,
             topic=topic,
-            # Push consumers of an ordered group read each queue by itself; all others take what there is.
+            # Push consumers of an ordered group poll each queue separately. All others read from any queue.
             queue_id=request.message_queue.id if ordered and request.auto_renew else ANY_QUEUE,
             max_msg_nums=min(max(request.batch_size, 1), BATCH_MAX),
             invisible_time=invisible_ms,
@@ -179,9 +179,10 @@ class Receiving(Feature):
         return self._describe(OK, [self._message(each, topic) for each in found])
 
     def _queue_elsewhere(self, named: pb.MessageQueue) -> int | None:
-        """A queue of another replica group to poll, if the one that a simple consumer names is not served here.
+        """Return a queue of another replica group to poll, if the queue that a simple consumer names is not served
+        here.
 
-        That consumer goes round its route one poll at a time, so it must not wait where no message will come.
+        A simple consumer cycles through its route one poll at a time, so it must not wait where no message will arrive.
         """
         topic = self._state.topics.get(named.topic.name.encode())
         if topic is None or not topic.read_count or (named.id < 0 and topic.writable_queues):
@@ -191,7 +192,7 @@ class Receiving(Feature):
         return number if self._queues.find(key_of(topic.tid, number)) is None else None
 
     def nothing(self) -> Sequence[pb.ReceiveMessageResponse]:
-        """The answer to a poll that brought nothing."""
+        """Return the response to a poll that found no messages."""
         return self._describe(pb.Status(code=Code.MESSAGE_NOT_FOUND, message="no message"))
 
     def _describe(
@@ -220,7 +221,9 @@ class Receiving(Feature):
     def ack(self, exchange: Exchange, request: pb.AckMessageRequest) -> Steps:
         group, topic = request.group.name, request.topic.name
         if len(request.entries) > ENTRIES_MAX:
-            raise Refusal(Code.BAD_REQUEST, f"{len(request.entries)} entries are over the limit of {ENTRIES_MAX}")
+            raise Refusal(
+                Code.BAD_REQUEST, f"the request has {len(request.entries)} entries, over the limit of {ENTRIES_MAX}"
+            )
         handles = [self._renewal.current(entry.receipt_handle) for entry in request.entries]
         acks = [ack_request(group, real_topic(topic, group, each.retry), each) for each in handles]
         if {each.broker for each in handles} != {self._config.broker_name}:
@@ -240,11 +243,11 @@ class Receiving(Feature):
         handle = self._renewal.current(request.receipt_handle)
         known = self._state.groups.get(group)
         policy = retry_policy(known.settings if known is not None else {})
-        # A policy's delays are meant, however short they are.
+        # A retry policy's delays are honoured, however short.
         wanted_ms = _invisible(max(milliseconds(request.invisible_duration), 1 if policy.delays else INVISIBLE_MIN_MS))
         failures = self._renewal.failures(request.receipt_handle)
         if failures is not None and exchange.client.language == NODE and not request.suspend:
-            # It knows no lists, and requests milliseconds where its policy says seconds.
+            # The Node client does not support delay lists, and requests milliseconds where its policy means seconds.
             delay_s = replace(policy, delays=policy.delays or BACKOFF_S).delay_after(failures + 1) or 0
             wanted_ms = round(delay_s * 1000) if policy.delays else max(wanted_ms, round(delay_s * 1000))
         place = real_topic(topic, group, handle.retry)
@@ -259,11 +262,13 @@ class Receiving(Feature):
         )
 
     def give_up(self, exchange: Exchange, request: pb.ForwardMessageToDeadLetterQueueRequest) -> Steps:
-        """The message becomes a dead letter, and is done."""
+        """Move the message to the dead-letter topic, then acknowledge it."""
         group, topic = request.group.name, request.topic.name
         position = request.receipt_handle.rpartition(" ")[2]
         if not position.isdecimal() or len(position) > 18:
-            raise Refusal(Code.INVALID_RECEIPT_HANDLE, "the receipt handle is none that came with a message")
+            raise Refusal(
+                Code.INVALID_RECEIPT_HANDLE, "invalid receipt handle: use the one that was delivered with the message"
+            )
         self._lite.check_local(group, request.receipt_handle)
         back = SendBackHeader(
             offset=int(position),
@@ -289,12 +294,15 @@ def _pop(header: PopHeader) -> Command:
 
 def _invisible(ms: int) -> int:
     if not 0 < ms <= INVISIBLE_MAX_MS:
-        raise Refusal(Code.ILLEGAL_INVISIBLE_TIME, f"an invisible time of {ms} ms: 1 to {INVISIBLE_MAX_MS} are allowed")
+        raise Refusal(Code.ILLEGAL_INVISIBLE_TIME, f"the invisible time must be 1 to {INVISIBLE_MAX_MS} ms, got {ms}")
     return ms
 
 
 def _with_tags(client: GrpcClient, header: PopHeader, found: Sequence[Popped]) -> list[Popped]:
-    """Those that have a wanted tag; the others are done. A pop compares hashes, and gRPC clients compare nothing."""
+    """Return the messages whose tag matches, and acknowledge the others.
+
+    A pop compares only tag hashes, and gRPC clients do not filter again.
+    """
     tags = {tag.encode() for tag in tags_in(header.exp)} if header.exp_type == "TAG" else set()
     if not tags or b"*" in tags:
         return list(found)
@@ -308,5 +316,5 @@ def _with_tags(client: GrpcClient, header: PopHeader, found: Sequence[Popped]) -
 
 
 def _text(own: frozenset[int] | None) -> str:
-    """For `PopHeader.own_queues`."""
+    """Format a share for `PopHeader.own_queues`."""
     return "" if own is None else f",{','.join(map(str, sorted(own)))},"

@@ -1,10 +1,12 @@
-"""Messages that push consumers work on stay invisible for as long as their client is there.
+"""Lease renewal, which keeps a push consumer's messages invisible while the client is connected.
 
-A push consumer names no time. Its messages are given out for a minute, and that is prolonged until the client ends its
-telemetry stream or its connection: a slow handler keeps its message, a dead client's come again within the minute.
-Prolonging gives a message a new handle, which the client does not know; so what it says of the first one is looked up
-here. A client that goes on at another replica meanwhile is told that its handle counts no more, and gets the message
-again. That is why a message is prolonged only when it has been out for a while.
+A push consumer specifies no invisible time. Its messages are leased for one minute, and the lease is renewed until the
+client closes its telemetry stream or its connection. A slow handler thus keeps its message, and the messages of a dead
+client are redelivered within a minute.
+
+Renewal gives a message a new handle that the client never sees, so this module maps the original handle to the current
+one. If the client moves to another replica, its handle is rejected there and the message is redelivered. To make that
+rare, a lease is renewed only after it has been held for a while.
 """
 
 from __future__ import annotations
@@ -26,10 +28,10 @@ __all__ = ["KEPT_MS", "Renewal", "receipt_of"]
 
 KEPT_MS: Final = 60_000
 LONGEST_S: Final = 3 * 3600.0
-"""A handler that hangs must not keep its message for ever."""
+"""The limit on renewal, so that a hung handler does not hold its message forever."""
 EVERY_S: Final = 15.0
 GRACE_MS: Final = 5_000
-"""For the last acknowledgements of a client that shuts down."""
+"""The time allowed for the last acknowledgements of a client that is shutting down."""
 
 
 @dataclass(slots=True)
@@ -37,38 +39,38 @@ class _Kept:
     client: GrpcClient
     group: str
     topic: str
-    """Where the message lies."""
+    """The topic in which the message is stored."""
     handle: Handle
     failures: int
-    """Of earlier deliveries."""
+    """The number of earlier deliveries that failed."""
     since: float
     until: float
-    """Kept no longer than this."""
+    """The time at which renewal stops."""
     prolonging: bool = False
-    """The next handle is on its way."""
+    """Whether a renewal is in flight."""
 
 
 class Renewal:
-    """All messages that push consumers hold through this replica. `run` has to run."""
+    """The leases that push consumers hold through this replica. `run` must be running."""
 
     def __init__(self) -> None:
         self._kept: dict[str, _Kept] = {}
-        """By the receipt handle that the client knows."""
+        """Keyed by the receipt handle that the client holds."""
 
     def took(self, client: GrpcClient, group: str, found: Iterable[Popped]) -> None:
-        """A push consumer got these."""
+        """Start renewing the messages that were delivered to a push consumer."""
         now = trio.current_time()
         for each in found:
             failures = each.record.reconsume_times + each.count
             self._kept[receipt_of(each)] = _Kept(client, group, each.topic, each.handle, failures, now, now + LONGEST_S)
 
     def current(self, receipt: str) -> Handle:
-        """The handle that counts now, of a message whose handler has ended. Raises `Refusal`."""
+        """Return the current handle of a message whose handler has finished. Raises `Refusal`."""
         kept = self._kept.get(receipt)
         if kept is not None:
-            kept.until = min(kept.until, trio.current_time() + EVERY_S)  # in case that the client gives up asking
+            kept.until = min(kept.until, trio.current_time() + EVERY_S)  # in case the client stops retrying
             if kept.prolonging:
-                raise Refusal(Code.TOO_MANY_REQUESTS, "the message's invisible time is being prolonged: ask again")
+                raise Refusal(Code.TOO_MANY_REQUESTS, "the message's invisible time is being renewed: try again")
             return kept.handle
         try:
             return Handle.parse(receipt)
@@ -76,16 +78,16 @@ class Renewal:
             raise Refusal(Code.INVALID_RECEIPT_HANDLE, str(error)) from None
 
     def failures(self, receipt: str) -> int | None:
-        """How often the message failed before; None when no push consumer holds it."""
+        """Return the number of earlier failed deliveries, or None if no push consumer holds the message."""
         kept = self._kept.get(receipt)
         return kept.failures if kept is not None else None
 
     def settled(self, receipt: str) -> None:
-        """Its client has said what becomes of the message."""
+        """Stop renewing a message that the client has acknowledged or returned."""
         self._kept.pop(receipt, None)
 
     def release(self, client: GrpcClient) -> Generator[Commands, Commands, None]:
-        """A client shuts down in order, so its handlers have ended: what it still holds it has only prefetched."""
+        """Release a client's messages on graceful shutdown. Its handlers have finished, so these were only prefetched."""
         held = [kept for kept in self._kept.values() if kept.client is client and not kept.prolonging]
         if not held:
             return
@@ -96,7 +98,7 @@ class Renewal:
                 kept.handle = hidden(kept.handle, response.ext)
 
     async def run(self, clients: GrpcClients, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Prolong until cancelled."""
+        """Renew leases until cancelled."""
         task_status.started()
         while True:
             await trio.sleep(EVERY_S)
@@ -119,5 +121,5 @@ class Renewal:
 
 
 def receipt_of(popped: Popped) -> str:
-    """What a client gives back: the handle, and the message's position in the log."""
+    """Return the receipt handle for a client: the pop handle followed by the message's log position."""
     return f"{popped.handle} {popped.record.position}"

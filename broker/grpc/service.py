@@ -1,15 +1,15 @@
-"""The table of gRPC calls at a broker, and how its clients log in.
+"""The broker's table of gRPC calls, and the authentication and registration of gRPC clients.
 
-Every call becomes requests of the remoting protocol in its client's name, served by the same dispatcher: rights,
-limits, and the way to the leader are those of any request.
+Every call is translated into remoting requests on the client's behalf and served by the same dispatcher, so
+authorization, limits and forwarding to the leader work as for any request.
 
-Telemetry stream, heartbeats and goodbyes make gRPC clients members of their groups.
-A client says in its settings what it is. With that it is entered among the live clients like one of the other protocol,
-by the same heartbeat: so operators see it, a consumer group counts it, and transactions are checked with producers that
-named the message's topic.
+The telemetry stream, heartbeats and termination notices maintain a gRPC client's group membership. A client declares
+its role in its settings, and is then registered with the same heartbeat request as a remoting client. As a result,
+operators see it, its consumer group counts it, and transactions are checked with the producers that declared the
+message's topic.
 
-The broker's question whether a transaction is committed becomes a command on the stream. A producer without a stream
-cannot hear it, so it is no member meanwhile: questions that went nowhere would count towards giving up.
+A transaction check is sent as a command on the telemetry stream. A producer without a stream cannot receive checks, so
+it is unregistered until it has one. Otherwise, undelivered checks would count towards the limit.
 """
 
 from __future__ import annotations
@@ -47,26 +47,26 @@ from trimq.wire.signature import Credentials
 __all__ = ["ClientRegistry", "open_calls"]
 
 _ROUTE_TYPES: Final = {**ACCEPTED, "PRIORITY": EVERY_TYPE, "LITE": EVERY_TYPE}
-"""The types that a route names, by `message.type`. Older clients fail at PRIORITY and LITE, consumers too."""
+"""The message types listed in a route, by `message.type`. PRIORITY and LITE break older clients, even consumers."""
 
 
 class ClientRegistry(Feature):
-    """Serves one replica (`calls.Telemetry`)."""
+    """Registers the gRPC clients of one replica. Implements `calls.Telemetry`."""
 
     def __init__(self, replica: ReplicaContext, renewal: Renewal) -> None:
         super().__init__(replica)
         self._renewal = renewal
         self._sent: WeakKeyDictionary[GrpcClient, bytes] = WeakKeyDictionary()
-        """The settings that each client got last."""
+        """The settings last sent to each client."""
 
     def on_telemetry(self, client: GrpcClient, command: pb.TelemetryCommand) -> None:
-        """Settings are answered; what else clients say answers questions that nobody waits for."""
+        """Respond to a client's settings. Other commands are replies that nothing waits for, and are ignored."""
         if not command.HasField("settings"):
             return
         settings = command.settings
         assert client.telemetry is not None
         if not settings.HasField("pub_sub"):
-            raise Refusal(Code.BAD_REQUEST, "settings name what the client publishes, or what it subscribes to")
+            raise Refusal(Code.BAD_REQUEST, "settings must include publishing or subscription")
         self._authorise(client, settings)
         client.data = settings
         self._sent.pop(client, None)
@@ -74,7 +74,7 @@ class ClientRegistry(Feature):
         client.notify([_heartbeat(client, settings, self._clock.wall_ms())])
 
     def _send_settings(self, client: GrpcClient, declared: pb.Settings) -> None:
-        """Send the client's settings, unless it has them already."""
+        """Send the client its settings, unless they are unchanged."""
         group = self._state.groups.get(declared.subscription.group.name)
         stored = group.settings if group is not None else {}
         settings = respond(
@@ -106,12 +106,12 @@ class ClientRegistry(Feature):
 
     def heartbeat(self, exchange: Exchange, request: pb.HeartbeatRequest) -> Steps:
         settings = exchange.client.data
-        if settings is None:  # it was at another replica before, and will say its settings here in a moment
+        if settings is None:  # The client came from another replica, and is about to send its settings here.
             return pb.HeartbeatResponse(status=OK)
         if settings.HasField("subscription"):
             self._send_settings(exchange.client, settings)  # the group's retry policy may have changed
-        (beat,) = yield [_heartbeat(exchange.client, settings, self._clock.wall_ms())]
-        return pb.HeartbeatResponse(status=status_of(beat))
+        (response,) = yield [_heartbeat(exchange.client, settings, self._clock.wall_ms())]
+        return pb.HeartbeatResponse(status=status_of(response))
 
     def unregister(self, exchange: Exchange, request: pb.NotifyClientTerminationRequest) -> Steps:
         client = exchange.client
@@ -124,7 +124,7 @@ class ClientRegistry(Feature):
         return pb.NotifyClientTerminationResponse(status=OK)
 
     def on_request(self, client: GrpcClient, request: Command) -> None:
-        """The broker's question to a client. What gRPC clients cannot answer is left: the asker hears nothing."""
+        """Relay a transaction check to the client. gRPC cannot carry other requests, so they get no response."""
         if client.telemetry is None or request.code != RequestCode.CHECK_TRANSACTION_STATE:
             return
         header = CheckTransactionHeader.from_ext(request.ext)
@@ -136,7 +136,7 @@ class ClientRegistry(Feature):
         client.telemetry.send(client.encode_command(pb.TelemetryCommand(recover_orphaned_transaction_command=command)))
 
     def left(self, client: GrpcClient) -> None:
-        """A consumer stays a member until its connection ends, or its heartbeats stop."""
+        """Unregister a producer whose stream ended. A consumer stays until it disconnects or its heartbeats stop."""
         if not client.closed and (leaving := _leave_topics(client)):
             client.data = None
             client.notify(leaving)
@@ -160,7 +160,7 @@ def _heartbeat(client: GrpcClient, settings: pb.Settings, version: int) -> Comma
                 groupName=declared.group.name,
                 consumeType="CONSUME_POP",
                 subscriptionDataSet=[
-                    SubscriptionData(  # without its sets: the heartbeat's reader checks the limits, then parses
+                    SubscriptionData(  # no tag sets: the heartbeat handler checks the limits, then parses
                         topic=each.topic.name,
                         subString=each.expression.expression or "*",
                         subVersion=version,
@@ -172,20 +172,20 @@ def _heartbeat(client: GrpcClient, settings: pb.Settings, version: int) -> Comma
         )
     else:
         producers = [ProducerData(groupName=topic.name) for topic in settings.publishing.topics]
-    beat = HeartbeatData(clientID=client.id, consumerDataSet=consumers, producerDataSet=producers)
-    return Command(code=RequestCode.HEART_BEAT, body=beat.to_json())
+    heartbeat = HeartbeatData(clientID=client.id, consumerDataSet=consumers, producerDataSet=producers)
+    return Command(code=RequestCode.HEART_BEAT, body=heartbeat.to_json())
 
 
 def open_calls(
     clients: GrpcClients,
     replica: ReplicaContext,
     serve: Callable[[GrpcClient, Sequence[bytes]], object],
-    waits: Sequence[HeldRequests[Any]],  # Any: of ordinary and of lite pops
+    waits: Sequence[HeldRequests[Any]],  # Any: ordinary and lite pops
     renewal: Renewal,
     address: str,
     on_close: Sequence[Callable[[GrpcClient], None]],
 ) -> None:
-    """From now on gRPC clients are served by this replica."""
+    """Start serving gRPC clients on this replica."""
 
     def types(topic: str) -> Sequence[pb.MessageType]:
         known = replica.state.topics.get(topic.encode())
@@ -238,9 +238,10 @@ def open_calls(
 
 
 def _login(replica: ReplicaContext, metadata: Mapping[str, str]) -> Credentials | None:
-    """With what the client's requests are signed: its own secret, which it has proved to know. Raises `Refusal`.
+    """Verify a call's signature, and return the credentials with which to sign its remoting requests.
 
-    It signs the time that it says. None where nobody has to log in, or when the call is not signed.
+    The client signs the timestamp in its metadata. Returns None if authentication is off or the call is unsigned.
+    Raises `Refusal` if the signature is invalid.
     """
     declared = metadata.get("authorization", "")
     if not replica.access.on or not declared:
@@ -255,4 +256,6 @@ def _login(replica: ReplicaContext, metadata: Mapping[str, str]) -> Credentials 
         made = hmac.digest(secret.text.encode(), signed, sha1).hex()
         if hmac.compare_digest(made.encode(), given.lower().encode()):
             return Credentials(user, secret.text)
-    raise Refusal(Code.UNAUTHORIZED, f"no account {user[:64]!r} with this secret, or it is disabled")
+    raise Refusal(
+        Code.UNAUTHORIZED, f"authentication failed for {user[:64]!r}: unknown account, wrong secret or disabled account"
+    )

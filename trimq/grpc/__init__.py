@@ -1,1 +1,1 @@
-"""gRPC, as RocketMQ 5's clients speak it, on the port of the remoting protocol."""
+"""The gRPC protocol of RocketMQ 5 clients, served on the remoting port."""

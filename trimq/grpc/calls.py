@@ -1,14 +1,14 @@
-"""gRPC calls served by remoting requests: what a client asks in one protocol, the other one's handlers answer.
+"""Serves gRPC calls by translating them into remoting requests.
 
-Each kind of call is a generator without I/O. It yields the remoting requests that it needs, is sent their answers, and
-returns the messages for its client:
+Each kind of call is a generator without I/O. It yields the remoting requests that it needs, is sent their responses,
+and returns the messages for its client:
 
     def recall(exchange, request):
-        answer, = yield [Command(code=RequestCode.RECALL_MESSAGE, ext=...)]
-        return RecallMessageResponse(status=status_of(answer))
+        (response,) = yield [Command(code=RequestCode.RECALL_MESSAGE, ext=...)]
+        return RecallMessageResponse(status=status_of(response))
 
-So both protocols have one set of rules, a call needs no task of its own, and all requests of one read pass are served
-together. `GrpcClients` runs the generators: it is the service behind `trimq.remoting.grpc_transport`.
+Both protocols thus share one set of rules, a call needs no task of its own, and all requests from one read are served
+together. `GrpcClients` drives the generators, as the service for `trimq.remoting.grpc_transport`.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ log = logging.getLogger(__name__)
 SERVICE: Final = "/apache.rocketmq.v2.MessagingService/"
 TELEMETRY: Final = SERVICE + "Telemetry"
 NODE: Final = "HTTP"
-"""The language that Node's client names."""
+"""The language that the Node client reports."""
 CLIENTS_MAX: Final = 1_024
-"""Of one connection, which all clients of a Node process share. The oldest one without a stream makes room."""
+"""The limit per connection, which all clients of a Node process share. The oldest without a stream is evicted."""
 CLIENT_ID_MAX: Final = 1_024
 ENTRIES_MAX: Final = 1_024
-"""Messages in one send, receipt handles in one acknowledgement."""
+"""The maximum number of messages in one send, or of receipt handles in one acknowledgement."""
 REQUEST_MAX_BYTES: Final = 64 << 10
-"""Of a request, decompressed, unless its call is listed below."""
+"""The maximum decompressed size of a request, unless its call is in `LARGER_REQUESTS`."""
 LARGER_REQUESTS: Final[Mapping[str, int]] = {
     SERVICE + "SendMessage": MESSAGE_MAX_BYTES,
     SERVICE + "AckMessage": 1 << 20,
@@ -58,18 +58,18 @@ _TOO_MANY_FIELDS: Final = f"the request is over the limit of {FIELDS_MAX} fields
 
 Commands: TypeAlias = Sequence[Command]
 Steps: TypeAlias = Generator[Commands, Commands, Message | Sequence[Message]]
-"""Requests out, answers in; returns one message, or the whole stream of them."""
+"""A generator that yields requests, is sent their responses, and returns one message or a whole stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallKind:
-    """One kind of call. Every response has a `status`, which is all that a refused call says."""
+    """The definition of one gRPC method. Every response has a `status`, the only field set if the call is rejected."""
 
     request: type[Message]
     response: type[Message]
-    steps: Callable[[Exchange, Any], Steps]  # Any: each kind has a request type of its own
+    steps: Callable[[Exchange, Any], Steps]  # Any: each kind has its own request type
     nothing: Callable[[], Sequence[Message]] | None = None
-    """The answer to a long poll that ends without anything; None: this kind does not wait."""
+    """Returns the response to a long poll that ends empty. None if this method does not long-poll."""
 
     def refused(self, error: Exception) -> Message:
         refusal = error if isinstance(error, Refusal) else Refusal(Code.BAD_REQUEST, str(error))
@@ -77,49 +77,49 @@ class CallKind:
 
 
 class Telemetry(Protocol):
-    """The stream that a client holds open: its settings come in, commands go out."""
+    """The handler of a client's long-lived stream, which carries settings to the server and commands to the client."""
 
     def on_telemetry(self, client: GrpcClient, command: TelemetryCommand) -> None: ...
 
     def on_request(self, client: GrpcClient, request: Command) -> None:
-        """The broker asks something of this client, as it would ask a remoting client."""
+        """Handle a request that the broker sends to this client as if it were a remoting client."""
         ...
 
     def left(self, client: GrpcClient) -> None:
-        """Its last stream, or its connection, is over."""
+        """Handle the end of the client's last stream, or of its connection."""
         ...
 
 
 @dataclass(slots=True, eq=False)
 class Exchange:
-    """One call under way."""
+    """A call in progress."""
 
     client: GrpcClient
     call: Call | None = None
-    """None: the broker began it itself (`GrpcClients.start`)."""
+    """None if the broker started the exchange itself (`GrpcClients.start`)."""
     kind: CallKind | None = None
     steps: Steps | None = None
-    responses: list[Any] = field(default_factory=list)  # Any: None until the answer has come
+    responses: list[Any] = field(default_factory=list)  # Any: None until the response arrives
     missing: int = 0
     requested: Sequence[int] = ()
-    """The opaques of the requests of this step."""
+    """The opaques of the current step's requests."""
     undelivered: Commands = ()
-    """What to ask when the client was gone before it had the answer."""
+    """The requests to issue if the client disconnects before it receives the response."""
     namespace: str = ""
 
     @property
     def left_s(self) -> float:
-        """How long an answer may take: until the client gives up, or this server stops."""
+        """The seconds left to respond: until the client's deadline, or 0 if the server is draining."""
         if self.call is None:
             return math.inf
         return 0.0 if self.call.connection.draining else self.call.deadline - trio.current_time()
 
 
 class GrpcClient:
-    """One gRPC client on one connection. To the broker it is a connection like any (`ReplyTo`)."""
+    """One gRPC client on one connection. The broker treats it like any other connection (`ReplyTo`)."""
 
     one_of_several: Final = True
-    """Its id on another connection is no mistake: clients open one for each list of addresses that routes name."""
+    """The same id may appear on other connections, because clients open one for each address list in their routes."""
 
     def __init__(
         self, clients: GrpcClients, connection: GrpcConnection, client_id: str, declared: Mapping[str, str]
@@ -131,18 +131,18 @@ class GrpcClient:
         self.version = declared.get("x-mq-client-version", "")[:64]
         self.closed = False
         self.left = False
-        """Its stream or its connection has ended. (After a failover Go's works for minutes without a stream.)"""
+        """Whether its stream or connection has ended. After a failover, the Go client works for minutes without one."""
         self.credentials: Credentials | None = None
-        """Of the call that is being served: what it asks is signed with them."""
+        """The credentials of the current call, which sign its remoting requests."""
         self.telemetry: Call | None = None
         self.namespace = ""
-        """That of its settings."""
+        """The namespace declared in the client's settings."""
         self.dialled: Endpoints | None = None
-        """The address by which it reached this server, if it said so."""
+        """The address through which the client reached this server, if known."""
         self.data: Any = None
-        """For `Telemetry`."""
+        """State owned by the `Telemetry` handler."""
         self.shares: dict[tuple[str, str], tuple[float, frozenset[int] | None]] = {}
-        """By consumer group and topic: until when, and which queues are this client's (None: all)."""
+        """By consumer group and topic: the expiry time, and the queues assigned to this client (None for all)."""
         self._clients = clients
         self._opaque = 0
         self._waiting: dict[int, tuple[Exchange, int]] = {}
@@ -153,17 +153,17 @@ class GrpcClient:
         return self.closed
 
     def encode_command(self, command: TelemetryCommand) -> bytes:
-        """For its telemetry stream, with the names of its namespace."""
+        """Serialize a command for the telemetry stream, with names relative to the client's namespace."""
         return localize(command, self.namespace).SerializeToString()
 
     def request(self, exchange: Exchange, requests: Sequence[Command]) -> None:
-        """Have the requests served, with all others of this pass."""
+        """Queue the requests, to be served together with the others of this pass."""
         exchange.responses, exchange.missing = [None] * len(requests), len(requests)
         exchange.requested = [self._put(request) for request in requests]
         self._waiting.update((opaque, (exchange, number)) for number, opaque in enumerate(exchange.requested))
 
     def notify(self, requests: Sequence[Command]) -> None:
-        """The same for requests whose answers matter to nobody."""
+        """Queue one-way requests, which get no response."""
         for request in requests:
             request.flag |= FLAG_ONEWAY
             self._put(request)
@@ -178,17 +178,17 @@ class GrpcClient:
         return self._opaque
 
     def take_frames(self) -> list[bytes]:
-        """What is to be served now."""
+        """Remove and return the queued request frames."""
         frames, self._frames = self._frames, []
         return frames
 
     def forget(self, opaques: Iterable[int]) -> None:
-        """These requests will not be answered."""
+        """Stop waiting for the responses to these requests."""
         for opaque in opaques:
             self._waiting.pop(opaque, None)
 
     def send(self, frame: bytes) -> None:
-        """`ReplyTo`: one or several frames, answers mostly."""
+        """Receive one or more frames from the broker, usually responses. Implements `ReplyTo`."""
         at = 0
         while at < len(frame):
             end = at + 4 + int.from_bytes(frame[at : at + 4])
@@ -208,7 +208,7 @@ _LANGUAGES: Final[Mapping[str, int]] = {NODE: LanguageCode.NODE_JS, "GOLANG": La
 
 
 class GrpcClients:
-    """All gRPC clients of one server (`grpc_transport.CallService`). `run` has to run."""
+    """The gRPC clients of one server. Implements `grpc_transport.CallService`. `run` must be running."""
 
     def __init__(self, *, isolate_namespaces: bool = False) -> None:
         self._namespaces = Namespaces(isolated=isolate_namespaces)
@@ -219,32 +219,32 @@ class GrpcClients:
         self,
         kinds: Mapping[str, CallKind],
         telemetry: Telemetry,
-        serve: Callable[[Any, Sequence[bytes]], object],  # Any: a client passes for any connection
+        serve: Callable[[Any, Sequence[bytes]], object],  # Any: a client stands in for a connection
         *,
         login: Callable[[Mapping[str, str]], Credentials | None] = lambda metadata: None,
         guarded: Callable[[], bool] = lambda: False,
         cancelled: Callable[[GrpcClient, Sequence[int]], Iterable[int]] = lambda client, opaques: (),
         closed: Callable[[GrpcClient], None] = lambda client: None,
     ) -> None:
-        """Call this before the first connection: the server is made before what it serves."""
+        """Install the handlers. Call this before the first connection; the server is created before its handlers."""
         self.telemetry = telemetry
         self._kinds = {SERVICE + name: kind for name, kind in kinds.items()}
         self._serve = serve
         """Serves remoting frames, each without its length word."""
         self._login = login
-        """What a client's requests are signed with, from its call's headers. Raises `Refusal`."""
+        """Returns the credentials that sign a client's requests, given the call's headers. Raises `Refusal`."""
         self._guarded = guarded
-        """Whether clients have to log in."""
+        """Returns whether authentication is required."""
         self._cancelled = cancelled
-        """Told which of its requests a client waits for no more; returns those that will have no answer."""
+        """Called with the requests that a client has abandoned. Returns those that will get no response."""
         self._closed = closed
 
-    # --- the connection's events
+    # --- connection events
 
     def on_open(self, call: Call) -> None:
         """Authenticate the call from its headers, before any of its messages is buffered."""
         if call.path != TELEMETRY and call.path not in self._kinds:
-            call.finish(CallStatus.UNIMPLEMENTED, f"{call.path} is not served here")
+            call.finish(CallStatus.UNIMPLEMENTED, f"{call.path} is not implemented by this server")
             return
         call.max_bytes = LARGER_REQUESTS.get(call.path, REQUEST_MAX_BYTES)
         try:
@@ -259,19 +259,19 @@ class GrpcClients:
             call.accept()
 
     def _authenticate(self, call: Call) -> Credentials | None:
-        """The call's account; None while accounts are off. Raises `Refusal`."""
+        """Return the call's credentials, or None if authentication is off. Raises `Refusal`."""
         if not self._guarded():
             return None
         credentials = self._login(call.metadata)
         if credentials is None:
             raise Refusal(
                 Code.FORBIDDEN,
-                "the request is not signed, and accounts are on here: give the client an access key and secret",
+                "the request is not signed, but authentication is required: give the client an access key and secret",
             )
         return credentials
 
     def on_message(self, call: Call, message: bytes) -> bool:
-        """A unary call's request, or something that a client says on its open stream. False: it is a stranger."""
+        """Handle a unary request or a telemetry command. Return False if the client is unidentified or unauthenticated."""
         if call.path == TELEMETRY:
             self._on_telemetry(call, message)
         else:
@@ -282,7 +282,7 @@ class GrpcClients:
     def _requested(self, call: Call, message: bytes) -> None:
         kind = self._kinds[call.path]
         if call.data is not None:
-            call.finish(CallStatus.INVALID_ARGUMENT, "one request to a call")
+            call.finish(CallStatus.INVALID_ARGUMENT, "a unary call must have exactly one request")
             return
         if has_too_many_fields(message, kind.request.DESCRIPTOR):
             call.finish(CallStatus.RESOURCE_EXHAUSTED, _TOO_MANY_FIELDS)
@@ -290,7 +290,7 @@ class GrpcClients:
         try:
             request = kind.request.FromString(message)
         except DecodeError as error:
-            call.finish(CallStatus.INVALID_ARGUMENT, f"the request cannot be read: {error}")
+            call.finish(CallStatus.INVALID_ARGUMENT, f"cannot decode the request: {error}")
             return
         try:
             client = self._client(call)
@@ -319,19 +319,19 @@ class GrpcClients:
             unknown = refusal.status.code in (Code.UNAUTHORIZED, Code.FORBIDDEN)
             call.finish(CallStatus.UNAUTHENTICATED if unknown else CallStatus.INVALID_ARGUMENT, refusal.status.message)
         except DecodeError as error:
-            call.finish(CallStatus.INVALID_ARGUMENT, f"the command cannot be read: {error}")
+            call.finish(CallStatus.INVALID_ARGUMENT, f"cannot decode the command: {error}")
 
     def on_half_closed(self, call: Call) -> None:
-        """The client has said everything: its stream ends, a call without a request is answered so."""
+        """Handle the client's half-close: end a telemetry stream, and fail a call that has no request."""
         if call.path == TELEMETRY:
             call.finish()
         elif call.discarding:
             self._respond(call, call.data)
         elif call.data is None:
-            call.finish(CallStatus.INVALID_ARGUMENT, "a call has a request")
+            call.finish(CallStatus.INVALID_ARGUMENT, "the call has no request")
 
     def on_over(self, call: Call, *, delivered: bool) -> None:
-        """The call is over; perhaps nobody heard the answer."""
+        """Clean up after a call, whose response may not have been delivered."""
         at = call.data
         if isinstance(at, GrpcClient):
             if at.telemetry is call:
@@ -344,7 +344,7 @@ class GrpcClients:
                 at.client.notify(at.undelivered)
 
     def on_leave(self, call: Call) -> None:
-        """The server stops. Who waits for something hears that there is nothing, and asks another one."""
+        """Handle server shutdown: end streams, and complete long polls as empty so that clients try another server."""
         at = call.data
         if isinstance(at, GrpcClient):
             call.finish()
@@ -353,23 +353,23 @@ class GrpcClients:
             self._respond(call, at.kind.nothing())
 
     def _cancel(self, exchange: Exchange) -> None:
-        """Nobody waits for it any more. What answers all the same is given back (`advance`)."""
+        """Cancel the requests of an abandoned call. If a response still arrives, `advance` releases its messages."""
         client = exchange.client
         client.forget(self._cancelled(client, exchange.requested))
 
     def on_pass(self, connection: GrpcConnection) -> None:
-        """Serve what this pass brought, each client's requests together."""
+        """Serve the requests of this pass, in one batch per client."""
         for client in (connection.data or {}).values():
             if client in self._pending:
                 self._flush(client)
 
     def on_closed(self, connection: GrpcConnection) -> None:
-        """All clients of this connection are gone."""
+        """Drop all clients of a closed connection."""
         for client in (connection.data or {}).values():
             self._drop(client)
 
     def _drop(self, client: GrpcClient) -> None:
-        self._flush(client)  # what was given back for it
+        self._flush(client)  # serve the requests that release its messages
         client.closed = client.left = True
         self.telemetry.left(client)
         self._closed(client)
@@ -398,15 +398,15 @@ class GrpcClients:
         return client
 
     def start(self, client: GrpcClient, steps: Steps) -> None:
-        """Take steps in the name of a client that did not call."""
+        """Run steps on behalf of a client, without a call."""
         self.advance(Exchange(client, steps=steps), None)
 
     def advance(self, exchange: Exchange, responses: Commands | None) -> None:
-        """Take the next step."""
+        """Resume an exchange with the responses to its last step, and respond if it finishes."""
         call, kind, steps = exchange.call, exchange.kind, exchange.steps
         assert steps is not None
         try:
-            while not (requests := steps.send(responses)):  # type: ignore[arg-type]  # None begins a generator
+            while not (requests := steps.send(responses)):  # type: ignore[arg-type]  # None starts a generator
                 responses = ()
             exchange.client.request(exchange, requests)
             return
@@ -417,7 +417,7 @@ class GrpcClients:
         except Exception:
             log.exception("gRPC call failed", extra={"call": call and call.path, "peer": exchange.client.peer})
             if call is not None:
-                call.finish(CallStatus.INTERNAL, "a mistake of the server: see its log")
+                call.finish(CallStatus.INTERNAL, "internal server error: see the server's log")
             return
         exchange.steps = None
         if call is None or call.over:
@@ -432,7 +432,7 @@ class GrpcClients:
         call.finish()
 
     def pending(self, client: GrpcClient) -> None:
-        """It has requests that are not served yet: this pass does it, else `run`."""
+        """Mark a client as having queued requests. The current pass serves them, or else `run` does."""
         self._pending[client] = None
         self._wake.set()
 
@@ -442,7 +442,7 @@ class GrpcClients:
             self._serve(client, frames)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve what an answer led to. Not at once: answers come in the middle of the group's turn."""
+        """Serve follow-up requests. They are deferred because responses arrive in the middle of a Raft turn."""
         task_status.started()
         while True:
             await self._wake.wait()

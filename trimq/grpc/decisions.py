@@ -1,9 +1,9 @@
-"""EndTransaction and RecallMessage: the gRPC calls with which a producer decides the fate of a message it has sent.
+"""EndTransaction and RecallMessage: the gRPC calls with which a producer commits or withdraws a sent message.
 
-Clients send a recall to the address that their user configured, and the Rust client ends transactions there too. A
-transaction id therefore names its replica group, as a recall handle does: a name server forwards the request to that
-group (`bname`), and any other group rejects it. The id also holds the position of the half message, so it is valid at
-every replica and after a failover.
+Clients send a recall to their configured endpoint, and the Rust client ends transactions there too. A transaction id
+therefore names its replica group, as a recall handle does: a name server forwards the request to that group (`bname`),
+and any other group rejects it. The id also holds the position of the half message, so it is valid at every replica and
+after a failover.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _ID: Final = re.compile(r"([0-9]{1,18})-([0-9]{1,18})@(.+)")
 
 
 def transaction_id(broker: str, queue_offset: int, position: int) -> str:
-    """Where a half message lies."""
+    """Return a transaction id, which encodes the location of the half message."""
     return f"{queue_offset}-{position}@{broker}"
 
 
 class Decisions:
-    """Serves both calls at a replica of the group `broker`, or at a name server (None)."""
+    """Serves both calls at a replica of the group `broker`, or at a name server if `broker` is None."""
 
     def __init__(self, broker: str | None = None) -> None:
         self._broker = broker
@@ -43,10 +43,10 @@ class Decisions:
     def _end_transaction(self, exchange: Exchange, request: pb.EndTransactionRequest) -> Steps:
         decided = {pb.COMMIT: TRANSACTION_COMMIT, pb.ROLLBACK: TRANSACTION_ROLLBACK}.get(request.resolution)
         if decided is None:
-            raise Refusal(Code.BAD_REQUEST, "a transaction is ended by COMMIT or ROLLBACK")
+            raise Refusal(Code.BAD_REQUEST, "the transaction resolution must be COMMIT or ROLLBACK")
         found = _ID.fullmatch(request.transaction_id)
         if found is None:
-            raise Refusal(Code.INVALID_TRANSACTION_ID, "the transaction id is none that a send was answered with")
+            raise Refusal(Code.INVALID_TRANSACTION_ID, "invalid transaction id: use the one from the send response")
         offset, position, broker = found.groups()
         self._check(broker)
         header = EndTransactionHeader(
@@ -67,7 +67,7 @@ class Decisions:
         try:
             _, broker, _, _ = read_handle(request.recall_handle)
         except ValueError:
-            raise Refusal(Code.BAD_REQUEST, "the recall handle is none that a send was answered with") from None
+            raise Refusal(Code.BAD_REQUEST, "invalid recall handle: use the one from the send response") from None
         self._check(broker)
         header = RecallHeader(topic=request.topic.name, recall_handle=request.recall_handle, bname=broker)
         (response,) = yield [Command(code=RequestCode.RECALL_MESSAGE, ext=header.to_ext())]
@@ -81,6 +81,6 @@ class Decisions:
         if self._broker not in (None, broker):
             raise Refusal(
                 Code.BAD_REQUEST,
-                f"the message lies at {broker[:80]}, and this is {self._broker}: give the client that broker's address,"
-                " or a name server's",
+                f"the message is stored in {broker[:80]}, not in {self._broker}: configure the client with the "
+                "address of that broker or of a name server",
             )

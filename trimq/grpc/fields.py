@@ -11,7 +11,7 @@ from typing import Any, Final
 __all__ = ["FIELDS_MAX", "has_too_many_fields"]
 
 FIELDS_MAX: Final = 50_000
-"""Fields in one request, at all levels. A message to send has about 15, and 3 more for each property."""
+"""The maximum number of fields in a request, at all levels. A sent message has about 15, plus 3 per property."""
 
 _VARINT: Final = 0
 _LENGTH_DELIMITED: Final = 2
@@ -19,7 +19,7 @@ _FIXED_BYTES: Final = {1: 8, 5: 4}
 
 
 def has_too_many_fields(data: bytes, descriptor: Any) -> bool:  # Any: each protobuf runtime has its own class
-    """Whether the encoded message has more than `FIELDS_MAX` fields. Malformed input is left for the decoder."""
+    """Return whether the encoded message has more than `FIELDS_MAX` fields. Malformed input is left to the decoder."""
     if len(data) <= FIELDS_MAX:
         return False
     count = 0
@@ -45,7 +45,7 @@ def has_too_many_fields(data: bytes, descriptor: Any) -> bool:  # Any: each prot
 
 
 def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
-    """The number at `at`, and the position after it; `end` if it is truncated or too long."""
+    """Return the varint at `at` and the position after it, or (0, `end`) if it is truncated or too long."""
     value = shift = 0
     while at < end and shift < 70:
         byte = data[at]

@@ -25,13 +25,13 @@ log = logging.getLogger(__name__)
 HEADER: Final = "x-mq-namespace"
 _VALID: Final = re.compile(r"[|\w-]{1,64}", re.ASCII)
 _NAMED: Final = (pb.Resource.DESCRIPTOR, pb.DeadLetterQueue.DESCRIPTOR)
-"""The messages that hold a name."""
+"""The protobuf messages that contain a topic or consumer group name."""
 _OPENING: Final = (pb.QueryRouteRequest, pb.TelemetryCommand)
-"""Every client begins with one of these."""
+"""Every client's first request is one of these."""
 
 
 class Namespaces:
-    """How one server treats namespaces: they are `isolated`, or ignored as in RocketMQ."""
+    """A server's namespace policy. Namespaces are either `isolated`, or ignored as in RocketMQ."""
 
     def __init__(self, *, isolated: bool) -> None:
         self._isolated = isolated
@@ -48,7 +48,9 @@ class Namespaces:
             return ""
         namespace, *others = sorted(declared)
         if others:
-            raise Refusal(Code.BAD_REQUEST, f"one request names the namespaces {namespace[:64]!r}, {others[0][:64]!r}")
+            raise Refusal(
+                Code.BAD_REQUEST, f"the request has conflicting namespaces {namespace[:64]!r} and {others[0][:64]!r}"
+            )
         if not _VALID.fullmatch(namespace):
             raise Refusal(
                 Code.BAD_REQUEST,
@@ -63,8 +65,8 @@ class Namespaces:
         if declared:
             self._warned = True
             log.warning(
-                "the namespaces of gRPC clients are ignored, so they share topics and consumer groups:"
-                " set namespaceIsolationEnable=true to keep them apart",
+                "the namespaces of gRPC clients are ignored, so they share topics and consumer groups: set "
+                "namespaceIsolationEnable=true to isolate them",
                 extra={"namespace": min(declared)[:64]},
             )
 
@@ -80,14 +82,14 @@ def localize(message: Message, namespace: str) -> Message:
 
 
 def _renamed(name: str, *, add: str = "", remove: str = "") -> str:
-    """Add or remove a prefix. In retry and dead-letter topics, that applies to the names they are made of."""
+    """Add or remove a prefix. In retry and dead-letter topics, it applies to each embedded name."""
     kind = next((each for each in (RETRY_PREFIX, DLQ_PREFIX) if name.startswith(each)), "")
     parts = name.removeprefix(kind).split("+", 1) if kind else [name]
     return kind + "+".join(add + part.removeprefix(remove) for part in parts)
 
 
 def _declared(request: Message, metadata: Mapping[str, str]) -> set[str]:
-    """Clients differ in where they state their namespace: in the header, in resources, or in both."""
+    """Return the namespaces that a request declares. Clients put them in the header, in resources, or in both."""
     found = {each.resource_namespace for each in _named_parts(request) if isinstance(each, pb.Resource)}
     return (found | {metadata.get(HEADER, "")}) - {""}
 

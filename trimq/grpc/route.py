@@ -1,13 +1,13 @@
-"""QueryRoute: which queues a topic has, and at which addresses.
+"""QueryRoute: the queues of a topic and the addresses that serve them.
 
-Clients connect to exactly what is said here. Each replica group is a broker with id 0 that takes and gives; its
-addresses are those of all its replicas, the leader's first, since any replica passes requests on. Most clients go on at
-the next address by themselves when one is gone. Those that fail at a second address get the leader's alone, and so do
-all where the addresses are host names: the protocol has no list of these.
+Clients connect to exactly the addresses returned here. Each replica group appears as one broker with id 0 for both
+reads and writes. Its endpoints are the addresses of all its replicas, the leader first, since any replica forwards
+requests. Most clients fail over to the next address by themselves. Clients that cannot handle a second address get only
+the leader's. So do all clients if the addresses are host names, because the protocol allows only one.
 
-A client asks for routes at the address that its user configured, and names it. What it is told of servers on this host
-follows from that (`Routing.seen`): so port mappings, containers and host names work without a setting. Brokers that
-clients reach by other addresses say so themselves (`brokerIP1`).
+A client requests routes from its configured endpoint and includes that endpoint in the request. The addresses of
+servers on this host are derived from it (`Routing.seen`), so port mappings, containers and host names work without
+configuration. A broker that clients reach at some other address must advertise it (`brokerIP1`).
 """
 
 from __future__ import annotations
@@ -30,15 +30,20 @@ __all__ = ["EVERY_TYPE", "QUEUES_OF_NEW", "Routing", "assignment", "route_reques
 
 EVERY_TYPE: Final = (pb.NORMAL, pb.FIFO, pb.DELAY, pb.TRANSACTION)
 _NODE_JOINS: Final = frozenset({"1.0.8"})
-"""Versions of Node's client that join the addresses with commas and give the text to gRPC, which takes it for one host
-name unless it begins with `ipv4:`. A later one may put that in front by itself."""
+"""Node client versions that join the addresses with commas and pass the string to gRPC.
+
+gRPC treats it as one host name unless it starts with `ipv4:`. A later version may add that prefix itself.
+"""
 _READ, _WRITE = 4, 2
 QUEUES_OF_NEW: Final = 4
-"""Of a topic that its first message creates, where the template has so many."""
+"""The number of queues of an auto-created topic, if the template topic has at least that many."""
 
 
 class Routing:
-    """Answers from name servers' routes. `address` is this server's own, `types` what a topic takes."""
+    """Builds gRPC routes from the name servers' routes.
+
+    `address` is this server's own address, and `types` returns the message types that a topic accepts.
+    """
 
     def __init__(
         self, address: str = "", types: Callable[[str], Sequence[pb.MessageType]] = lambda topic: EVERY_TYPE
@@ -47,10 +52,10 @@ class Routing:
         self._types = types
 
     def seen(self, client: GrpcClient, address: str) -> str:
-        """The address by which this client reaches a server.
+        """Translate a server's address into the one through which this client can reach it.
 
-        This one it has reached by the address that it dialled, perhaps through another port. So it reaches the others
-        on this host by the same name, and their own ports.
+        The client reached this server at the address that it dialled, possibly through a mapped port. Other servers on
+        this host are assumed to be reachable under the same host name, at their own ports.
         """
         dialled = client.dialled
         if dialled is None:
@@ -67,20 +72,20 @@ class Routing:
         return (yield from self.look_up(exchange, request.topic))
 
     def assign(self, exchange: Exchange, request: pb.QueryAssignmentRequest) -> Steps:
-        """QueryAssignment at a name server, where Go's client asks. Brokers keep a group's order with any queue too."""
+        """Serve QueryAssignment at a name server, for the Go client. Brokers preserve order with "any queue" too."""
         _note_dialled(exchange.client, request.endpoints)
         return assignment((yield from self.look_up(exchange, request.topic)), by_queue=False)
 
     def look_up(
         self, exchange: Exchange, resource: pb.Resource
     ) -> Generator[Commands, Commands, pb.QueryRouteResponse]:
-        """The same for a client that is connected by another address, perhaps."""
+        """Look up a route without recording the dialled address, since the client may be connected through another."""
         topic = resource.name
         validate_name(check_topic, topic, Code.ILLEGAL_TOPIC)
         (response,) = yield [route_request(topic)]
         queues_max = None
         if response.code == ResponseCode.TOPIC_NOT_EXIST:
-            # A topic that its first message may create has the queues of the template.
+            # A topic that can be auto-created gets the queues of the template topic.
             (template,) = yield [route_request(DEFAULT_TOPIC)]
             if template.code == ResponseCode.SUCCESS:
                 response, queues_max = template, QUEUES_OF_NEW
@@ -108,14 +113,14 @@ class Routing:
         reported = [addresses[number] for number in sorted(addresses)]
         found = [self.seen(client, each) for each in reported]
         if self._address in reported and (here := self.seen(client, self._address)) != self._address:
-            # An address was translated on the way here. Perhaps the other replicas cannot be reached at theirs.
+            # The client came through address translation, so the other replicas may be unreachable at their addresses.
             found = [here, *(each for each in found if each != here)]
         hosts = [_address(each) for each in found]
         if len(hosts) > 1:
             for each in hosts:
                 each.host = "127.0.0.1" if each.host == "localhost" else each.host
             if len(_schemes(hosts)) > 1:
-                hosts = [_address(each) for each in reported]  # it knows this host by name, the others by number
+                hosts = [_address(each) for each in reported]  # do not mix a host name with IP addresses
         scheme = scheme_of(hosts[0].host)
         if len(_schemes(hosts)) > 1 or scheme == pb.DOMAIN_NAME:
             del hosts[1:]
@@ -140,9 +145,10 @@ def _plain_queues(route: TopicRouteData, brokers: Container[str], queues_max: in
 
 
 def _logical_queues(route: TopicRouteData, brokers: Container[str]) -> list[_Row]:
-    """Each queue at its owner, or at a replica group that forwards while the owner is not known.
+    """List each logical queue at its owner, or at a replica group that forwards if the owner is unknown.
 
-    Retries stay in the replica group that made them, so one without queues is listed for reading, as "any queue".
+    Retries stay in the replica group that created them, so a group that owns no queues gets a read-only "any queue"
+    entry.
     """
     mapped = route.topicQueueMappingByBroker or {}
     perms = {each.brokerName: each.perm for each in route.queueDatas if each.brokerName in mapped}
@@ -155,7 +161,7 @@ def _logical_queues(route: TopicRouteData, brokers: Container[str]) -> list[_Row
 
 
 def assignment(route: pb.QueryRouteResponse, *, by_queue: bool) -> pb.QueryAssignmentResponse:
-    """From where a push consumer receives: each readable queue, or each replica group with any of its queues."""
+    """Return a push consumer's assignment: each readable queue, or one "any queue" entry per replica group."""
     readable = [each for each in route.message_queues if each.permission in (pb.READ, pb.READ_WRITE)]
     if not by_queue:
         readable = list({each.broker.name: each for each in readable}.values())

@@ -1,8 +1,8 @@
-"""Settings: what a client says of itself on its telemetry stream, and the answer, which it waits for.
+"""The settings handshake: a client declares its settings on its telemetry stream, and waits for the response.
 
-The answer repeats what came, completed with what the server decides. Zeros are taken at their word, so nothing is left
-out. Which kind of back-off a client understands depends on its language: with the other kind a failed message is dead
-at once, or tried again each second.
+The response echoes the client's settings and adds the values that the server decides. Clients take a zero literally, so
+no field is left unset. The kind of backoff policy that a client supports depends on its language. Given the wrong kind,
+it dead-letters a failed message immediately or retries it every second.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from trimq.wire.command import Command
 __all__ = ["BACKOFF_S", "BODY_MAX", "SettingsOnly", "respond"]
 
 BODY_MAX: Final = 4_128_768
-"""A little below 4 MiB: some clients receive no larger gRPC message, and a message is more than its body."""
+"""Slightly below 4 MiB, the largest gRPC message that some clients accept, to leave space for metadata."""
 BATCH: Final = 32
 POLL_S: Final = 20
 BACKOFF_S: Final = (1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200)
-"""For a consumer group without delays of its own."""
+"""The retry delays of a consumer group that has not configured any."""
 
 
 def respond(
@@ -37,7 +37,7 @@ def respond(
     body_max: int = BODY_MAX,
     lite_quota: int = DEFAULT_QUOTA,
 ) -> pb.TelemetryCommand:
-    """What the client is told. `policy` and the order are its consumer group's."""
+    """Return the settings to send to a client. `ordered` and `policy` are those of its consumer group."""
     settings = pb.Settings()
     settings.CopyFrom(declared)
     settings.metric.on = False
@@ -50,15 +50,17 @@ def respond(
         settings.backoff_policy.CopyFrom(_backoff(policy, declared.user_agent.language))
     else:
         settings.publishing.max_body_size = min(body_max, BODY_MAX)
-        # The broker checks types. A route cannot name all: clients fail at one that is newer than they are (PRIORITY).
+        # The broker validates types. A route cannot list them all, since clients fail on unknown ones (PRIORITY).
         settings.publishing.validate_message_type = False
         settings.backoff_policy.CopyFrom(_exponential(3, Exponential(0.01, 1)))
     return pb.TelemetryCommand(status=OK, settings=settings)
 
 
 class SettingsOnly:
-    """The telemetry stream at a server that has nothing else to say: some clients open one before they ask for a
-    route, and send heartbeats and their goodbye there."""
+    """A minimal telemetry handler, for a server that does not track clients.
+
+    Some clients open a stream before they request a route, and send their heartbeats and termination notice there.
+    """
 
     def __init__(self) -> None:
         self.kinds = {
@@ -73,10 +75,10 @@ class SettingsOnly:
             client.telemetry.send(client.encode_command(respond(command.settings)))
 
     def on_request(self, client: GrpcClient, request: Command) -> None:
-        """Name servers ask nothing."""
+        """Do nothing. Name servers send no requests to clients."""
 
     def left(self, client: GrpcClient) -> None:
-        """Nothing is kept."""
+        """Do nothing. There is no per-client state."""
 
 
 def _noted(request: type[Message], response: Message) -> CallKind:
@@ -88,7 +90,7 @@ def _noted(request: type[Message], response: Message) -> CallKind:
 
 
 def _backoff(policy: RetryPolicy, language: int) -> pb.RetryPolicy:
-    """Node's client understands only exponential policies, the others only lists."""
+    """Convert a retry policy. The Node client supports only exponential policies, and the others only lists."""
     attempts, delays = policy.max_attempts or ATTEMPTS_MAX, policy.delays or BACKOFF_S
     if language == pb.NODE_JS:
         if not isinstance(delays, Exponential):

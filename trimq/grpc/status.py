@@ -1,8 +1,8 @@
-"""What a gRPC client is told: RocketMQ 5's status codes, and which of them a remoting answer becomes.
+"""RocketMQ 5's status codes, and their mapping from remoting response codes.
 
-Codes stand in the message, by class and detail (40402: a topic that is not there); gRPC's own status is OK whenever a
-call could be answered. Clients act on a few: producers send the same message again after any failure, push consumers
-give a handle up only after INVALID_RECEIPT_HANDLE.
+The code is part of the response message, and combines a class and a detail (40402 is "topic not found"). gRPC's own
+status is OK whenever the call produced a response. Clients distinguish few codes: producers resend after any failure,
+and push consumers give up on a handle only after INVALID_RECEIPT_HANDLE.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ _CODES: Final[Mapping[int, Code]] = {
 
 
 class Refusal(Exception):
-    """Ends a call with a status. The text says what was wrong and what to do."""
+    """Fails a call with a status. The text describes the error and the remedy."""
 
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(text)
@@ -86,7 +86,7 @@ class Refusal(Exception):
 
 
 def validate_name(check: Callable[[str], str], name: str, code: Code) -> None:
-    """Raises `Refusal` with this code if `check` rejects the name."""
+    """Raise `Refusal` with `code` if `check` rejects the name."""
     try:
         check(name)
     except BadName as error:
@@ -94,17 +94,17 @@ def validate_name(check: Callable[[str], str], name: str, code: Code) -> None:
 
 
 def status_of(response: Command) -> Status:
-    """What the answer to a remoting request says."""
+    """Return the status that corresponds to a remoting response."""
     if response.code == ResponseCode.SUCCESS:
         return OK
     return Status(code=_CODES.get(response.code, Code.BAD_REQUEST), message=response.remark)
 
 
 def common(statuses: Sequence[Status]) -> Status:
-    """The status of a whole call whose entries have these."""
+    """Return the overall status of a call, given the statuses of its entries."""
     if len(statuses) == 1:
         return statuses[0]
     different = {status.code: status for status in statuses}
     if len(different) == 1:
         return next(iter(different.values()))
-    return Status(code=Code.MULTIPLE_RESULTS, message="the entries say how each of them went")
+    return Status(code=Code.MULTIPLE_RESULTS, message="see the status of each entry")

@@ -1,4 +1,4 @@
-# What other compiled modules take from `_fast.pyx`.
+# Declarations from `_fast.pyx` that other compiled modules use.
 
 from libc.stdint cimport int32_t, int64_t, uint32_t, uint64_t, uint8_t
 
@@ -13,7 +13,7 @@ cdef inline void _put8(uint8_t* at, uint64_t value) noexcept nogil:
     _put4(at + 4, <uint32_t>value)
 
 cdef inline uint8_t* _decimal(uint8_t* to, int64_t value) noexcept nogil:
-    """Write a number, at most 20 characters, in a tenth of the time that `snprintf` takes; returns their end."""
+    """Write a number of at most 20 characters and return the end. About ten times faster than `snprintf`."""
     cdef uint64_t left = -<uint64_t>value if value < 0 else <uint64_t>value
     cdef uint8_t[20] digits
     cdef int count = 0

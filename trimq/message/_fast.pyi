@@ -1,4 +1,4 @@
-"""The compiled loops, where there are any (`_fast.pyx`)."""
+"""Type stubs for the optional compiled module `_fast.pyx`."""
 
 from array import array
 from collections.abc import Callable, Mapping
@@ -13,7 +13,7 @@ def walk(
     code_of: Callable[[bytes], int],
     timer_topic: bytes,
 ) -> tuple[Any, ...] | None:
-    """The fields of `Columns`, or None when the careful walk has to say what is there."""
+    """Return the fields of `Columns`, or None if the records need the general Python implementation."""
 
 def get_property(raw: bytes, name: bytes) -> bytes | None:
     """See `trimq.message.properties.get_plainly`."""
@@ -28,7 +28,7 @@ def parse_properties(raw: str | bytes | memoryview) -> dict[str, str]:
     """See `trimq.message.properties.parse_plainly`."""
 
 def unpack_ordinary(data: bytes, record: type[Record], crc32: Callable[[Buffer], int]) -> list[Record] | None:
-    """See `trimq.message.record.unpack_records_plainly`. None if a record is damaged, or has another layout."""
+    """See `trimq.message.record.unpack_records_plainly`. Returns None for a corrupt record or another layout."""
 
 IdTable: Any
 """See `broker.metadata.id_window.PlainIdTable`."""
@@ -40,4 +40,4 @@ def sorted_entries(hashes: array[int], seconds: array[int], positions: array[int
     """See `broker.store.key_index.sort_entries_plainly`."""
 
 def split_frames(data: bytes, least: int, most: int) -> tuple[list[bytes], int]:
-    """The whole frames at the beginning, as far as their lengths are within the bounds, and where they end."""
+    """Return the leading complete frames whose lengths are within the bounds, and the offset at which they end."""

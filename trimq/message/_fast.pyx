@@ -1,10 +1,10 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The hottest loops over records, compiled; each has a twin in Python that it must equal, and that runs without it.
+"""Compiled versions of the hottest loops over records. Each must match its pure Python fallback exactly.
 
-`walk` is what dispatch takes out of an entry (`broker.store.dispatch`), `IdTable` holds the id window
-(`broker.metadata.id_window`), `sorted_hashes` and `sorted_entries` order the key index (`broker.store.key_index`).
-`split_frames` runs ahead of `trimq.wire.frame`; the functions for properties stand in for those of
-`trimq.message.properties`. Every length is checked before it is followed.
+`walk` extracts the data that dispatch needs from an entry (`broker.store.dispatch`). `IdTable` stores the id window
+(`broker.metadata.id_window`). `sorted_hashes` and `sorted_entries` sort the key index (`broker.store.key_index`).
+`split_frames` is the fast path of `trimq.wire.frame`, and the property functions replace those of
+`trimq.message.properties`. Every length is bounds-checked before use.
 """
 
 from cpython cimport array
@@ -30,7 +30,7 @@ cdef array.array _u32 = array.array("I")
 cdef array.array _i64 = array.array("q")
 cdef array.array _u64 = array.array("Q")
 
-cdef uint32_t[8][256] _crc     # of a byte that so many zeros follow
+cdef uint32_t[8][256] _crc     # _crc[n][b] is the CRC of byte b followed by n zero bytes
 
 
 cdef void _make_crc() noexcept nogil:
@@ -48,7 +48,7 @@ _make_crc()
 
 
 cdef inline uint32_t _crc32(const uint8_t* data, Py_ssize_t size, uint32_t seed) noexcept nogil:
-    """Eight bytes a step ("slicing by 8"), then the rest."""
+    """Compute a CRC-32 eight bytes at a time ("slicing by 8"), then byte by byte for the rest."""
     cdef uint32_t value = ~seed
     cdef uint64_t carried
     cdef Py_ssize_t at
@@ -73,7 +73,7 @@ cdef struct Slice:
 
 
 cdef void _values(const uint8_t* raw, Py_ssize_t size, Slice* tag, Slice* unique, Slice* keys) noexcept nogil:
-    """TAGS, UNIQ_KEY and KEYS of a property string: the last that is not empty counts. Agrees with `index_values`."""
+    """Find TAGS, UNIQ_KEY and KEYS in a property string. The last non-empty value wins, as in `index_values`."""
     cdef const uint8_t* end = raw + size
     cdef const uint8_t* stop
     cdef const uint8_t* value
@@ -111,7 +111,7 @@ cdef inline bint _is_named(const uint8_t* at, const uint8_t* stop, const char* n
 
 
 cdef Slice _value(const uint8_t* at, Py_ssize_t size, const char* name, Py_ssize_t name_size) noexcept nogil:
-    """The last value of a property that is not empty; its size is 0 if there is none."""
+    """Return the last non-empty value of a property, or a slice of size 0 if there is none."""
     cdef const uint8_t* end = at + size
     cdef const uint8_t* stop
     cdef Slice found
@@ -125,7 +125,7 @@ cdef Slice _value(const uint8_t* at, Py_ssize_t size, const char* name, Py_ssize
 
 
 cdef int64_t _due_time(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
-    """Agrees with `broker.store.key_index.due_time`."""
+    """Return a timer message's due time. Must match `broker.store.key_index.due_time`."""
     cdef Slice text = _value(raw, size, b"TIMER_OUT_MS", 12)
     cdef int64_t due = 0
     cdef Py_ssize_t at
@@ -143,7 +143,7 @@ cdef inline bytes _as_bytes(raw):
 
 
 def get_property(raw, bytes name not None):
-    """The value of one property as it is stored, or None."""
+    """Return the raw value of one property, or None."""
     cdef bytes data = _as_bytes(raw)
     cdef Slice found = _value(<const uint8_t*>PyBytes_AS_STRING(data), len(data), PyBytes_AS_STRING(name), len(name))
     return PyBytes_FromStringAndSize(<const char*>found.at, found.size) if found.size else None
@@ -158,12 +158,12 @@ cdef bint _is_any(const uint8_t* at, const uint8_t* stop, tuple names) except -1
 
 
 def without_properties(raw, *names):
-    """The string without these properties; everything else stays as it is."""
+    """Return the property string without the named properties. The others are unchanged."""
     return _without(raw, names)
 
 
 def updated_properties(raw, values):
-    """The string with these properties set; all others keep their bytes."""
+    """Return the property string with the given properties set. The others are unchanged."""
     cdef bytes kept = _as_bytes(_without(raw, tuple(values)))
     cdef list parts = [kept]
     if values and kept and not kept.endswith(b"\x02"):
@@ -204,7 +204,7 @@ cdef object _without(raw, tuple names):
 
 
 def parse_properties(raw):
-    """All pairs. Bytes that are not UTF-8 become replacement characters."""
+    """Parse all properties into a dict. Invalid UTF-8 becomes replacement characters."""
     cdef bint text = isinstance(raw, str)
     cdef bytes data = raw.encode("utf-8", "surrogatepass") if text else _as_bytes(raw)
     cdef const char* errors = b"replace"
@@ -226,9 +226,9 @@ def parse_properties(raw):
 
 
 def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
-    """The fields of `Columns`, or None when the careful walk has to say what is there.
+    """Return the fields of `Columns`, or None if the records need the general Python implementation.
 
-    It knows ordinary records only: first layout, IPv4 hosts, a topic that is known.
+    Only ordinary records are supported: version 1 layout, IPv4 hosts and a known topic.
     """
     cdef const uint8_t[::1] view = records
     cdef Py_ssize_t total = view.shape[0]
@@ -236,7 +236,7 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
         return None
     cdef const uint8_t* data = &view[0]
 
-    # First how many there are, and whether all of them are ordinary.
+    # First pass: count the records, and check that all are ordinary.
     cdef Py_ssize_t at = 0, end, topic_at, props_at, count = 0
     cdef uint32_t size, body
     while at < total:
@@ -266,7 +266,7 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
     cdef list uniques = [None] * count
     cdef list runs = []
 
-    cdef Py_ssize_t number = 0, topic_size, known_size = -1, keyed = 0, room = count, word_size
+    cdef Py_ssize_t number = 0, topic_size, known_size = -1, keyed = 0, capacity = count, word_size
     cdef const uint8_t* known = NULL
     cdef const uint8_t* word
     cdef const uint8_t* last
@@ -308,7 +308,7 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
         _values(data + props_at, at + size - props_at, &tag, &unique, &keys)
         if timed:
             code = _due_time(data + props_at, at + size - props_at)
-            tag.size = 0  # the next record's tag must not be taken for known
+            tag.size = 0  # invalidate the cached tag code for the next record
         elif not tag.size:
             code = 0
         elif tag.size != coded.size or memcmp(tag.at, coded.at, tag.size) != 0:
@@ -341,8 +341,8 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
         second = <uint32_t>(store_ms // 1000)
         if unique.size:
             uniques[number] = PyBytes_FromStringAndSize(<const char*>unique.at, unique.size)
-            if keyed == room:
-                room = _more(hashes, seconds, places, room)
+            if keyed == capacity:
+                capacity = _more(hashes, seconds, places, capacity)
             hashes.data.as_uints[keyed] = _crc32(unique.at, unique.size, seed)
             seconds.data.as_uints[keyed] = second
             places.data.as_ulonglongs[keyed] = <uint64_t>position
@@ -354,8 +354,8 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
                 space = last
             word_size = space - word
             if word_size:
-                if keyed == room:
-                    room = _more(hashes, seconds, places, room)
+                if keyed == capacity:
+                    capacity = _more(hashes, seconds, places, capacity)
                 hashes.data.as_uints[keyed] = _crc32(word, word_size, seed)
                 seconds.data.as_uints[keyed] = second
                 places.data.as_ulonglongs[keyed] = <uint64_t>position
@@ -369,17 +369,17 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
     return topics, queue_ids, queue_offsets, positions, reconsumes, uniques, store_ms, runs, hashes, seconds, places
 
 
-cdef Py_ssize_t _more(array.array hashes, array.array seconds, array.array places, Py_ssize_t room) except -1:
-    """Twice the room for keys: a record may have many."""
-    room = 2 * room + 16
-    array.resize_smart(hashes, room)
-    array.resize_smart(seconds, room)
-    array.resize_smart(places, room)
-    return room
+cdef Py_ssize_t _more(array.array hashes, array.array seconds, array.array places, Py_ssize_t capacity) except -1:
+    """Double the capacity of the key arrays and return it. A record may have many keys."""
+    capacity = 2 * capacity + 16
+    array.resize_smart(hashes, capacity)
+    array.resize_smart(seconds, capacity)
+    array.resize_smart(places, capacity)
+    return capacity
 
 
 def split_frames(bytes data, int64_t least, int64_t most):
-    """The whole frames at the beginning, as far as their lengths are within the bounds, and where they end."""
+    """Return the leading complete frames whose lengths are within the bounds, and the offset at which they end."""
     cdef const uint8_t* raw = data
     cdef int64_t at = 0, total = len(data), length
     cdef list frames = []
@@ -393,7 +393,7 @@ def split_frames(bytes data, int64_t least, int64_t most):
 
 
 def unpack_ordinary(bytes data, record, crc32):
-    """See `trimq.message.record.unpack_records_plainly`. None if a record is damaged, or has another layout."""
+    """See `trimq.message.record.unpack_records_plainly`. Returns None for a corrupt record or another layout."""
     cdef const uint8_t* raw = data
     cdef const uint8_t* head
     cdef Py_ssize_t at = 0, total = len(data), end, topic_at, props_at
@@ -437,20 +437,20 @@ def unpack_ordinary(bytes data, record, crc32):
     return records
 
 
-# -- the order of the key index ---------------------------------------------------------------------------------------
+# -- sorting the key index -------------------------------------------------------------------------------------------
 
 cdef enum:
-    ENTRY = 16          # hash, second, position: big-endian, so that bytes compare as the numbers do
+    ENTRY = 16          # hash, second, position; big-endian, so byte order equals numeric order
 
 
 cdef array.array _by_hash(const uint32_t[::1] hashes):
-    """hash << 32 | number of each key, ascending: a radix sort, which lets go of the interpreter for many keys."""
+    """Return `hash << 32 | index` for each key, sorted. Uses a radix sort, and releases the GIL for large inputs."""
     cdef Py_ssize_t count = hashes.shape[0]
     cdef array.array found = array.clone(_u64, count, False), spare = array.clone(_u64, count, False)
     cdef uint64_t* one = <uint64_t*>found.data.as_voidptr
     cdef uint64_t* other = <uint64_t*>spare.data.as_voidptr
     if count > 0x7FFFFFFF:
-        raise ValueError("more keys than one file holds")
+        raise ValueError("too many keys for one file")
     if count > 16384:
         with nogil:
             _radix(&hashes[0], count, one, other)
@@ -460,7 +460,7 @@ cdef array.array _by_hash(const uint32_t[::1] hashes):
 
 
 cdef void _radix(const uint32_t* hashes, Py_ssize_t count, uint64_t* one, uint64_t* other) noexcept nogil:
-    """Four passes from one buffer to the other, so the result is in `one`."""
+    """Sort in four passes that alternate between the buffers, so the result ends up in `one`."""
     cdef Py_ssize_t[257] starts
     cdef Py_ssize_t at
     cdef int shift, digit
@@ -555,7 +555,7 @@ cdef inline void _mix(uint64_t* v, int a, int b, int c, int d, uint64_t x, uint6
 
 
 cdef uint64_t _blake2b_8(const uint8_t* block, Py_ssize_t size) noexcept nogil:
-    """Of a block that is padded with zeros; the digest's 8 bytes as a big-endian number."""
+    """Hash one zero-padded block, and return the 8-byte digest as a big-endian number."""
     cdef uint64_t[16] m
     cdef uint64_t[16] v
     cdef uint64_t first = _iv[0] ^ 0x01010008, digest, word
@@ -589,7 +589,7 @@ cdef uint64_t _blake2b_8(const uint8_t* block, Py_ssize_t size) noexcept nogil:
 
 
 cdef bint id_key(bytes topic, bytes unique, int32_t times, uint64_t* key) except -1:
-    """The key of one message; False for what does not fit one block."""
+    """Compute the id key of one message. Return False if its input does not fit in one block."""
     cdef uint8_t[BLOCK] block
     cdef Py_ssize_t topic_size = len(topic), unique_size = len(unique), size = topic_size + unique_size + 2
     if size + 16 > BLOCK:
@@ -602,14 +602,14 @@ cdef bint id_key(bytes topic, bytes unique, int32_t times, uint64_t* key) except
 
 
 cdef uint64_t _SPREAD = <uint64_t><int64_t>hash("ids") | 1
-"""Differs from process to process, so that nobody can choose ids that crowd one place. No result depends on it."""
+"""A per-process random multiplier that prevents hash flooding. No result depends on it."""
 
 
 cdef class IdTable:
-    """See `broker.metadata.id_window.PlainIdTable`. No object for an id: two columns, and an open-addressed index."""
+    """See `broker.metadata.id_window.PlainIdTable`. Uses two arrays and open addressing, with no object per id."""
 
     cdef array.array keys, positions
-    cdef array.array slots      # number of an id + 1; at most half of them are taken
+    cdef array.array slots      # the index of an id + 1, or 0 if free; at most half full
     cdef Py_ssize_t count
     cdef int bits
 
@@ -626,14 +626,14 @@ cdef class IdTable:
         for number in range(self.count):
             self._slot(self.keys.data.as_ulonglongs[number])[0] = <uint32_t>number + 1
 
-    cdef inline uint64_t _home(self, uint64_t key) noexcept:
-        """The slot at which the search for a key begins."""
+    cdef inline uint64_t _first_slot(self, uint64_t key) noexcept:
+        """Return the slot at which probing for a key starts."""
         return key * _SPREAD >> 64 - self.bits
 
     cdef inline uint32_t* _slot(self, uint64_t key) noexcept:
-        """The one that has the key, else the free one that would."""
+        """Return the slot that holds the key, or else the free slot where it belongs."""
         cdef uint32_t* slots = <uint32_t*>self.slots.data.as_voidptr
-        cdef uint64_t at = self._home(key)
+        cdef uint64_t at = self._first_slot(key)
         while slots[at] and self.keys.data.as_ulonglongs[slots[at] - 1] != key:
             at = at + 1 & (<uint64_t>1 << self.bits) - 1
         return slots + at
@@ -668,7 +668,7 @@ cdef class IdTable:
         return self.keys[: self.count], self.positions[: self.count]
 
     def enter_all(self, found, const uint8_t[::1] covered, key_of):
-        """`key_of` is asked only for ids that are longer than most."""
+        """Insert the ids of all records that are not `covered`. `key_of` is called only for unusually long ids."""
         cdef list topics = found.topics, uniques = found.uniques
         cdef array.array reconsumes = found.reconsumes, positions = found.positions
         cdef Py_ssize_t number, count = len(topics)
@@ -677,15 +677,15 @@ cdef class IdTable:
         if not len(uniques) == len(reconsumes) == len(positions) == covered.shape[0] == count:
             raise ValueError("columns of unequal length")
         if reconsumes.typecode != "i" or positions.typecode != "q":
-            raise TypeError("columns of another type")
+            raise TypeError("columns have the wrong type")
         for number in range(count):
             unique = uniques[number]
             if unique is None or covered[number]:
                 continue
             if not id_key(topics[number], unique, reconsumes.data.as_ints[number], &key):
                 key = key_of(topics[number], unique, reconsumes.data.as_ints[number])
-            # Its slot comes from memory while the next key is computed.
-            __builtin_prefetch(self.slots.data.as_uints + self._home(key))
+            # Prefetch the slot while the next key is computed.
+            __builtin_prefetch(self.slots.data.as_uints + self._first_slot(key))
             if before >= 0:
                 self._enter(waiting, positions.data.as_longlongs[before])
             waiting, before = key, number
