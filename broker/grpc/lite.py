@@ -100,7 +100,7 @@ class LiteCalls(Feature):
         return pb.SyncLiteSubscriptionResponse(status=status_of(response))
 
     def is_lite(self, client: GrpcClient, group: str) -> bool:
-        """Return whether the client is a lite consumer, by its declared type or, until it declares one, by its group."""
+        """Return whether the client is a lite consumer, by its declared type or else by its consumer group."""
         if client.data is not None:
             return client.data.client_type in _LITE_CLIENTS
         return bool(bound_topic(self._state.groups.get(group)))
@@ -151,7 +151,7 @@ class LiteCalls(Feature):
             if owner != self._config.broker_name:
                 raise Refusal(
                     Code.BAD_REQUEST,
-                    f"the message is stored in replica group {owner}: send the request there, or let its attempts run out",
+                    f"the message is in {owner}: send the request there, or let its attempts run out",
                 )
 
     def _replica_groups(self, topic: str) -> Generator[Commands, Commands, list[str]]:

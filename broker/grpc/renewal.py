@@ -87,7 +87,7 @@ class Renewal:
         self._kept.pop(receipt, None)
 
     def release(self, client: GrpcClient) -> Generator[Commands, Commands, None]:
-        """Release a client's messages on graceful shutdown. Its handlers have finished, so these were only prefetched."""
+        """Release the prefetched messages of a client that shuts down gracefully, after its handlers have finished."""
         held = [kept for kept in self._kept.values() if kept.client is client and not kept.prolonging]
         if not held:
             return

@@ -271,7 +271,7 @@ class GrpcClients:
         return credentials
 
     def on_message(self, call: Call, message: bytes) -> bool:
-        """Handle a unary request or a telemetry command. Return False if the client is unidentified or unauthenticated."""
+        """Handle a unary request or a telemetry command. Return False if the client was not admitted."""
         if call.path == TELEMETRY:
             self._on_telemetry(call, message)
         else:

@@ -1,12 +1,12 @@
 """Queue allocation within a consumer group: RocketMQ's six strategies.
 
-Every member of a consumer group computes the assignment for itself from the same two sorted lists, without talking to
-the others. That works only if all compute alike, so these are Java's strategies to the letter, and trimq's consumers
-can share a group with Java's. Odd cases are included: with fewer queues than members, *averagely* leaves the members at
-the end of the list without any. All are pure; a broker uses them too, for members that leave the choice to it
-(QUERY_ASSIGNMENT).
+Every member of a consumer group computes its own assignment from the same two sorted lists, without coordination. All
+members must get the same result, so these strategies match Java's exactly, and trimq's consumers can share a group with
+Java's. This includes the edge cases: with fewer queues than members, `Averagely` gives no queues to the members at the
+end of the list. All strategies are pure functions. Brokers use them too, for members that request server-side
+assignment (QUERY_ASSIGNMENT).
 
-The members of one group have to use the same strategy; mixing them leaves queues without a reader or with two.
+All members of a consumer group must use the same strategy. Otherwise, a queue may have no reader, or two.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ __all__ = [
 
 
 class QueueLike(Protocol):
-    """A queue, as far as strategies look at it."""
+    """The attributes of a queue that allocation strategies use."""
 
     @property
     def topic(self) -> str: ...
     @property
     def group(self) -> str:
-        """The replica group that holds it (RocketMQ's brokerName)."""
+        """The replica group that stores the queue (RocketMQ's brokerName)."""
         ...
 
     @property
@@ -49,21 +49,24 @@ Q = TypeVar("Q", bound=QueueLike)
 
 
 class AllocationStrategy(Protocol):
-    """Gives each member its share."""
+    """The interface of a strategy that divides queues among the members of a consumer group."""
 
     @property
     def name(self) -> str:
-        """RocketMQ's name of the strategy."""
+        """The strategy's name in RocketMQ."""
         ...
 
     def allocate(self, queues: Sequence[Q], members: Sequence[str], me: str) -> Sequence[Q]:
-        """The queues of member `me`. Both lists are sorted. A member that is not in its list gets nothing."""
+        """Return the queues assigned to the member `me`.
+
+        `queues` and `members` are sorted. If `me` is not in `members`, it gets no queues.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Averagely:
-    """Each member gets a run of neighbouring queues; the first ones get one more where it does not divide."""
+    """Assigns each member a contiguous range of queues. Any remainder goes to the first members, one each."""
 
     @property
     def name(self) -> str:
@@ -87,7 +90,7 @@ class Averagely:
 
 @dataclass(frozen=True, slots=True)
 class AveragelyByCircle:
-    """Queues are dealt out like cards."""
+    """Assigns the queues to the members in round-robin order."""
 
     @property
     def name(self) -> str:
@@ -99,24 +102,30 @@ class AveragelyByCircle:
 
 @dataclass(frozen=True, slots=True)
 class ByConfig:
-    """Always these queues, whoever else is there: the application sees to it that each queue has one reader."""
+    """Assigns a fixed list of queues, regardless of the other members.
+
+    The application must ensure that each queue has exactly one reader.
+    """
 
     queues: Sequence[tuple[str, str, int]]
-    """(topic, replica group, number) each."""
+    """The queues, as (topic, replica group, queue id) tuples."""
 
     @property
     def name(self) -> str:
         return "CONFIG"
 
     def allocate(self, queues: Sequence[Q], members: Sequence[str], me: str) -> Sequence[Q]:
-        # Java hands its list out as it stands; a queue that does not exist is never read there either.
+        # Java returns its list unfiltered, but it never reads a queue that does not exist either.
         known = {(queue.topic, queue.group, queue.id): queue for queue in queues}
         return [known[each] for each in self.queues if each in known]
 
 
 @dataclass(frozen=True, slots=True)
 class ByMachineRoom:
-    """Only replica groups named `room@name` with one of these rooms; their queues are shared by all members."""
+    """Divides the queues of the given machine rooms (data centres) among all members.
+
+    A queue is in a room if its replica group is named `room@name`. Other queues are not assigned.
+    """
 
     rooms: Collection[str]
 
@@ -136,12 +145,16 @@ class ByMachineRoom:
 
 @dataclass(frozen=True, slots=True)
 class MachineRoomNearby:
-    """Queues go to members in the same room; a room without members is shared by everybody."""
+    """Assigns queues to the members in the same machine room (data centre).
+
+    The queues of a room without members are divided among all members. `room_of_queue` and `room_of_member` must return
+    a non-empty room name, or `allocate` raises `BadRequest`.
+    """
 
     room_of_queue: Callable[[QueueLike], str]
     room_of_member: Callable[[str], str]
     inner: AllocationStrategy = field(default_factory=Averagely)
-    """How those who come into question share."""
+    """The strategy that divides a room's queues among the eligible members."""
 
     @property
     def name(self) -> str:
@@ -166,13 +179,19 @@ class MachineRoomNearby:
 
 def _room(room: str, of: object) -> str:
     if not room:
-        raise BadRequest(f"no machine room is known for {of}", advice="the resolver has to name a room for everything")
+        raise BadRequest(
+            f"cannot determine the machine room of {of}",
+            advice="the resolver must return a room for every queue and member",
+        )
     return room
 
 
 @dataclass(frozen=True, slots=True)
 class ConsistentHash:
-    """Members stand on a hash ring, each several times: one that comes or goes moves few queues of the others."""
+    """Assigns queues by consistent hashing, so that few queues move when a member joins or leaves.
+
+    Each member has `virtual_nodes` positions on the hash ring.
+    """
 
     virtual_nodes: int = 10
 

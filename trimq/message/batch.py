@@ -1,8 +1,8 @@
 """Batch bodies: several messages in one send (code 320, or the batch flag).
 
-Elements lie back to back: size (4, itself included), magic 0 (4), CRC 0 (4), flag (4), body length (4) and body,
-properties length (2) and properties. Topic, queue, sysFlag and born time come from the request for all of them. The
-broker stores each element as a message of its own with consecutive queue offsets, all or none.
+Elements are concatenated. Each has a size (4 bytes, including itself), magic 0 (4), CRC 0 (4), flag (4), body length
+(4) and body, and properties length (2) and properties. Topic, queue, sysFlag and born time come from the request and
+apply to all elements. The broker stores the elements atomically, as separate messages with consecutive queue offsets.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ __all__ = [
 ]
 
 ELEMENT_OVERHEAD: Final = 22
-"""Bytes of an element beside its body and its properties."""
+"""The size of an element, excluding its body and properties."""
 ELEMENTS_MAX: Final = 65_535
-"""A batch is stored as one log entry, which holds no more."""
+"""A batch is stored as one log entry, which can hold at most this many messages."""
 
 _HEAD: Final = Layout(">I4x4xiI")
 _FIXED: Final = _HEAD.size
@@ -41,38 +41,40 @@ _MAX_PROPERTIES: Final = 32767
 class BatchElement(msgspec.Struct, frozen=True, gc=False):
     body: bytes
     properties: bytes = b""
-    """Property string; holds the element's own UNIQ_KEY."""
+    """The property string, which includes the element's own UNIQ_KEY."""
     flag: int = 0
 
 
 def iter_batch(body: bytes) -> list[BatchElement]:
-    """The elements of a batch body, all checked before any is handed out. Raises `RecordError`; never empty."""
+    """Parse and validate a whole batch body. Returns at least one element, or raises `RecordError`."""
     elements: list[BatchElement] = []
     at = 0
     total = len(body)
     head = _HEAD.unpack_from
     while at < total:
         if len(elements) == ELEMENTS_MAX:
-            raise RecordError(f"batch: more than {ELEMENTS_MAX:,} messages, the limit")
+            raise RecordError(f"batch: over the limit of {ELEMENTS_MAX:,} messages")
         if total - at < ELEMENT_OVERHEAD:
-            raise RecordError(f"batch: {total - at} bytes at {at} are too few for an element")
+            raise RecordError(f"batch: truncated element at {at}, only {total - at} bytes left")
         size, flag, body_len = head(body, at)
         end = at + size
         props_at = at + _FIXED + body_len + 2
         if end > total or props_at > end:
-            raise RecordError(f"batch: element of {size} bytes at {at} with a body of {body_len} does not fit")
+            raise RecordError(f"batch: element at {at} is out of bounds (size {size}, body length {body_len})")
         props_len = (body[props_at - 2] << 8) | body[props_at - 1]
         if props_at + props_len != end or props_len > _MAX_PROPERTIES:
-            raise RecordError(f"batch: lengths of the element at {at} do not add up to its {size} bytes")
+            raise RecordError(
+                f"batch: the field lengths of the element at {at} do not add up to its size of {size} bytes"
+            )
         elements.append(BatchElement(body[at + _FIXED : props_at - 2], body[props_at:end], flag))
         at = end
     if not elements:
-        raise RecordError("batch: no element")
+        raise RecordError("batch: no messages")
     return elements
 
 
 class RunHead(msgspec.Struct, frozen=True, gc=False, kw_only=True):
-    """What the records of one batch have in common, and where the first of them lies."""
+    """The fields that the records of one batch share, and the location of the first record."""
 
     topic: bytes
     queue_id: int
@@ -88,9 +90,9 @@ class RunHead(msgspec.Struct, frozen=True, gc=False, kw_only=True):
 
 
 def pack_run(head: RunHead, elements: Sequence[BatchElement]) -> list[bytes]:
-    """The stored records of elements that follow one another in one queue and in the log.
+    """Pack elements into records that are consecutive both in one queue and in the log.
 
-    Raises as `pack_record` does: `BadRequest`, and `struct.error` for a number that fits no record.
+    Like `pack_record`, raises `BadRequest`, or `struct.error` for a number that does not fit its field.
     """
     records: list[bytes] = []
     at = head.position
@@ -117,12 +119,12 @@ def pack_run(head: RunHead, elements: Sequence[BatchElement]) -> list[bytes]:
 
 
 def encode_batch(elements: Iterable[BatchElement]) -> bytes:
-    """A batch body. Raises `BadRequest` when an element's properties are too long."""
+    """Encode a batch body. Raises `BadRequest` if an element's properties are too long."""
     parts: list[bytes] = []
     for element in elements:
         props_len = len(element.properties)
         if props_len > _MAX_PROPERTIES:
-            raise BadRequest(f"properties of {props_len} bytes; a message holds {_MAX_PROPERTIES}")
+            raise BadRequest(f"the properties are {props_len} bytes long, over the limit of {_MAX_PROPERTIES}")
         size = ELEMENT_OVERHEAD + len(element.body) + props_len
         parts += (
             _PACK.pack(size, 0, 0, element.flag, len(element.body)),

@@ -1,8 +1,8 @@
-"""Compressed message bodies: zlib, lz4 frames, zstd, as the sysFlag says.
+"""Compression of message bodies with zlib, lz4 frames or zstd, as indicated by the sysFlag.
 
-Brokers never look inside; producers compress and consumers expand. A compressed body is a promise about memory that
-nobody has checked, so every expansion has a cap and stops there. lz4 and zstd need packages of their own; zlib always
-works, and old clients read nothing else.
+Producers compress and consumers decompress; brokers store the body as it is. A compressed body is untrusted and can
+expand to any size, so decompression always stops at a cap. lz4 and zstd need optional packages. zlib is always
+available, and is the only format that old clients read.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ __all__ = ["DEFAULT_LEVEL", "MAX_EXPANDED_BYTES", "compress", "decompress"]
 
 DEFAULT_LEVEL: Final = 5
 MAX_EXPANDED_BYTES: Final = 64 * 1024 * 1024
-"""Default cap of one expanded body: sixteen times the largest message that a broker takes."""
+"""The default cap on a decompressed body: sixteen times the largest message that a broker accepts."""
 
 _METHODS: Final = {"zlib": COMPRESSION_ZLIB, "lz4": COMPRESSION_LZ4, "zstd": COMPRESSION_ZSTD}
 _ZSTD_WINDOW: Final = 8 * 1024 * 1024
-"""What any zstd decoder has to allow for, whatever the cap."""
+"""The window size that every zstd decoder must support, regardless of the cap."""
 _ZSTD_CHUNK: Final = 1024
-"""Compressed bytes fed at a time: zstd cannot be told where to stop, so the cap is checked between pieces."""
+"""Compressed bytes fed per step. zstd has no output limit, so the cap is checked between chunks."""
 
 
 def compress(body: bytes, method: str = "zlib", level: int = DEFAULT_LEVEL) -> tuple[bytes, int]:
-    """(compressed body, sysFlag bits to add). `method` is `zlib`, `lz4` or `zstd`.
+    """Return the compressed body and the sysFlag bits to set. `method` is `zlib`, `lz4` or `zstd`.
 
-    Raises `BadRequest` for an unknown method or when its library is missing.
+    Raises `BadRequest` if the method is unknown or its library is not installed.
     """
     bits = _METHODS.get(method)
     if bits is None:
-        raise BadRequest(f"unknown compression {method!r}; there are {', '.join(_METHODS)}")
+        raise BadRequest(f"unknown compression {method!r}: must be one of {', '.join(_METHODS)}")
     if bits == COMPRESSION_ZLIB:
         data = zlib.compress(body, level)
     elif bits == COMPRESSION_LZ4:
@@ -53,10 +53,10 @@ def compress(body: bytes, method: str = "zlib", level: int = DEFAULT_LEVEL) -> t
 
 
 def decompress(body: bytes | memoryview, sys_flag: int, max_bytes: int = MAX_EXPANDED_BYTES) -> bytes:
-    """The body as the producer gave it; as it is when the flag says that it is not compressed.
+    """Return the decompressed body, or the body itself if `sys_flag` does not mark it as compressed.
 
-    Raises `RecordError` when it is damaged, cut short or larger than `max_bytes` expanded; `BadRequest` when the
-    library is missing.
+    Raises `RecordError` if it is corrupt, truncated or expands to more than `max_bytes`, and `BadRequest` if the
+    library is not installed.
     """
     if not sys_flag & COMPRESSED:
         return bytes(body)
@@ -79,11 +79,11 @@ def _expand_zlib(body: bytes | memoryview, max_bytes: int) -> bytes:
     try:
         data = inflater.decompress(body, max_bytes + 1)
     except zlib.error as error:
-        raise RecordError(f"zlib body: {error}") from None
+        raise RecordError(f"invalid zlib body: {error}") from None
     if len(data) > max_bytes:
         raise _too_large(max_bytes)
     if not inflater.eof:
-        raise RecordError("zlib body is cut short")
+        raise RecordError("zlib body is truncated")
     return data
 
 
@@ -92,11 +92,11 @@ def _expand_lz4(body: bytes | memoryview, max_bytes: int) -> bytes:
     try:
         data: bytes = expander.decompress(bytes(body), max_bytes + 1)
     except (RuntimeError, ValueError, EOFError) as error:
-        raise RecordError(f"lz4 body: {error}") from None
+        raise RecordError(f"invalid lz4 body: {error}") from None
     if len(data) > max_bytes:
         raise _too_large(max_bytes)
     if not expander.eof:
-        raise RecordError("lz4 body is cut short")
+        raise RecordError("lz4 body is truncated")
     return data
 
 
@@ -109,14 +109,14 @@ def _expand_zstd(body: bytes | memoryview, max_bytes: int) -> bytes:
             raise _too_large(max_bytes)
         data = _bounded_zstd(expander, body, max_bytes)
     except (zstd.ZstdError, MemoryError, ValueError) as error:
-        raise RecordError(f"zstd body: {error}") from None
+        raise RecordError(f"invalid zstd body: {error}") from None
     if not expander.eof:
-        raise RecordError("zstd body is cut short")
+        raise RecordError("zstd body is truncated")
     return data
 
 
 def _bounded_zstd(expander: Any, body: bytes | memoryview, max_bytes: int) -> bytes:  # Any: no stubs for the object
-    """Feed small pieces, so that a lying frame is noticed a few megabytes after the cap at the latest."""
+    """Decompress in small chunks, so that a frame that understates its size is stopped soon after the cap."""
     parts: list[bytes] = []
     size = 0
     for at in range(0, len(body), _ZSTD_CHUNK):

@@ -1,8 +1,8 @@
-"""Import: storing a message again that a broker has stored before.
+"""Imports: storing a message again after a broker has already stored it once.
 
-Redrive, restore, mirror and transit between replica groups all import. On the wire an import is an ordinary send, so
-it works against any RocketMQ broker and passes the same checks as a client's message. It differs in two ways: it
-carries none of the properties that described the original's way through a broker, and its queue is final.
+Redrive, restore, mirror and transit between replica groups are all imports. On the wire an import is an ordinary send,
+so it works against any RocketMQ broker and passes the same checks as a client's message. It differs in two ways: it
+carries none of the properties that a broker added to the original or acted on, and its queue is final.
 """
 
 from __future__ import annotations
@@ -18,38 +18,38 @@ __all__ = ["COPY_GROUP", "REDRIVE_PREFIX", "first_stored_ms", "is_import", "prop
 COPY_GROUP: Final = "TRIMQ_COPY"
 """The producer group of restore and mirror."""
 REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
-"""Followed by a consumer group: the producer group that redrives its dead letters."""
+"""The producer group that redrives a consumer group's dead letters is this prefix plus the group's name."""
 
 _EXPIRES: Final = properties.EXPIRES.encode()
 _EXCEPT_ORIGIN: Final = tuple(name for name in properties.BROKER_OWNED if name not in properties.ORIGIN)
 
 
 def is_import(producer_group: str) -> bool:
-    """Whether a send is an import. Any client may claim this, so it must not grant a right."""
+    """Return whether a send is an import. Any client can claim this, so it must not grant any right."""
     return producer_group in (COPY_GROUP, TRANSIT_TOPIC) or producer_group.startswith(REDRIVE_PREFIX)
 
 
 def properties_for(raw: bytes, topic: str, *, keep: Collection[bytes] = ()) -> bytes:
-    """The properties with which a stored message is imported into `topic`. `keep`: those that the importer has set."""
+    """Return a stored message's properties for an import into `topic`. `keep` names those that the importer has set."""
     dropped = _EXCEPT_ORIGIN if is_derived(topic) else properties.BROKER_OWNED
     if keep:
         dropped = tuple(name for name in dropped if name not in keep)
     expiry = properties.get(raw, _EXPIRES)
     if expiry is not None and not (expiry.isdigit() and 13 <= len(expiry) <= 15):
-        dropped += (_EXPIRES,)  # brokers ignore an invalid one in a stored message, but refuse it in a send
+        dropped += (_EXPIRES,)  # brokers ignore an invalid expiry in a stored message, but reject it in a send
     return properties.without(raw, *dropped)
 
 
 def real_topic(topic: str, raw: bytes) -> str:
-    """The topic that consumers will see for a message that is stored in `topic` with these properties."""
+    """Return the topic that consumers see for a message stored in `topic` with these properties."""
     if not topic.startswith(RETRY_PREFIX):
         return topic
-    popped = topic.partition("+")[2]  # a pop labels its retries by this, whatever their properties say
+    popped = topic.partition("+")[2]  # pop reports this as the topic of a retry, regardless of its properties
     return popped or (properties.get(raw, b"RETRY_TOPIC") or b"").decode(errors="replace") or topic
 
 
 def first_stored_ms(found: Mapping[str, str], stored_ms: int) -> int:
-    """When the original of a message was stored. Never after `stored_ms`, so a producer cannot postdate a message."""
+    """Return the store time of a message's original, capped at `stored_ms` so that a producer cannot postdate it."""
     claimed = found.get(properties.FIRST_STORED, "")
     valid = claimed.isascii() and claimed.isdigit() and len(claimed) <= 15
     return min(int(claimed), stored_ms) if valid else stored_ms

@@ -24,10 +24,10 @@ __all__ = [
 
 NAME_MAX: Final = 64
 ALL_LITE_TOPICS: Final = "*"
-"""In a subscription: every lite topic of the parent."""
+"""In a subscription, matches every lite topic of the parent."""
 
 EXPIRATION: Final = "lite.topic.expiration"
-"""Attribute of a parent topic: the minutes without a message after which a lite topic expires."""
+"""A parent topic's attribute for the minutes without a message after which a lite topic expires."""
 EXPIRATION_MAX_MINUTES: Final = 30 * 24 * 60
 
 # Attributes of a consumer group.
@@ -43,7 +43,7 @@ _NAME: Final = re.compile(rf"[a-zA-Z0-9_-]{{1,{NAME_MAX}}}")
 
 
 def check_lite_topic(name: object) -> str:
-    """Return a valid name. Raises `BadName`."""
+    """Validate and return a lite topic name. Raises `BadName`."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
-        raise BadName(f"lite topic {name!r:.80}: a name has 1 to {NAME_MAX} letters, digits, hyphens and underscores")
+        raise BadName(f"invalid lite topic {name!r:.80}: use 1 to {NAME_MAX} letters, digits, hyphens and underscores")
     return name

@@ -1,4 +1,4 @@
-"""Queues and received messages, as the parts of a client pass them on."""
+"""Value types for queues and stored messages."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ __all__ = ["MessageExt", "MessageQueue", "decode_messages"]
 
 
 class MessageQueue(NamedTuple):
-    """One queue of a topic in one replica group. Sorts by topic, group, number: the order in which queues are shared
-    out, which all clients of a consumer group must agree on."""
+    """One queue of a topic in one replica group.
+
+    Queues sort by topic, broker name and queue id. Queue allocation uses this order, so all members of a consumer group
+    must agree on it.
+    """
 
     topic: str
     broker_name: str
@@ -25,31 +28,34 @@ class MessageQueue(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class MessageExt:
-    """A message as stored (Java: MessageExt). The body is expanded already."""
+    """A stored message with its metadata, like Java's MessageExt. The body is already decompressed."""
 
     topic: str
     queue_id: int
     queue_offset: int
     position: int
-    """Where it lies in its group's log."""
+    """The message's position in its replica group's log."""
     body: bytes
     properties: dict[str, str]
     flag: int
     sys_flag: int
     born_ms: int
-    """Wall clock of the producer."""
+    """The time at which the producer created the message, by its own clock, in milliseconds since the epoch."""
     born_host: bytes
     store_ms: int
-    """Wall clock of the broker."""
+    """The time at which the broker stored the message, by its own clock, in milliseconds since the epoch."""
     store_host: bytes
     reconsume_times: int
     prepared_offset: int
     stored_bytes: int
-    """Size of its record."""
+    """The size of the stored record, in bytes."""
 
     @classmethod
     def from_record(cls, record: Record, max_body: int = MAX_EXPANDED_BYTES) -> Self:
-        """Raises `RecordError` when a compressed body is damaged or too large."""
+        """Create a message from a record, decompressing its body.
+
+        Raises `RecordError` if a compressed body is corrupt or expands to more than `max_body` bytes.
+        """
         return cls(
             topic=record.topic.decode("utf-8", "replace"),
             queue_id=record.queue_id,
@@ -70,12 +76,12 @@ class MessageExt:
 
     @cached_property
     def offset_message_id(self) -> str:
-        """Where it lies, as an id: store host and position."""
+        """The id that encodes the message's location: its store host and log position."""
         return offset_message_id(self.store_host, self.position)
 
     @property
     def message_id(self) -> str:
-        """The producer's unique id; the offset id when it gave none."""
+        """The unique id assigned by the producer, or the offset id if it assigned none."""
         return self.properties.get(props.UNIQ_KEY) or self.offset_message_id
 
     @property
@@ -96,5 +102,8 @@ class MessageExt:
 
 
 def decode_messages(body: Buffer, max_body: int = MAX_EXPANDED_BYTES) -> list[MessageExt]:
-    """The messages of a pull, query or view answer. Raises `RecordError`."""
+    """Decode the messages in the body of a pull, query or view response.
+
+    Raises `RecordError` if a record is corrupt, or a compressed body expands to more than `max_body` bytes.
+    """
     return [MessageExt.from_record(record, max_body) for record in unpack_records(body)]

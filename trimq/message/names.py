@@ -1,7 +1,7 @@
-"""Names of topics and groups: what is allowed, what is reserved, and the names derived from them.
+"""Validation of topic and group names, and the reserved and derived names.
 
-A name is 1 to 127 bytes (groups 120; retry and dead-letter topics 255) of ASCII letters, digits, `-`, `_`, `%` and `|`:
-RocketMQ's rule. A pop retry topic, `%RETRY%group+topic`, is the only name with a `+`.
+As in RocketMQ, a name is 1 to 127 bytes (120 for groups, 255 for retry and dead-letter topics) of ASCII letters,
+digits, `-`, `_`, `%` and `|`. Only a pop retry topic, `%RETRY%group+topic`, contains a `+`.
 """
 
 from __future__ import annotations
@@ -42,15 +42,16 @@ __all__ = [
 ]
 
 LOGICAL_GROUP: Final = "__syslo__global__"
-"""Stands for the replica group in the name of a logical queue, wherever that is at the moment."""
+"""The placeholder broker name of a logical queue, whichever replica group currently owns it."""
 TRANSIT_TOPIC: Final = "rmq_sys_transit"
-"""Holds what came due or was committed after its logical queue had moved, until the new home has it."""
+"""Holds messages that came due or were committed after their logical queue moved, until the new owner has them."""
 QUARANTINE_GROUP: Final = "TRIMQ_QUARANTINE"
-"""Its dead letters are the messages that a broker could not deliver to their topic. It has no consumers."""
+"""A consumer group without consumers. Its dead letters are the messages that a broker could not deliver to their topic.
+"""
 RETRY_PREFIX: Final = "%RETRY%"
 DLQ_PREFIX: Final = "%DLQ%"
 DEFAULT_TOPIC: Final = "TBW102"
-"""The template from which topics are created by a first send."""
+"""The template for topics that are auto-created by their first send."""
 
 MAX_TOPIC_BYTES: Final = 127
 MAX_DERIVED_BYTES: Final = 255
@@ -89,7 +90,7 @@ _LEGAL: Final = re.compile(r"[%|a-zA-Z0-9_-]+", re.ASCII)
 
 
 def check_topic(name: str) -> str:
-    """Return the name if a topic may have it, else raise `BadName` saying what is wrong."""
+    """Validate and return a topic name. Raises `BadName`."""
     group, plus, topic = name.removeprefix(RETRY_PREFIX).partition("+")
     if plus and name.startswith(RETRY_PREFIX):
         check_group(group)
@@ -100,19 +101,19 @@ def check_topic(name: str) -> str:
 
 
 def check_group(name: str) -> str:
-    """Return the name if a consumer or producer group may have it, else raise `BadName`."""
+    """Validate and return a consumer or producer group name. Raises `BadName`."""
     return _check(name, "group", MAX_GROUP_BYTES)
 
 
 def check_name(name: str, what: str) -> str:
-    """The same for other things that users name: a schedule, a cut."""
+    """Validate and return the name of another object, such as a schedule or a savepoint. Raises `BadName`."""
     return _check(name, what, MAX_GROUP_BYTES)
 
 
 def check_pattern(pattern: str) -> str:
-    """The same for a topic's name in which `*` stands for any characters."""
+    """Validate and return a topic pattern, in which `*` matches any characters. Raises `BadName`."""
     if len(pattern) > MAX_TOPIC_BYTES or _LEGAL.fullmatch(pattern.replace("*", "_")) is None:
-        raise BadName(f"the pattern {pattern[:MAX_TOPIC_BYTES]!r} is not a topic's name with * for any characters")
+        raise BadName(f"invalid pattern {pattern[:MAX_TOPIC_BYTES]!r}: expected a topic name, with * as a wildcard")
     return pattern
 
 
@@ -120,7 +121,7 @@ def _check(name: str, what: str, limit: int) -> str:
     if not name.strip():
         raise BadName(f"the {what} name is empty")
     if len(name) > limit:
-        raise BadName(f"the {what} name {name[:40]!r}... has {len(name)} characters, at most {limit} are allowed")
+        raise BadName(f"the {what} name {name[:40]!r}... has {len(name)} characters, over the limit of {limit}")
     if _LEGAL.fullmatch(name) is None:
         bad = next(ch for ch in name if _LEGAL.fullmatch(ch) is None)
         raise BadName(f"the {what} name {name!r} contains {bad!r}", advice="use letters, digits, '-', '_', '%' and '|'")
@@ -128,17 +129,17 @@ def _check(name: str, what: str, limit: int) -> str:
 
 
 def is_derived(topic: str) -> bool:
-    """Whether this is a retry or dead-letter topic: it belongs to a consumer group."""
+    """Return whether this is a consumer group's retry or dead-letter topic."""
     return topic.startswith((RETRY_PREFIX, DLQ_PREFIX))
 
 
 def is_reserved(topic: str) -> bool:
-    """Whether clients must not send to this topic."""
+    """Return whether clients are forbidden to send to this topic."""
     return topic in RESERVED_TOPICS
 
 
 def is_system_topic(topic: str) -> bool:
-    """Whether the broker itself owns this topic, so that tools hide it and nobody may change it."""
+    """Return whether the broker owns this topic. Tools hide system topics, and clients cannot change them."""
     return topic in _SYSTEM_TOPICS or topic.startswith("rmq_sys_")
 
 
@@ -147,27 +148,27 @@ def is_system_group(group: str) -> bool:
 
 
 def retry_topic(group: str, topic: str = "") -> str:
-    """The topic that holds a consumer group's retries; with `topic`, those of its pops of that topic."""
+    """Return the name of a consumer group's retry topic or, given `topic`, of its pop retry topic for that topic."""
     return f"{RETRY_PREFIX}{group}+{topic}" if topic else RETRY_PREFIX + group
 
 
 def reply_topic(cluster: str) -> str:
-    """Where replies to requests of a cluster go."""
+    """Return the name of a cluster's topic for request-reply responses."""
     return f"{cluster}_REPLY_TOPIC"
 
 
 def dlq_topic(group: str) -> str:
-    """Where messages end that a consumer group gave up on."""
+    """Return the name of a consumer group's dead-letter topic."""
     return DLQ_PREFIX + group
 
 
 def group_of_retry(topic: str) -> str | None:
-    """The consumer group of a retry topic, or None for any other topic."""
+    """Return the consumer group of a retry topic, or None for any other topic."""
     return owned_by(topic) if topic.startswith(RETRY_PREFIX) else None
 
 
 def owned_by(topic: str) -> str | None:
-    """The consumer group of a retry or dead-letter topic, or None for any other topic."""
+    """Return the consumer group of a retry or dead-letter topic, or None for any other topic."""
     for prefix in (RETRY_PREFIX, DLQ_PREFIX):
         if topic.startswith(prefix):
             return topic.removeprefix(prefix).partition("+")[0]
@@ -175,9 +176,9 @@ def owned_by(topic: str) -> str | None:
 
 
 def pop_retry_owners(topic: str, groups: Iterable[str]) -> list[tuple[str, str]]:
-    """Each (consumer group, topic) whose pop retries may have this name.
+    """Return every (consumer group, topic) whose pop retry topic could have this name.
 
-    `%RETRY%group+topic` has one reading. `%RETRY%group_topic` has one for each of `groups` that fits.
+    `%RETRY%group+topic` is unambiguous. `%RETRY%group_topic` has one candidate for each of `groups` that matches.
     """
     name = topic.removeprefix(RETRY_PREFIX)
     if name == topic:
@@ -189,10 +190,10 @@ def pop_retry_owners(topic: str, groups: Iterable[str]) -> list[tuple[str, str]]
 
 
 def holds_work(topic: str, cluster: str, broker_name: str) -> bool:
-    """Whether an application waits for this topic's messages: its own topics, their retries and dead letters."""
+    """Return whether the topic holds application messages, including their retries and dead letters."""
     return not (is_system_topic(topic) or is_reserved(topic) or topic in (cluster, broker_name, reply_topic(cluster)))
 
 
 def is_users_topic(topic: str, cluster: str, broker_name: str) -> bool:
-    """Whether this topic is neither the system's nor a consumer group's."""
+    """Return whether the topic is a user topic, rather than a system, retry or dead-letter topic."""
     return holds_work(topic, cluster, broker_name) and not is_derived(topic)

@@ -1,10 +1,10 @@
-"""Text formats of pop consumption: handles and offset lists, exactly as RocketMQ writes them.
+"""The text formats of pop consumption, handles and offset lists, exactly as RocketMQ writes them.
 
-A consumer acknowledges with a *handle* (`extraInfo`, property POP_CK): eight fields with single blanks between. Brokers
-do not send handles but, per answer, what consumers build them from: for each queue where its messages begin
-(`startOffsetInfo`) and which they are (`msgOffsetInfo`), and for ordered consumers how often each was given out before
-(`orderCountInfo`). Only messages of retry topics carry their handle already, since their topic is replaced by the
-original one.
+A consumer acknowledges with a *handle* (`extraInfo`, property POP_CK) of eight space-separated fields. Brokers do not
+send handles. Instead, each response has the data from which consumers build them: per queue, the first offset
+(`startOffsetInfo`), the offsets of the messages (`msgOffsetInfo`) and, for ordered consumers, the number of earlier
+deliveries of each (`orderCountInfo`). Only messages from retry topics carry a ready-made handle, because their topic is
+replaced by the original one.
 
 Source: RocketMQ 5's ExtraInfoUtil and KeyBuilder.
 """
@@ -43,35 +43,36 @@ __all__ = [
 POP_CK: Final = "POP_CK"
 FIRST_POP_TIME: Final = "1ST_POP_TIME"
 ORDER_REVIVE_QUEUE: Final = 999
-"""Instead of a revive queue: the message belongs to an ordered consumer."""
+"""The revive queue number that marks a message of an ordered consumer."""
 ANY_QUEUE: Final = -1
 
 NORMAL: Final = 0
 RETRY: Final = 1
 """The message is a retry, and is acknowledged under the name `%RETRY%group_topic`."""
 RETRY_V2: Final = 2
-"""The same with `%RETRY%group+topic`. RocketMQ's clients know it since 5.2, so trimq's brokers do not send it."""
+"""Like `RETRY`, but for `%RETRY%group+topic`. RocketMQ's clients support it only since 5.2, so trimq does not send it.
+"""
 GROUP_RETRY: Final = 3
-"""It lies in `%RETRY%group`, where what failed at push consumers comes back. Only in receipts of gRPC clients."""
+"""The message is in `%RETRY%group`, the retry topic of push consumers. Used only in the receipts of gRPC clients."""
 
 QueueKey = tuple[int, int]
-"""Retry flag, queue number."""
+"""A retry flag and a queue id."""
 
 
 def pop_retry_topic(topic: str, group: str) -> str:
-    """The name under which a pop consumer acknowledges a retry. trimq stores it in `retry_topic(group, topic)`."""
+    """Return the topic that a pop consumer names to acknowledge a retry, stored in `retry_topic(group, topic)`."""
     return f"{RETRY_PREFIX}{group}_{topic}"
 
 
 def retry_flag(topic: str) -> int:
-    """What stands for the topic in handles."""
+    """Return the retry flag that represents the topic in a handle."""
     if not topic.startswith(RETRY_PREFIX):
         return NORMAL
     return RETRY_V2 if "+" in topic else RETRY
 
 
 def real_topic(topic: str, group: str, flag: int) -> str:
-    """The topic in which a message lies that a consumer knows as one of `topic`. Raises `ProtocolError`."""
+    """Return the topic that stores a message delivered as part of `topic`. Raises `ProtocolError`."""
     if flag == NORMAL:
         return topic
     if flag == RETRY:
@@ -80,14 +81,14 @@ def real_topic(topic: str, group: str, flag: int) -> str:
         return f"{RETRY_PREFIX}{group}+{topic}"
     if flag == GROUP_RETRY:
         return f"{RETRY_PREFIX}{group}"
-    raise ProtocolError(f"retry flag {flag!r} is none of 0 to 3")
+    raise ProtocolError(f"the retry flag must be 0 to 3, got {flag!r}")
 
 
 class Handle(msgspec.Struct, frozen=True, gc=False):
-    """The right to acknowledge one message, once."""
+    """A pop handle, which entitles a consumer to acknowledge one message once."""
 
     start: int
-    """Where the messages of this queue began in the answer that brought it."""
+    """The first offset of this queue in the response that delivered the message."""
     pop_ms: int
     invisible_ms: int
     revive_queue: int
@@ -108,38 +109,38 @@ class Handle(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def parse(cls, text: str) -> Handle:
-        """Old clients leave out the last field: it is -1 then. Raises `ProtocolError`."""
+        """Parse a handle. Old clients omit the last field, which defaults to -1. Raises `ProtocolError`."""
         fields = text.split(" ")
         try:
             start, pop_ms, invisible_ms, revive, retry = map(int, fields[:5])
             broker, queue = fields[5], int(fields[6])
             offset = int(fields[7]) if len(fields) > 7 else -1
         except (ValueError, IndexError):
-            raise ProtocolError(f"extraInfo {text[:120]!r} is no pop handle") from None
+            raise ProtocolError(f"invalid pop handle in extraInfo: {text[:120]!r}") from None
         return cls(start, pop_ms, invisible_ms, revive, retry, broker, queue, offset)
 
 
 def format_starts(starts: Iterable[tuple[int, int, int]]) -> str:
-    """`startOffsetInfo` from (retry flag, queue, first offset)."""
+    """Format `startOffsetInfo` from (retry flag, queue, first offset) rows."""
     return ";".join(f"{flag} {queue} {start}" for flag, queue, start in starts)
 
 
 def format_offsets(offsets: Iterable[tuple[int, int, Sequence[int]]]) -> str:
-    """`msgOffsetInfo` from (retry flag, queue, offsets)."""
+    """Format `msgOffsetInfo` from (retry flag, queue, offsets) rows."""
     return ";".join(f"{flag} {queue} {','.join(map(str, some))}" for flag, queue, some in offsets)
 
 
 def format_counts(rows: Iterable[tuple[int, int, Mapping[int, int], int]]) -> str:
-    """`orderCountInfo` from (retry flag, queue, offset → times given out before, the least of all its messages)."""
+    """Format `orderCountInfo` from (retry flag, queue, earlier deliveries by offset, minimum count) rows."""
     parts: list[str] = []
     for flag, queue, counts, least in rows:
         parts += [f"{flag} qo{queue}%{offset} {count}" for offset, count in counts.items()]
-        parts.append(f"{flag} {queue} {least}")  # old clients look for the queue only
+        parts.append(f"{flag} {queue} {least}")  # old clients read only the per-queue count
     return ";".join(parts)
 
 
 def parse_starts(text: str) -> dict[QueueKey, int]:
-    """Raises `ProtocolError`, as the others do."""
+    """Parse `startOffsetInfo`. Like the other parsers, raises `ProtocolError`."""
     return {(flag, _int(key)): _int(value) for flag, key, value in _rows(text)}
 
 
@@ -148,7 +149,7 @@ def parse_offsets(text: str) -> dict[QueueKey, list[int]]:
 
 
 def parse_counts(text: str) -> dict[tuple[int, int, int], int]:
-    """(retry flag, queue, offset) → count; offset -1 stands for the whole queue."""
+    """Parse `orderCountInfo` into counts by (retry flag, queue, offset). Offset -1 means the whole queue."""
     found: dict[tuple[int, int, int], int] = {}
     for flag, key, value in _rows(text):
         if key.startswith("qo"):
@@ -163,7 +164,7 @@ def _rows(text: str) -> Iterable[tuple[int, str, str]]:
     for row in text.split(";") if text else ():
         fields = row.split(" ")
         if len(fields) != 3:
-            raise ProtocolError(f"pop answer: {row[:80]!r} does not have three fields")
+            raise ProtocolError(f"invalid pop response: expected three fields in {row[:80]!r}")
         yield _int(fields[0]), fields[1], fields[2]
 
 
@@ -171,4 +172,4 @@ def _int(text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        raise ProtocolError(f"pop answer: {text[:40]!r} is no number") from None
+        raise ProtocolError(f"invalid pop response: {text[:40]!r} is not a number") from None

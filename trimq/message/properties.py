@@ -1,10 +1,10 @@
-"""The property string of a message: `name` 0x01 `value`, pairs separated by 0x02.
+"""The property string of a message: `name` 0x01 `value` pairs, separated by 0x02.
 
-Some writers put a separator after the last pair and some do not; readers accept both. A pair without a 0x01, or with an
-empty name or value, is no pair. The last of two equal names wins. A value may contain 0x01, a name may not.
+The separator after the last pair is optional. A pair without a 0x01, or with an empty name or value, is ignored. If a
+name occurs twice, the last value wins. A value may contain 0x01, but a name may not.
 
-Hot paths work on the bytes as they are stored: `get` finds one property without taking the string apart (0.2 µs).
-A broker that stores a message again edits the bytes too (`updated`, `without`): `parse` is lossy for invalid UTF-8.
+Hot paths work directly on the stored bytes: `get` finds one property without parsing the string (0.2 µs). A broker that
+stores a message again also edits the bytes (`updated`, `without`), because `parse` is lossy for invalid UTF-8.
 """
 
 from __future__ import annotations
@@ -99,14 +99,17 @@ CORRELATION_ID: Final = "CORRELATION_ID"
 REPLY_TO_CLIENT: Final = "REPLY_TO_CLIENT"
 TTL: Final = "TTL"
 EXPIRES: Final = "TIMER_EXPIRE_MS"
-"""Ours: from when on a message is not delivered, in milliseconds since 1970. Not reserved, so that every client can set
-it. Brokers look for `TIMER_` in each send anyway, so with this name other messages pay nothing."""
+"""A trimq extension: the time from which a message is no longer delivered, in milliseconds since the epoch.
+
+The name is not reserved, so any client can set it. Brokers already scan each send for `TIMER_`, so with this prefix
+other messages pay nothing.
+"""
 DLQ_REASON: Final = "__DLQ_REASON"
-"""A trimq extension, like the next two: why a message became a dead letter."""
+"""A trimq extension, like the next two: the reason why a message was dead-lettered."""
 DLQ_ERROR_TYPE: Final = "__DLQ_ERROR_TYPE"
-"""The class of the exception that its handler raised last."""
+"""The class of the last exception that the handler raised."""
 FIRST_FAILURE: Final = "__FIRST_FAILURE_MS"
-"""When the first attempt failed, in a retry or a dead letter."""
+"""The time of the first failed attempt, in a retry or a dead letter."""
 FIRST_STORED: Final = "__FIRST_STORED_MS"
 """A trimq extension: the store time of the original, in an imported message of a compacted topic."""
 MSG_TYPE: Final = "MSG_TYPE"
@@ -130,39 +133,44 @@ RESERVED: Final[frozenset[str]] = frozenset(
     }
 )
 # fmt: on
-"""Names with a meaning of their own: an application's property must not use them."""
+"""The system property names, which applications must not use."""
 
 PLACE: Final = (b"REAL_TOPIC", b"REAL_QID")
-"""Where a message goes that waits in a topic of the broker's. What was delivered has them no more."""
+"""The destination of a message that waits in a system topic. Removed on delivery."""
 STAMPS: Final = (b"MSG_REGION", b"TRACE_ON", b"CLUSTER")
-"""What the broker that takes a message puts into it."""
+"""The properties added by the broker that accepts a message."""
 FAILURE: Final = (DLQ_REASON.encode(), DLQ_ERROR_TYPE.encode(), FIRST_FAILURE.encode())
 """The failure record of a retry or a dead letter."""
 ORIGIN: Final = (b"RETRY_TOPIC", b"DLQ_ORIGIN_TOPIC", b"DLQ_ORIGIN_MESSAGE_ID", *FAILURE)
-"""Where a retry or a dead letter came from. Valid only in retry and dead-letter topics."""
+"""The origin of a retry or a dead letter. Valid only in retry and dead-letter topics."""
 MARKS: Final = (
     *PLACE, *STAMPS, *ORIGIN, b"POP_CK", b"POP_CK_OFFSET", b"1ST_POP_TIME",
     b"TIMER_OUT_MS", b"TIMER_ENQUEUE_MS", b"TIMER_DEQUEUE_MS", b"TIMER_ROLL_TIMES",
 )  # fmt: skip
-"""What a broker says of a message that it keeps or hands out. A client that sends such a message on sends them too;
-they are dropped, since they are not true of the new one."""
+"""The properties that a broker adds to a message that it stores or delivers.
+
+A client that forwards such a message sends them along. They are dropped, because they do not apply to the new message.
+"""
 _MARKS_BUT_ORIGIN: Final = tuple(mark for mark in MARKS if mark not in ORIGIN)
 DELAYS: Final = (b"DELAY", b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS", b"__STARTDELIVERTIME")
-"""By which a message asks to be delivered later. What was delivered asks no more."""
+"""The properties that request delayed delivery. Removed on delivery."""
 BROKER_OWNED: Final = (*MARKS, *DELAYS, b"TRAN_MSG", b"TIMER_DEL_UNIQKEY", b"__CRC32#", FIRST_STORED.encode())
-"""All properties that describe or direct one way through a broker. A message that is stored again has none of them:
-it would wait, be a half message or cancel a timer once more."""
+"""All properties that record or control one pass through a broker.
+
+A message that is stored again must have none of them, or it would again be delayed, become a half message or cancel a
+timer.
+"""
 TIMER_KEYS: Final = tuple(name.decode() for name in DELAYS if name != b"DELAY")
-"""The first that is there counts. The last is the spelling of Alibaba's cloud clients for TIMER_DELIVER_MS."""
+"""The timer properties, in order of precedence. The last is Alibaba Cloud's name for TIMER_DELIVER_MS."""
 SPECIAL: Final = (b"DELAY", b"TRAN_MSG", b"TIMER_", b"__STARTDELIVERTIME")
-"""One of these stands in the properties of every message that is delayed, transactional or has a time to live."""
+"""The properties of every delayed, transactional or expiring message contain one of these substrings."""
 
 MAX_BYTES: Final = 32767
 """The longest property string a record can hold."""
 
 
 def parse_plainly(raw: str | bytes | memoryview) -> dict[str, str]:
-    """All pairs. Bytes that are not UTF-8 become replacement characters: a reader must get on."""
+    """Parse all properties into a dict. Invalid UTF-8 becomes replacement characters, so a reader never fails."""
     text = raw if isinstance(raw, str) else bytes(raw).decode("utf-8", "replace")
     pairs: dict[str, str] = {}
     for item in text.split("\x02"):
@@ -173,7 +181,7 @@ def parse_plainly(raw: str | bytes | memoryview) -> dict[str, str]:
 
 
 def format(pairs: Mapping[str, str]) -> str:
-    """The property string, with a separator after the last pair too. Pairs with an empty name or value are left out.
+    """Return the property string, with a trailing separator. Pairs with an empty name or value are omitted.
 
     Accepts everything that `parse` returns. Raises `BadRequest` for 0x01 or 0x02 in a name, and for 0x02 in a value.
     """
@@ -182,13 +190,15 @@ def format(pairs: Mapping[str, str]) -> str:
         if not name or not value:
             continue
         if "\x01" in name or "\x02" in name or "\x02" in value:
-            raise BadRequest(f"property {name!r}: a name must not contain 0x01 or 0x02, and a value not 0x02")
+            raise BadRequest(
+                f"property {name!r}: the name must not contain 0x01 or 0x02, and the value must not contain 0x02"
+            )
         parts.append(f"{name}\x01{value}\x02")
     return "".join(parts)
 
 
 def get_plainly(raw: bytes, name: bytes) -> bytes | None:
-    """The value of one property as it is stored, or None; agrees with `parse`."""
+    """Return the raw value of one property, or None. Consistent with `parse`."""
     key = name + b"\x01"
     if key not in raw:
         return None
@@ -207,14 +217,14 @@ def get_plainly(raw: bytes, name: bytes) -> bytes | None:
 
 
 def append(raw: bytes, name: bytes, value: bytes) -> bytes:
-    """The string with one more pair at its end; adds the separator that its writer may have left out."""
+    """Return the property string with one pair appended, adding a missing separator first."""
     if raw and not raw.endswith(b"\x02"):
         return b"".join((raw, b"\x02", name, b"\x01", value, b"\x02"))
     return b"".join((raw, name, b"\x01", value, b"\x02"))
 
 
 def updated_plainly(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
-    """The string with these properties set; all others keep their bytes. The result may exceed `MAX_BYTES`."""
+    """Return the property string with these properties set, and the others unchanged. May exceed `MAX_BYTES`."""
     raw = without(raw, *values)
     for name, value in values.items():
         raw = append(raw, name, value)
@@ -222,7 +232,7 @@ def updated_plainly(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
 
 
 def annotated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
-    """Like `updated`, for optional properties: one that would exceed `MAX_BYTES` is left out. Earlier ones go first."""
+    """Like `updated`, but skip any property that would exceed `MAX_BYTES`. Earlier ones have priority."""
     if len(whole := updated(raw, values)) <= MAX_BYTES:
         return whole
     raw = without(raw, *values)
@@ -234,7 +244,7 @@ def annotated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
 
 
 def without_plainly(raw: bytes, *names: bytes) -> bytes:
-    """The string without these properties; everything else stays as it is."""
+    """Return the property string without the named properties. The others are unchanged."""
     heads = _heads(names)
     items = raw.split(b"\x02")
     kept = [item for item in items if not item.startswith(heads)]
@@ -249,18 +259,21 @@ def _heads(names: tuple[bytes, ...]) -> tuple[bytes, ...]:
 
 
 def marks_for(topic: str) -> tuple[bytes, ...]:
-    """The marks to drop from a client's message. RocketMQ's consumers send their own retries, which keep `ORIGIN`."""
+    """Return the marks to drop from a client's message.
+
+    RocketMQ's consumers send their own retries, so `ORIGIN` is kept for retry and dead-letter topics.
+    """
     return _MARKS_BUT_ORIGIN if is_derived(topic) else MARKS
 
 
 def keys_of(raw: bytes) -> list[bytes]:
-    """The words of KEYS; each is indexed on its own."""
+    """Return the space-separated words of KEYS. Each is indexed separately."""
     keys = get(raw, b"KEYS")
     return [word for word in keys.split(b" ") if word] if keys else []
 
 
 def priority_of(found: Mapping[str, str]) -> int | None:
-    """The priority that these properties name; None also for what is no number from 0 on."""
+    """Return the message's priority, or None if it is missing or not a non-negative integer."""
     text = found.get(PRIORITY, "")
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else None
 

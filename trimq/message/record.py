@@ -1,7 +1,7 @@
-"""One stored message, byte for byte as RocketMQ stores and delivers it.
+"""The record of one stored message, byte for byte as RocketMQ stores and delivers it.
 
-The same bytes lie in the log, travel to the followers and reach the consumer: packed once by the leader, never again.
-All integers are big-endian:
+The leader packs a record once, and the same bytes go to the log, the followers and the consumers. All integers are
+big-endian:
 
 | at (IPv4) | size | field | | at | size | field |
 |---|---|---|---|---|---|---|
@@ -16,9 +16,10 @@ All integers are big-endian:
 | 40 | 8 | born time, ms | | | | |
 | 48 | 8 or 20 | born host: address, port as 4 bytes | | | | |
 
-A host has 20 bytes when its bit in sysFlag says IPv6. V2 is written only for topics over 127 bytes, which only derived
-names reach. Every function here checks sizes against each other before it believes one, and raises `RecordError`.
-Hot: `pack_record` is one struct, one CRC and one join; `iter_records` reads just what dispatch needs.
+A host has 20 bytes if its IPv6 bit is set in sysFlag. V2 is written only for topics longer than 127 bytes, which only
+retry and dead-letter topics can be. The readers cross-check all lengths before they trust any, and raise `RecordError`.
+On the hot path, `pack_record` costs one struct pack, one CRC and one join, and `iter_records` reads only what dispatch
+needs.
 """
 
 from __future__ import annotations
@@ -67,12 +68,12 @@ MAGIC_V1: Final = 0xDAA320A7
 MAGIC_V2: Final = 0xDAA320AB
 MAX_TOPIC_V1: Final = 127
 MIN_RECORD_BYTES: Final = 91
-"""IPv4 hosts, empty body, topic and properties."""
+"""The size of a record with IPv4 hosts and an empty body, topic and properties."""
 _FIXED_BYTES: Final = 88
-"""Up to and including the body length, with IPv4 hosts."""
+"""The size up to and including the body length, with IPv4 hosts."""
 _POSITION_AT: Final = 28
 _STORE_HOST_AT: Final = 64
-"""With an IPv4 birth host."""
+"""The offset of the store host if the born host is IPv4."""
 _CRC_MASK: Final = 0x7FFFFFFF
 _MAX_PROPERTIES: Final = 32767
 
@@ -86,14 +87,14 @@ _ANY_HOSTS: Final = {
 _HEAD: Final = Layout(">II4xi4xqqi8x8xq8xi8xI")
 """For dispatch: size, magic, queue id, queue offset, position, sysFlag, store time, reconsume times, body size."""
 _PLACE: Final = Layout(">iiq")
-"""From byte 12 on: queue id, flag, queue offset."""
+"""Queue id, flag and queue offset, starting at byte 12."""
 _U16: Final = Layout(">H")
 _I32: Final = Layout(">i")
 _BYTE: Final = tuple(bytes((n,)) for n in range(128))
 
 
 class Record(msgspec.Struct, frozen=True, gc=False, kw_only=True):
-    """All of a stored message; texts as bytes, the body as a view into the buffer that it was read from."""
+    """A decoded record. Text fields are bytes, and the body is a view into the source buffer."""
 
     size: int
     body_crc: int
@@ -114,7 +115,7 @@ class Record(msgspec.Struct, frozen=True, gc=False, kw_only=True):
 
 
 class RecordHead(msgspec.Struct, gc=False):
-    """What dispatch needs of a stored message, and where it lies in the walked buffer: `[at, at + size)`."""
+    """The fields of a record that dispatch needs. The record occupies `[at, at + size)` of the buffer."""
 
     at: int
     size: int
@@ -129,12 +130,12 @@ class RecordHead(msgspec.Struct, gc=False):
 
 
 def body_crc(body: Buffer) -> int:
-    """The checksum that a record carries for its body: CRC32 without the sign bit."""
+    """Return a record's body checksum: CRC32 without the sign bit."""
     return crc32(body) & _CRC_MASK
 
 
 def record_size(topic_len: int, body_len: int, props_len: int, sys_flag: int) -> int:
-    """Bytes that a record will take. `sys_flag` must have its host bits right: `sysflag.with_hosts`."""
+    """Return the size of a record in bytes. The host bits of `sys_flag` must be correct (`sysflag.with_hosts`)."""
     size = _FIXED_BYTES + body_len + topic_len + props_len + (3 if topic_len <= MAX_TOPIC_V1 else 4)
     if sys_flag & HOST_MASK:
         size += (12 if sys_flag & BORN_HOST_V6 else 0) + (12 if sys_flag & STORE_HOST_V6 else 0)
@@ -158,9 +159,9 @@ def pack_record(
     body: Buffer,
     properties: bytes,
 ) -> bytes:
-    """Build a record. The host bits of `sys_flag` are set from the hosts given (8 or 20 bytes), whatever it says.
+    """Build a record. The host bits of `sys_flag` are overwritten to match the hosts (8 or 20 bytes each).
 
-    Raises `BadRequest` for properties over 32,767 bytes and hosts of another size; check client input before.
+    Raises `BadRequest` for properties over 32,767 bytes or hosts of another size. Validate client input first.
     """
     topic_len = len(topic)
     props_len = len(properties)
@@ -177,7 +178,7 @@ def pack_record(
         magic = MAGIC_V2
         topic_word = _U16.pack(topic_len)
     if props_len > _MAX_PROPERTIES:
-        raise BadRequest(f"properties of {props_len} bytes; a record holds {_MAX_PROPERTIES}")
+        raise BadRequest(f"the properties are {props_len} bytes long, over the limit of {_MAX_PROPERTIES}")
     return b"".join(
         (
             layout.pack(
@@ -208,20 +209,20 @@ def pack_record(
 
 def _hosts(born_host: bytes, store_host: bytes) -> tuple[int, Layout]:
     if len(born_host) not in (8, 20) or len(store_host) not in (8, 20):
-        raise BadRequest(f"hosts of {len(born_host)} and {len(store_host)} bytes; 8 or 20 wanted")
+        raise BadRequest(f"hosts must be 8 or 20 bytes, got {len(born_host)} and {len(store_host)}")
     bits = (BORN_HOST_V6 if len(born_host) == 20 else 0) | (STORE_HOST_V6 if len(store_host) == 20 else 0)
     return bits, _ANY_HOSTS[bits]
 
 
 def unpack_record(buf: Buffer, at: int = 0, *, check_body: bool = True) -> Record:
-    """Read the record that begins at `at`. Raises `RecordError` when it is damaged, cut short or fails its checksum."""
+    """Read the record at `at`. Raises `RecordError` if it is corrupt, truncated or fails its checksum."""
     left = len(buf) - at
     if left < MIN_RECORD_BYTES:
-        raise RecordError(f"{left} bytes at {at} are too few for a record")
+        raise RecordError(f"truncated record at {at}: only {left} bytes left")
     (sys_flag,) = _I32.unpack_from(buf, at + 36)
     layout = _ANY_HOSTS[sys_flag & HOST_MASK]
     if left < layout.size:
-        raise RecordError(f"{left} bytes at {at} are too few for a record with IPv6 hosts")
+        raise RecordError(f"truncated record with IPv6 hosts at {at}: only {left} bytes left")
     (
         size,
         magic,
@@ -240,7 +241,7 @@ def unpack_record(buf: Buffer, at: int = 0, *, check_body: bool = True) -> Recor
         body_len,
     ) = layout.unpack_from(buf, at)
     if size > left:
-        raise RecordError(f"record of {size} bytes at {at}, but only {left} are there")
+        raise RecordError(f"truncated record at {at}: its size is {size} bytes, but only {left} are left")
     body_at = at + layout.size
     topic_at, props_at = _tail(buf, at, size, magic, body_at + body_len)
     view = memoryview(buf)
@@ -268,50 +269,52 @@ def unpack_record(buf: Buffer, at: int = 0, *, check_body: bool = True) -> Recor
 
 
 def _tail(buf: Buffer, at: int, size: int, magic: int, topic_word_at: int) -> tuple[int, int]:
-    """Where topic and properties begin, once magic and all lengths have been found to agree with the size."""
+    """Validate the magic and all lengths against the size, and return the offsets of topic and properties."""
     end = at + size
     if magic == MAGIC_V1:
         topic_at = topic_word_at + 1
     elif magic == MAGIC_V2:
         topic_at = topic_word_at + 2
     else:
-        raise RecordError(f"magic 0x{magic:08x} at {at} is not a record's")
+        raise RecordError(f"record at {at}: invalid magic 0x{magic:08x}")
     if topic_at + 2 > end:
-        raise RecordError(f"record at {at}: its body runs over its {size} bytes")
+        raise RecordError(f"record at {at}: the body exceeds the record size of {size} bytes")
     topic_len = buf[topic_word_at] if magic == MAGIC_V1 else (buf[topic_word_at] << 8) | buf[topic_word_at + 1]
     props_at = topic_at + topic_len + 2
     if props_at > end:
-        raise RecordError(f"record at {at}: its topic runs over its {size} bytes")
+        raise RecordError(f"record at {at}: the topic exceeds the record size of {size} bytes")
     props_len = (buf[props_at - 2] << 8) | buf[props_at - 1]
     if props_at + props_len != end:
-        raise RecordError(f"record at {at}: lengths add up to {props_at + props_len - at}, not to its {size} bytes")
+        raise RecordError(
+            f"record at {at}: the field lengths add up to {props_at + props_len - at}, but the size is {size} bytes"
+        )
     return topic_at, props_at
 
 
 def properties_of(buf: Buffer, at: int = 0) -> bytes:
-    """The property string of the record that begins at `at`, and nothing else of it. Raises `RecordError`."""
+    """Return only the property string of the record at `at`. Raises `RecordError`."""
     if len(buf) - at < MIN_RECORD_BYTES:
-        raise RecordError(f"{len(buf) - at} bytes at {at} are too few for a record")
+        raise RecordError(f"truncated record at {at}: only {len(buf) - at} bytes left")
     size, magic, *_, sys_flag, _store_ms, _reconsume, body_len = _HEAD.unpack_from(buf, at)
     topic_word_at = at + _FIXED_BYTES + body_len
     if sys_flag & HOST_MASK:
         body_len_at = _ANY_HOSTS[sys_flag & HOST_MASK].size - 4
         if len(buf) - at < body_len_at + 4:
-            raise RecordError(f"{len(buf) - at} bytes at {at} are too few for a record with IPv6 hosts")
+            raise RecordError(f"truncated record with IPv6 hosts at {at}: only {len(buf) - at} bytes left")
         topic_word_at = at + body_len_at + 4 + int.from_bytes(buf[at + body_len_at : at + body_len_at + 4], "big")
     if size > len(buf) - at or topic_word_at + 2 > len(buf):
-        raise RecordError(f"record of {size} bytes at {at}, but only {len(buf) - at} are there")
+        raise RecordError(f"truncated record at {at}: its size is {size} bytes, but only {len(buf) - at} are left")
     _, props_at = _tail(buf, at, size, magic, topic_word_at)
     return bytes(buf[props_at : at + size])
 
 
 def with_position(raw: bytes, position: int) -> bytes:
-    """A stored record that names another position in the log."""
+    """Return a copy of the record with its log position replaced."""
     return raw[:_POSITION_AT] + position.to_bytes(8, "big") + raw[_POSITION_AT + 8 :]
 
 
 def with_store_host(raw: bytes, host: bytes) -> bytes:
-    """A stored record with another store host, 8 or 20 bytes; as it is when its own has another size."""
+    """Return the record with its store host replaced, or unchanged if the hosts differ in size (8 or 20 bytes)."""
     sys_flag = _HEAD.unpack_from(raw)[5]
     host_at = _STORE_HOST_AT + (12 if sys_flag & BORN_HOST_V6 else 0)
     if len(host) != (20 if sys_flag & STORE_HOST_V6 else 8):
@@ -320,14 +323,14 @@ def with_store_host(raw: bytes, host: bytes) -> bytes:
 
 
 def unpack_records(buf: Buffer, *, check_body: bool = True) -> list[Record]:
-    """All records of a pull answer, back to back."""
+    """Read all concatenated records, as in the body of a pull response."""
     if _unpack is not None and type(buf) is bytes and check_body and (found := _unpack(buf, Record, crc32)) is not None:
         return found
     return unpack_records_plainly(buf, check_body=check_body)
 
 
 def unpack_records_plainly(buf: Buffer, *, check_body: bool = True) -> list[Record]:
-    """The same without compiled code, for every layout. It raises the errors."""
+    """The pure Python version of `unpack_records`. It supports every layout, and raises all errors."""
     records: list[Record] = []
     at = 0
     while at < len(buf):
@@ -338,9 +341,9 @@ def unpack_records_plainly(buf: Buffer, *, check_body: bool = True) -> list[Reco
 
 
 def iter_records(buf: Buffer) -> Iterator[RecordHead]:
-    """Walk records that lie back to back, for dispatch: layout checked, bodies neither read nor checked.
+    """Iterate over concatenated records for dispatch. Validates the layout, but neither reads nor verifies bodies.
 
-    Raises `RecordError` at the first one that does not add up; those before it have been handed out.
+    Raises `RecordError` at the first invalid record, after yielding those before it.
     """
     data = buf if type(buf) is bytes else memoryview(buf)
     head = _HEAD.unpack_from
@@ -348,7 +351,7 @@ def iter_records(buf: Buffer) -> Iterator[RecordHead]:
     at = 0
     while at < total:
         if total - at < MIN_RECORD_BYTES:
-            raise RecordError(f"{total - at} bytes at {at} are too few for a record")
+            raise RecordError(f"truncated record at {at}: only {total - at} bytes left")
         size, magic, queue_id, queue_offset, position, sys_flag, store_ms, reconsume, body_len = head(data, at)
         topic_at = at + 89 + body_len
         end = at + size
@@ -357,10 +360,12 @@ def iter_records(buf: Buffer) -> Iterator[RecordHead]:
             at = end
             continue
         if end > total or topic_at + 2 > end:
-            raise RecordError(f"record of {size} bytes at {at} with a body of {body_len}: {total - at} bytes are there")
+            raise RecordError(
+                f"record at {at} is out of bounds: size {size}, body length {body_len}, {total - at} bytes left"
+            )
         props_at = topic_at + data[topic_at - 1] + 2
         if props_at > end or props_at + ((data[props_at - 2] << 8) | data[props_at - 1]) != end:
-            raise RecordError(f"record at {at}: its lengths do not add up to its {size} bytes")
+            raise RecordError(f"record at {at}: the field lengths do not add up to the size of {size} bytes")
         yield RecordHead(
             at,
             size,
@@ -393,13 +398,13 @@ def _unusual_head(data: bytes | memoryview, at: int) -> RecordHead:
 
 
 def renumbered(records: bytes, queue_id: int, start: int) -> bytes:
-    """Records of a physical queue as those of a logical one, in which their queue begins at offset `start`."""
+    """Rewrite a physical queue's records as those of logical queue `queue_id`, adding `start` to their offsets."""
     changed = bytearray(records)
     at = 0
     while at < len(records):
         size = int.from_bytes(records[at : at + 4], "big")
         if not MIN_RECORD_BYTES <= size <= len(records) - at:
-            raise RecordError(f"a record of {size} bytes at byte {at} of {len(records)}")
+            raise RecordError(f"invalid record size {size} at byte {at} of {len(records)}")
         _, flag, offset = _PLACE.unpack_from(records, at + 12)
         _PLACE.pack_into(changed, at + 12, queue_id, flag, start + offset)
         at += size

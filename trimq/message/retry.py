@@ -20,23 +20,23 @@ __all__ = [
 ]
 
 DELAY_MAX_S: Final = 12 * 3600
-"""A failed pop message waits in flight, so a delay is limited like an invisible time."""
+"""A failed pop message stays in flight while it waits, so a delay has the same limit as an invisible time."""
 DELAYS_MAX: Final = 64
 MULTIPLIER_MAX: Final = 1_000
 ATTEMPTS_MAX: Final = (1 << 31) - 1
 REASON_MAX: Final = 1_024
-"""Bytes of UTF-8."""
+"""The maximum length of a failure reason, in UTF-8 bytes."""
 ERROR_TYPE_MAX: Final = 128
 
 
 def _check_count(name: str, count: object, most: int) -> None:
     if not isinstance(count, int) or not 1 <= count <= most:
-        raise BadRequest(f"retry policy: {name} is {count!r}; allowed are whole numbers from 1 to {most}")
+        raise BadRequest(f"retry policy: {name} must be an integer from 1 to {most}, got {count!r}")
 
 
 def _check_delay(name: str, seconds: object) -> None:
     if not isinstance(seconds, int | float) or not 0 <= seconds <= DELAY_MAX_S:
-        raise BadRequest(f"retry policy: {name} is {seconds!r}; allowed are 0 to {DELAY_MAX_S} seconds")
+        raise BadRequest(f"retry policy: {name} must be 0 to {DELAY_MAX_S} seconds, got {seconds!r}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,9 @@ class Exponential:
         _check_delay("initial", self.initial)
         _check_delay("max", self.max)
         if not 0.001 <= self.initial <= self.max:
-            raise BadRequest(f"retry policy: initial is {self.initial} s; allowed are 0.001 s to max, {self.max} s")
+            raise BadRequest(
+                f"retry policy: initial must be between 0.001 s and max ({self.max} s), got {self.initial} s"
+            )
         _check_count("multiplier", self.multiplier, MULTIPLIER_MAX)
 
 
@@ -59,9 +61,9 @@ class Exponential:
 class RetryPolicy:
     """The retry policy of a consumer group.
 
-    `max_attempts`: deliveries before a message becomes a dead letter; None for no limit. `delays`: the seconds to wait
-    after the first, second, ... failed attempt (the last one repeats), or an `Exponential`; None leaves the delays to
-    each kind of consumer.
+    `max_attempts` is the number of deliveries before a message is dead-lettered, or None for no limit. `delays` gives
+    the seconds to wait after the first, second, ... failed attempt (the last value repeats), or is an `Exponential`. If
+    it is None, each kind of consumer uses its default delays. Invalid values raise `BadRequest`.
     """
 
     max_attempts: int | None = 17
@@ -80,22 +82,26 @@ class RetryPolicy:
         object.__setattr__(self, "delays", tuple(delays))
 
     def is_last(self, attempt: int) -> bool:
-        """Whether a message that fails in this attempt, counted from 1, becomes a dead letter."""
+        """Return whether a message that fails in this attempt, counted from 1, is dead-lettered."""
         return self.max_attempts is not None and attempt >= self.max_attempts
 
     def delay_after(self, attempt: int) -> float | None:
-        """The seconds between this failed attempt and the next one; None if the policy has no delays."""
+        """Return the seconds to wait after this failed attempt, or None if the policy has no delays."""
         delays, index = self.delays, min(max(attempt, 1), DELAYS_MAX) - 1
         if isinstance(delays, Exponential):
             return min(delays.max, delays.initial * float(delays.multiplier) ** index)
         return None if delays is None else delays[min(index, len(delays) - 1)]
 
     def limited_to(self, max_attempts: int) -> RetryPolicy:
-        """This policy with the lower of both limits."""
+        """Return a copy of this policy that allows at most `max_attempts` attempts."""
         return replace(self, max_attempts=max(1, min(max_attempts, self.max_attempts or ATTEMPTS_MAX)))
 
     def for_push_consumer(self, max_attempts: int) -> RetryPolicy:
-        """This policy for a push consumer with a limit of its own, which replaces the group's default limit."""
+        """Return the policy for a push consumer with its own limit, which replaces the group's limit if that is the
+        default.
+
+        Otherwise, the lower of the two limits applies.
+        """
         base = replace(self, max_attempts=None) if self.max_attempts == DEFAULT_POLICY.max_attempts else self
         return base.limited_to(max_attempts)
 
@@ -105,7 +111,7 @@ DEFAULT_POLICY: Final = RetryPolicy()
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The cause of a failed attempt. Both texts are truncated, and made valid property values."""
+    """The cause of a failed attempt. Both strings are truncated and sanitized for use as property values."""
 
     reason: str = ""
     error_type: str = ""
@@ -120,13 +126,13 @@ class Failure:
         kind = type(error)
         try:
             reason = str(error)
-        except Exception:  # a broken __str__ must not end the consumer
+        except Exception:  # a broken __str__ must not crash the consumer
             reason = ""
         own = kind.__module__ == "builtins" or kind.__module__.startswith("trimq.")
         return cls(reason, kind.__qualname__ if own else f"{kind.__module__}.{kind.__qualname__}")
 
 
 def _property_value(text: object, max_bytes: int) -> str:
-    """RocketMQ's clients split properties at both separators."""
+    """Truncate the text and replace both property separators, at which RocketMQ's clients split."""
     raw = str(text)[:max_bytes].replace("\x01", " ").replace("\x02", " ").encode(errors="backslashreplace")
     return raw[:max_bytes].decode(errors="ignore")

@@ -1,7 +1,7 @@
 """The bits of a stored message's `sysFlag`.
 
-Producers set compression, transaction and batch bits; the broker keeps what they sent but decides the host bits from
-the real addresses, since these change the layout of the record.
+Producers set the compression, transaction and batch bits, and the broker preserves them. The broker sets the host bits
+from the actual addresses, because they change the layout of the record.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ COMPRESSION_MASK: Final = 0x700
 COMPRESSION_LZ4: Final = 0x100
 COMPRESSION_ZSTD: Final = 0x200
 COMPRESSION_ZLIB: Final = 0x300
-"""Also what no compression bit at all means, beside COMPRESSED: old clients know only zlib."""
+"""Also the default if COMPRESSED is set without a compression type, because old clients support only zlib."""
 
 
 def with_hosts(sys_flag: int, born_host: bytes, store_host: bytes) -> int:
-    """The flag with its host bits set from the two addresses (8 bytes: IPv4, 20 bytes: IPv6)."""
+    """Return the flag with its host bits set from the two addresses (8 bytes for IPv4, 20 for IPv6)."""
     flag = sys_flag & ~HOST_MASK
     if len(born_host) == 20:
         flag |= BORN_HOST_V6

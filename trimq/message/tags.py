@@ -1,9 +1,9 @@
-"""Tags, the hash that an index unit carries for them, and tag expressions: `A || B`, or `*` for everything.
+"""Tags, their hashes in the queue index, and tag expressions such as `A || B` or `*`.
 
-The hash is Java's `String.hashCode` over UTF-16 units, sign-extended to 64 bits; 0 without a tag. It only preselects:
-different tags may share it, so a consumer compares the tag itself, and a collision costs a message on the wire and
-nothing else. Codes in foreign heartbeats are not to be trusted (C++ sends zeros, Go hashes UTF-8 bytes): a filter is
-made from the expression.
+The hash is Java's `String.hashCode` over UTF-16 units, sign-extended to 64 bits, or 0 without a tag. It is only a
+prefilter. Different tags may collide, so the consumer compares the tag itself, and a collision costs only an extra
+message on the wire. The hashes in the heartbeats of RocketMQ's clients are unreliable (C++ sends zeros, Go hashes UTF-8
+bytes), so a filter is always built from the expression.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ __all__ = [
 ]
 
 EXPRESSION_MAX = 32_768
-"""Characters of a tag expression."""
+"""The maximum length of a tag expression, in characters."""
 
 
 def java_hash(text: str) -> int:
-    """`String.hashCode`: a signed 32-bit number."""
+    """Return Java's `String.hashCode`, a signed 32-bit integer."""
     h = 0
     if text.isascii():
         for unit in text.encode():
@@ -42,14 +42,14 @@ def java_hash(text: str) -> int:
 
 @lru_cache(maxsize=4096)
 def tags_code(tag: str | bytes | None) -> int:
-    """The code of a message's TAGS value; 0 for none. Cached: real topics have few tags."""
+    """Return the hash of a message's TAGS value, or 0 for none. Cached, since topics usually have few tags."""
     if not tag:
         return 0
     return java_hash(tag if isinstance(tag, str) else tag.decode("utf-8", "replace"))
 
 
 def tags_in(expression: str) -> tuple[str, ...]:
-    """The tags of a subscription expression such as `A || B`; empty means all (`*` or nothing)."""
+    """Return the tags of an expression such as `A || B`. Empty means all tags (`*` or a blank expression)."""
     if expression.strip() in ("", "*"):
         return ()
     tags = [tag.strip() for tag in expression.split("||")]
@@ -57,18 +57,18 @@ def tags_in(expression: str) -> tuple[str, ...]:
 
 
 def codes_of(expression: str) -> frozenset[int] | None:
-    """The codes that a subscription expression lets through, or None when it lets everything through."""
+    """Return the tag hashes that an expression matches, or None if it matches everything."""
     tags = tags_in(expression)
     return frozenset(tags_code(tag) for tag in tags) if tags else None
 
 
 class FilterError(ValueError):
-    """A subscription that cannot be evaluated; the text says why."""
+    """An invalid subscription filter."""
 
 
 @dataclass(frozen=True, slots=True)
 class TagFilter:
-    """What a consumer wants of a topic. `codes` is None when it wants everything."""
+    """A compiled tag expression. `codes` is None if it matches everything."""
 
     expression: str
     tags: tuple[str, ...]
@@ -76,7 +76,7 @@ class TagFilter:
 
     @property
     def test(self) -> None:
-        """Properties are not looked at (`broker.filter.selection` has a filter that does)."""
+        """Always None, because a tag filter does not inspect properties (see `broker.filter.selection`)."""
         return None
 
 
@@ -84,16 +84,16 @@ ALL = TagFilter("*", (), None)
 
 
 def parse_tags(expression: str, expression_type: str = "TAG") -> TagFilter:
-    """The filter of a subscription text. Raises `FilterError` for what is not a tag expression."""
+    """Compile a tag expression. Raises `FilterError` if it is invalid or of another type."""
     if expression_type not in ("", "TAG"):
-        raise FilterError(f"expression type {expression_type} is not supported; TAG and SQL92 are")
+        raise FilterError(f"unsupported expression type {expression_type}: use TAG or SQL92")
     if len(expression) > EXPRESSION_MAX:
-        raise FilterError(f"a tag expression of {len(expression)} characters is over the limit of {EXPRESSION_MAX}")
+        raise FilterError(f"the tag expression has {len(expression)} characters, over the limit of {EXPRESSION_MAX}")
     if expression.strip() in ("", "*"):
         return ALL
     tags = tags_in(expression)
     if not tags:
-        raise FilterError(f"{expression!r} names no tag; write A || B, or * for everything")
+        raise FilterError(f"{expression!r} contains no tags: use A || B, or * for all")
     if "*" in tags:
         return ALL
     return TagFilter(expression, tags, codes_of(expression))

@@ -1,6 +1,7 @@
-"""Records of the message trace, as RocketMQ's clients write and its tools read them.
+"""Message trace records, in the format that RocketMQ's clients write and its tools read.
 
-A trace message holds several records; fields are separated by 0x01, each record ends with 0x02, null is written `null`.
+A trace message holds several records. Fields are separated by 0x01, each record ends with 0x02, and null is written as
+`null`.
 
 | record | fields |
 |---|---|
@@ -9,7 +10,7 @@ A trace message holds several records; fields are separated by 0x01, each record
 | SubBefore | timestamp, region, group, requestId, msgId, retryTimes, keys |
 | SubAfter | requestId, msgId, costMs, success, keys, contextCode, timestamp, group |
 
-Every id and key in it is a key of the trace message, so that a trace is found by QUERY_MESSAGE.
+Every traced id and key is also a key of the trace message, so QUERY_MESSAGE can find the trace.
 """
 
 from __future__ import annotations
@@ -40,10 +41,10 @@ class TracedType(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One record, as far as it says something."""
+    """One parsed trace record. Fields that its kind lacks keep their defaults."""
 
     what: str
-    """`Pub`, `SubBefore`, `SubAfter`, ..."""
+    """The kind of record, such as `Pub`, `SubBefore` or `SubAfter`."""
     message_id: str
     group: str = ""
     topic: str = ""
@@ -54,7 +55,7 @@ class Step:
     host: str = ""
     attempt: int = 0
     request: str = ""
-    """Ties SubBefore and SubAfter of one delivery together."""
+    """The id that links the SubBefore and SubAfter records of one delivery."""
 
 
 def sent(
@@ -72,7 +73,7 @@ def sent(
     offset_id: str,
     success: bool,
 ) -> str:
-    """The Pub record of one send."""
+    """Return the Pub record for one send."""
     return _record(
         "Pub", at_ms, REGION, group, topic, message_id, tag or "", " ".join(keys), store_host, body_bytes, cost_ms,
         int(kind), offset_id, success,
@@ -90,7 +91,7 @@ def consumed(
     cost_ms: int,
     success: bool,
 ) -> str:
-    """The SubBefore and SubAfter records of one delivery that is over."""
+    """Return the SubBefore and SubAfter records for one completed delivery."""
     words = " ".join(keys)
     before = _record("SubBefore", at_ms, REGION, group, request, message_id, attempt - 1, words)
     # 0 is ConsumeReturnType.SUCCESS, 4 FAILED
@@ -109,7 +110,7 @@ def _text(field: object) -> str:
 
 
 def read_steps(body: bytes) -> list[Step]:
-    """All records of a trace message that can be read; those of other kinds and versions by what is known of them."""
+    """Parse the records of a trace message. Unknown kinds of record and extra fields are skipped."""
     steps: list[Step] = []
     for record in body.decode("utf-8", "replace").split(_RECORD):
         fields = [("" if field == "null" else field) for field in record.strip("\r\n").split(_FIELD)]

@@ -1,8 +1,8 @@
-"""Name server discovery over HTTP: RocketMQ's *address server*, a page whose text is `host:port;host:port`.
+"""Name server discovery over HTTP, using RocketMQ's *address server*: a page that contains `host:port;host:port`.
 
-Clients and brokers read it once at their start and again every two minutes, so name servers can move without touching
-either. RocketMQ's own path is `http://DOMAIN:8080/rocketmq/nsaddr` (TopAddressing, MixAll.getWSAddr); any page will do.
-One request on one connection, by h11 over whatever network was passed in; no redirects, no TLS yet.
+Clients and brokers fetch the page at startup and then every two minutes, so name servers can move without reconfiguring
+them. RocketMQ's URL is `http://DOMAIN:8080/rocketmq/nsaddr` (TopAddressing, MixAll.getWSAddr), but any URL works. Each
+fetch is one h11 request on a new connection of the given network. Redirects and TLS are not supported.
 """
 
 from __future__ import annotations
@@ -21,32 +21,32 @@ from trimq.typed_values import name_servers, parts, plain
 __all__ = ["REFRESH_S", "fetch_addresses", "is_page", "page_of"]
 
 REFRESH_S: Final = 120.0
-"""RocketMQ's clients look as often."""
+"""The same interval as in RocketMQ's clients."""
 FETCH_S: Final = 5.0
 PAGE_MAX_BYTES: Final = 64 << 10
 DEFAULT_PORT: Final = 8080
 
 
 def is_page(text: str) -> bool:
-    """Whether a name server setting is the address of a page, not a list of name servers with `http://` before them."""
+    """Return whether a name server setting is a page URL, not a list of name servers with `http://` prefixes."""
     first, *more = parts(text) or [""]
     url = urlsplit(first)
     return url.scheme in ("http", "https") and (not more or url.path not in ("", "/"))
 
 
 def page_of(domain: str, group: str) -> str:
-    """The page of RocketMQ's settings `rmqAddressServerDomain` and `rmqAddressServerSubGroup`."""
+    """Return the URL for RocketMQ's settings `rmqAddressServerDomain` and `rmqAddressServerSubGroup`."""
     return f"http://{domain if ':' in domain else f'{domain}:{DEFAULT_PORT}'}/rocketmq/{group}"
 
 
 async def fetch_addresses(network: Network, page: str) -> tuple[str, ...]:
-    """The addresses on the page, in its order. Raises `ConnectFailed`, which says what is wrong, within 5 s."""
-    import h11  # few have a page, and every command imports this module
+    """Fetch the addresses on the page, in order. Raises `ConnectFailed` on any error, or after 5 s."""
+    import h11  # imported lazily: pages are rare, and every command imports this module
 
     page = plain(page)
     url = urlsplit(page)
     if url.scheme != "http" or not url.hostname:
-        raise ConnectFailed(f"{page}: an address page is http://host:port/path (TLS is not built yet)")
+        raise ConnectFailed(f"{page}: an address page must be http://host:port/path (TLS is not supported)")
     try:
         port = url.port or 80
         with anyio.fail_after(FETCH_S):
@@ -59,24 +59,24 @@ async def fetch_addresses(network: Network, page: str) -> tuple[str, ...]:
                 with anyio.CancelScope(shield=True):
                     await stream.aclose()
     except TimeoutError as error:
-        raise ConnectFailed(f"{page} did not answer within {FETCH_S:g} s") from error
+        raise ConnectFailed(f"{page} did not respond within {FETCH_S:g} s") from error
     except (OSError, ValueError, h11.RemoteProtocolError) as error:
-        raise ConnectFailed(f"{page} cannot be read: {error}{_hint(url)}") from error
+        raise ConnectFailed(f"cannot read {page}: {error}{_hint(url)}") from error
     if status != 200:
-        raise ConnectFailed(f"{page} answered {status}")
+        raise ConnectFailed(f"{page} returned HTTP status {status}")
     try:
         addresses = name_servers(decode(body))
     except ValueError as error:
-        raise ConnectFailed(f"{page}: what it answers {error}") from None
+        raise ConnectFailed(f"{page}: the response {error}") from None
     if not addresses:
-        raise ConnectFailed(f"{page} names no name server")
+        raise ConnectFailed(f"{page} lists no name servers")
     for address in addresses:
         split_addr(address)
     return addresses
 
 
 def _hint(url: SplitResult) -> str:
-    return "" if url.path not in ("", "/") else f"; if a name server listens there, write {url.netloc} without http://"
+    return "" if url.path not in ("", "/") else f"; if that is a name server, use {url.netloc} without http://"
 
 
 async def _get(stream: Stream, host: str, path: str) -> tuple[int, bytes]:
@@ -98,6 +98,6 @@ async def _get(stream: Stream, host: str, path: str) -> tuple[int, bytes]:
         elif isinstance(event, h11.Data):
             body += bytes(event.data)
             if len(body) > PAGE_MAX_BYTES:
-                raise ValueError(f"more than {PAGE_MAX_BYTES} bytes")
+                raise ValueError(f"the response exceeds {PAGE_MAX_BYTES} bytes")
         elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
             return status, body

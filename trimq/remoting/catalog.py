@@ -1,4 +1,4 @@
-"""Reading a replica group's catalog and merging entries into it, page by page. Brokers and tools both do this."""
+"""Paged requests that read a replica group's catalog and merge entries into it. Used by brokers and tools."""
 
 from __future__ import annotations
 
@@ -26,10 +26,13 @@ MERGE_ENTRIES = 500
 async def read_catalog(
     invoke: Invoke, *, topics: Collection[str] = (), secret: str = "", challenge: str = ""
 ) -> list[CatalogEntry] | None:
-    """All entries; None if the broker has no catalog. Raises `BrokerError`, `ProtocolError`, and as `invoke` does.
+    """Return all catalog entries, or None if the broker has no catalog.
 
-    `topics`: only the subscriptions to these, with their consumer groups. `secret`: that of the admin who signs the
-    requests; accounts then come whole. `challenge` must differ from that of every earlier call with this secret.
+    If `topics` is given, return only the subscriptions to those topics, with their consumer groups. If `secret` is that
+    of the admin who signs the requests, accounts are returned with their secrets. `challenge` must then differ from
+    that of every earlier call with the same secret.
+
+    Raises `BrokerError`, `ProtocolError`, and whatever `invoke` raises.
     """
     entries: list[CatalogEntry] = []
     ext = {"challenge": challenge} if secret else {}
@@ -58,14 +61,15 @@ def _unsealed(entry: CatalogEntry, secret: str, challenge: str) -> CatalogEntry:
 async def merge_catalog(
     invoke: Invoke, entries: Sequence[CatalogEntry], *, restore: bool = False
 ) -> list[CatalogEntry] | None:
-    """Add the entries that the replica group lacks, and return those; None if the broker has no catalog.
+    """Add the entries that the replica group lacks and return them, or None if the broker has no catalog.
 
-    `restore`: also subscriptions whose topic or consumer group was deleted there, and has been created again.
+    With `restore`, also add subscriptions whose topic or consumer group was deleted there and has since been recreated.
     """
     accounts = [entry for entry in entries if entry.kind == ACCOUNT]
     others = [entry for entry in entries if entry.kind != ACCOUNT]
     pages = [others[at : at + MERGE_ENTRIES] for at in range(0, len(others), MERGE_ENTRIES)]
-    # Accounts go together, as one of them must be an admin, and first, as a locked replica group needs them.
+    # Accounts go in one page, because one of them must be an admin, and first, because a locked replica group needs
+    # them.
     added: list[CatalogEntry] = []
     for page in [accounts, *pages] if accounts else pages:
         ext = {"restore": "true"} if restore else {}

@@ -1,17 +1,17 @@
-"""The client's side of the remoting protocol: one channel per server, with many requests in flight on each.
+"""The client side of the remoting protocol: one channel per server, each with many requests in flight.
 
-`RemotingClient` keeps one `ClientConnection` per address, opened when it is first needed. Callers that arrive while it
-is being opened share the attempt, which runs in a task of the client: a caller that gives up does not spoil it for the
-others. A lost channel is forgotten, and the next call opens a new one. Nothing is retried here: whether a request may
-be sent again only its sender knows.
+`RemotingClient` keeps one `ClientConnection` per address, opened on first use. Concurrent callers share one connection
+attempt. It runs in the client's own task, so cancelling one caller does not affect the others. A lost channel is
+discarded, and the next call opens a new one. This module never retries, because only the caller knows whether a request
+is safe to resend.
 
-On a `ClientConnection`, answers may come in any order, and the server sends requests too. `submit` files a callback
-under the request's opaque and queues the frame; the reader finds the callback by the answer's opaque. There is no task
-and no future per request; `invoke` adds one event for callers that want to wait. Frames that queued while the last
-`send_all` was in flight go out together. Both sides number their requests on their own, so an answer is recognised by
-its flag, never by its opaque alone.
+On a `ClientConnection`, responses may arrive in any order, and the server sends requests too. `submit` registers a
+callback under the request's opaque and queues the frame; the reader looks the callback up by the response's opaque.
+There is no task or future per request. `invoke` adds one event, for callers that wait. Frames queued during a
+`send_all` are sent together in the next one. Each side numbers its own requests, so a response is recognized by its
+flag, never by its opaque alone.
 
-Written on AnyIO: the same code serves applications under Trio and asyncio, and trimq's own servers.
+The module uses AnyIO, so the same code serves Trio and asyncio applications and trimq's own servers.
 """
 
 from __future__ import annotations
@@ -53,18 +53,19 @@ log = logging.getLogger(__name__)
 
 SCHEME = "ws://"
 SCHEMES = (SCHEME, "wss://")
-"""The second one with TLS. WebSocket is imported where it is used: it would be a tenth of each command's time."""
+"""The second scheme uses TLS. WebSocket support is imported lazily, as it would add a tenth to each command's run time.
+"""
 
 Reply: TypeAlias = "Command | Disconnected"
-"""What becomes of a request: the server's answer, or the reason why there will be none on this connection."""
+"""The outcome of a request: the server's response, or the reason why none will arrive on this connection."""
 
 ReplyCallback = Callable[[Reply], None]
 RequestHandler = Callable[[str, Command], "Command | None"]
-"""Handles a request of the server at an address; must not block. None: no answer, or one that follows later."""
+"""Handles a request from the server at an address. Must not block. Returns None to respond later, or not at all."""
 
 READ_BYTES = 256 * 1024
 QUEUED_HIGH_BYTES = 8 * 1024 * 1024
-"""`room()` waits above this."""
+"""`ClientConnection.capacity` blocks while more than this is queued."""
 
 OPAQUE_MAX = 0x7FFF_FFFF
 
@@ -73,9 +74,9 @@ CONNECT_S = 3.0
 
 
 class ClientConnection:
-    """A connection to one address. Made by `RemotingClient`, which runs its two tasks.
+    """A connection to one address. `RemotingClient` creates it and runs its two tasks.
 
-    All methods but `invoke` and `capacity` are synchronous and may be called from callbacks.
+    All methods except `invoke` and `capacity` are synchronous, and may be called from callbacks.
     """
 
     def __init__(
@@ -89,7 +90,7 @@ class ClientConnection:
         self.credentials = credentials
         self.peer: str = getattr(stream, "peer", addr)
         self.local: str = getattr(stream, "local", "?")
-        """`ip:port` of our side: the address by which this server knows us."""
+        """The local `ip:port` of the connection."""
         self.closed = False
         self.close_reason = ""
         self._stream = stream
@@ -108,25 +109,26 @@ class ClientConnection:
 
     @property
     def queued(self) -> int:
-        """Bytes that wait to be sent."""
+        """The number of bytes waiting to be sent."""
         return self._outbox.size
 
     @property
     def in_flight(self) -> int:
-        """Requests without an answer."""
+        """The number of requests waiting for a response."""
         return len(self._waiting)
 
     def next_opaque(self) -> int:
-        """A number that no unanswered request of this channel has."""
+        """Return an opaque that no in-flight request on this channel uses."""
         while True:
             self._opaque = self._opaque + 1 if self._opaque < OPAQUE_MAX else 1
             if self._opaque not in self._waiting:
                 return self._opaque
 
     def submit(self, frame: bytes, opaque: int, callback: ReplyCallback) -> None:
-        """Queue an encoded request; `callback` gets its answer, exactly once, unless `forget` comes first.
+        """Queue an encoded request. `callback` is called exactly once with the outcome, unless `forget` is called
+        first.
 
-        On a closed channel the callback is called at once with `Disconnected`: nothing was sent.
+        If the channel is closed, nothing is sent and the callback is called immediately with `Disconnected`.
         """
         if self.closed:
             callback(Disconnected(self.close_reason))
@@ -136,20 +138,20 @@ class ClientConnection:
         self._wake.set()
 
     def forget(self, opaque: int) -> None:
-        """Nobody waits for this answer any more; it is dropped when it comes. The request is not taken back."""
+        """Stop waiting for a response, which is dropped if it arrives. The request itself is not cancelled."""
         self._waiting.pop(opaque, None)
 
     def send(self, frame: bytes) -> None:
-        """Queue a frame that wants no answer: a oneway request, or our answer to the server. No-op when closed."""
+        """Queue a one-way request or a response to the server. Does nothing if the channel is closed."""
         if not self.closed:
             self._outbox.put(frame)
             self._wake.set()
 
     async def invoke(self, command: Command) -> Command:
-        """Send a request (its `opaque` is set here) and wait for the answer, whatever its code.
+        """Send a request and return the response, whatever its code. Sets `command.opaque`.
 
-        The deadline is the caller's cancel scope; a cancelled request may or may not have reached the server.
-        Raises `Disconnected` when the connection ends first.
+        Use a cancel scope for a timeout. A cancelled request may or may not have reached the server. Raises
+        `Disconnected` if the connection closes first.
         """
         await self.capacity()
         opaque = command.opaque = self.next_opaque()
@@ -171,7 +173,7 @@ class ClientConnection:
         return reply
 
     def request(self, command: Command) -> bytes:
-        """The frame of a request, signed if this client has an account."""
+        """Encode a request, and sign it if this client has credentials."""
         if self.credentials is not None:
             command.ext = dict(command.ext)
             self.credentials.sign(command.ext, command.body)
@@ -185,14 +187,14 @@ class ClientConnection:
             await self._capacity.wait()
 
     def on_closed(self, callback: Callable[[str], None]) -> None:
-        """Call back with the reason when the channel is closed; at once if it is already."""
+        """Call `callback` with the reason when the channel closes, or immediately if it is already closed."""
         if self.closed:
             callback(self.close_reason)
         else:
             self._close_callbacks.append(callback)
 
     def close(self, reason: str) -> None:
-        """End the connection now: every waiting callback gets `Disconnected`, queued frames are dropped."""
+        """Close the connection immediately. Pending callbacks get `Disconnected`, and queued frames are dropped."""
         if self.closed:
             return
         self.closed = True
@@ -209,7 +211,7 @@ class ClientConnection:
             _guarded(partial(close_callback, reason))
 
     async def run(self) -> None:
-        """Move bytes until the connection ends; the stream is closed on the way out. Never raises for a lost link."""
+        """Read and write until the connection ends, then close the stream. A lost connection does not raise."""
         try:
             with self._tasks:
                 async with anyio.create_task_group() as group:
@@ -224,7 +226,7 @@ class ClientConnection:
         while True:
             try:
                 data = await self._stream.receive_some(READ_BYTES)
-            except Exception as error:  # whatever the stream says: this link is gone
+            except Exception as error:  # any stream error means that the connection is lost
                 self.close(f"{self.addr}: {error}")
                 return
             if not data:
@@ -252,7 +254,9 @@ class ClientConnection:
                 if response is not None and not command.is_oneway:
                     self.send(encode(response))
             except Exception:
-                log.exception("handler of a server's request failed", extra={"addr": self.addr, "code": command.code})
+                log.exception(
+                    "handler failed for a request from the server", extra={"addr": self.addr, "code": command.code}
+                )
 
     async def _write(self) -> None:
         outbox = self._outbox
@@ -272,7 +276,7 @@ class ClientConnection:
 
 
 def _guarded(call: Callable[[], object]) -> None:
-    """One caller's mistake must not end the others' connection."""
+    """Call a callback and log its errors, so that one caller's bug cannot break a shared connection."""
     try:
         call()
     except Exception:
@@ -280,15 +284,15 @@ def _guarded(call: Callable[[], object]) -> None:
 
 
 def split_addr(addr: str) -> tuple[str, int]:
-    """Cut `host:port` at the last colon (so IPv6 needs no brackets). Raises `ConnectFailed` for anything else."""
+    """Split `host:port` at the last colon, so IPv6 needs no brackets. Raises `ConnectFailed` if it is invalid."""
     host, colon, port = addr.strip().rpartition(":")
     if not colon or not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
-        raise ConnectFailed(f"{addr!r} is no address: host:port is needed, as in 127.0.0.1:9876")
+        raise ConnectFailed(f"invalid address {addr!r}: expected host:port, such as 127.0.0.1:9876")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 class _Attempt:
-    """A connection attempt shared by all callers; `done` is set when `channel` or `error` is there."""
+    """A connection attempt shared by all callers. `done` is set once `channel` or `error` is."""
 
     __slots__ = ("channel", "done", "error")
 
@@ -299,7 +303,7 @@ class _Attempt:
 
 
 class RemotingClient:
-    """Sends requests to servers by address. Made by `open_remoting_client`."""
+    """Sends requests to servers by address. Create it with `open_remoting_client`."""
 
     def __init__(
         self,
@@ -311,7 +315,7 @@ class RemotingClient:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self.detours: dict[str, str] = {}
-        """A host that may be out of reach → the one that maps its ports."""
+        """Maps a possibly unreachable host to a fallback host that forwards its ports."""
         self._network = network
         self._tls = tls
         self._credentials = credentials
@@ -324,15 +328,15 @@ class RemotingClient:
         self._closing = False
 
     async def invoke(self, addr: str, command: Command) -> Command:
-        """Send a request and wait for its answer, whatever its code; `command.opaque` is set here.
+        """Send a request and return the response, whatever its code. Sets `command.opaque`.
 
-        The deadline is the caller's cancel scope. Raises `ConnectFailed` (nothing was sent) or `Disconnected`
-        (the server may have acted).
+        Use a cancel scope for a timeout. Raises `ConnectFailed` if nothing was sent, or `Disconnected` if the server
+        may have processed the request.
         """
         return await (await self.channel(addr)).invoke(command)
 
     async def oneway(self, addr: str, command: Command) -> None:
-        """Queue a request that gets no answer. Raises `ConnectFailed`; a later loss goes unnoticed."""
+        """Queue a one-way request. Raises `ConnectFailed`; a later connection loss is not reported."""
         channel = await self.channel(addr)
         await channel.capacity()
         command.opaque = channel.next_opaque()
@@ -348,19 +352,19 @@ class RemotingClient:
         return self._credentials
 
     def open_sibling(self, credentials: Credentials) -> AbstractAsyncContextManager[RemotingClient]:
-        """A client like this one, with connections of its own and another login."""
+        """Open a client with the same settings, but its own connections and different credentials."""
         return open_remoting_client(
             self._network, through_gateways=self._through_gateways, credentials=credentials, tls=self._tls
         )
 
     def log_in(self, credentials: Credentials) -> None:
-        """Sign with this account from now on."""
+        """Sign all further requests with these credentials."""
         self._credentials = credentials
         for channel in self._channels.values():
             channel.credentials = credentials
 
     def reply(self, addr: str, response: Command) -> bool:
-        """Answer a request of the server later than in its handler; False when that connection is gone."""
+        """Send a deferred response to a request from the server. Returns False if the connection is closed."""
         channel = self._channels.get(addr)
         if channel is None:
             return False
@@ -368,7 +372,7 @@ class RemotingClient:
         return True
 
     async def channel(self, addr: str) -> ClientConnection:
-        """The open channel to `addr`, connecting first if need be. Raises `ConnectFailed`."""
+        """Return the open channel to `addr`, connecting first if necessary. Raises `ConnectFailed`."""
         channel = self._channels.get(addr)
         if channel is not None:
             return channel
@@ -381,7 +385,7 @@ class RemotingClient:
             self._group.start_soon(self._run_channel, addr, attempt)
         await attempt.done.wait()
         if attempt.channel is None:
-            # Several callers may wait: each gets an exception object (and traceback) of its own.
+            # Give each waiting caller its own exception object and traceback.
             raise ConnectFailed(attempt.error.message if attempt.error else "") from attempt.error
         return attempt.channel
 
@@ -392,17 +396,17 @@ class RemotingClient:
             channel.close(reason)
 
     def on_channel_closed(self, callback: Callable[[str, str], None]) -> None:
-        """Call back with (address, reason) whenever a channel that was open is lost."""
+        """Call `callback(address, reason)` whenever an open channel closes."""
         self._close_callbacks.append(callback)
 
     def close(self) -> None:
-        """Close every channel; later calls fail. `open_remoting_client` does this on the way out."""
+        """Close every channel and fail all later calls. `open_remoting_client` calls this on exit."""
         self._closing = True
         for channel in list(self._channels.values()):
             channel.close("client closed")
 
     async def _run_channel(self, addr: str, attempt: _Attempt) -> None:
-        """Connect, then carry the channel's bytes for as long as it lives."""
+        """Connect, then run the channel until it closes."""
         try:
             channel = await self._connect(addr)
         except ConnectFailed as error:
@@ -431,13 +435,13 @@ class RemotingClient:
 
                     stream = await open_websocket(stream, host, port)
         except TimeoutError as error:
-            raise ConnectFailed(f"cannot connect to {addr}: no answer within {CONNECT_S:g} s") from error
+            raise ConnectFailed(f"cannot connect to {addr}: timed out after {CONNECT_S:g} s") from error
         except OSError as error:
             raise ConnectFailed(f"cannot connect to {addr}: {_why(error)}") from error
         return ClientConnection(addr, stream, self._on_request, self._credentials)
 
     async def _reach(self, host: str, port: int) -> tuple[Stream, str]:
-        """A stream to the host itself, else through its detour; and which of the two it is."""
+        """Connect to the host, or else to its detour. Return the stream and the host that was reached."""
         if host in self.detours:
             for each in (host, self.detours[host]):
                 with anyio.move_on_after(CONNECT_S / 4), suppress(OSError):
@@ -445,10 +449,10 @@ class RemotingClient:
         return await self._network.connect(host, port), host
 
     def _target(self, addr: str) -> tuple[str, int, bool]:
-        """Host, port, and whether WebSocket is spoken there. Raises `ConnectFailed` for what is no address."""
+        """Return the host, the port, and whether to use WebSocket. Raises `ConnectFailed` for an invalid address."""
         if addr.startswith(SCHEMES):
             if self._tls is None and not addr.startswith(SCHEME):
-                raise ConnectFailed(f"{addr} needs TLS, and this client has none")
+                raise ConnectFailed(f"{addr} requires TLS, but this client is not configured for it")
             return *split_addr(addr.partition("://")[2].rstrip("/")), True
         host, port = split_addr(addr)
         if not self._through_gateways:
@@ -465,7 +469,7 @@ class RemotingClient:
 
 
 def _why(error: OSError) -> str:
-    """The innermost text: both libraries wrap what the system said about one address, or a group about several."""
+    """Return the message of the root cause. Trio and asyncio wrap the system's error, or group one per address."""
     cause: BaseException = error
     while True:
         if isinstance(cause, BaseExceptionGroup) and cause.exceptions:
@@ -480,7 +484,7 @@ def _why(error: OSError) -> str:
 
 
 def login_of(environment: Mapping[str, str]) -> dict[str, Any]:
-    """How tools log in: the `credentials` and `tls` of TRIMQ_USER, TRIMQ_SECRET and TRIMQ_CA. Any: two arguments."""
+    """Return the `credentials` and `tls` arguments for tools, from TRIMQ_USER, TRIMQ_SECRET and TRIMQ_CA."""
     return {"credentials": credentials_of(None, None, environment), "tls": tls_of(None, environment)}
 
 
@@ -493,12 +497,12 @@ async def open_remoting_client(
     credentials: Credentials | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[RemotingClient]:
-    """A client whose connections live as long as the block; under Trio or asyncio.
+    """Open a client whose connections close when the block exits. Works under Trio and asyncio.
 
-    `on_request(addr, command)` handles what servers ask of us (consumer list changed, check a transaction, ...).
-    An address `ws://host:port` is a WebSocket gateway; with `through_gateways` a plain `host:port`, as routes and
-    leader hints hold it, stands for the gateway that belongs to it. With `credentials` requests are signed;
-    with `tls` connections are encrypted and servers checked as it says.
+    `on_request(addr, command)` handles requests from servers, such as membership changes and transaction checks. An
+    address `ws://host:port` is a WebSocket gateway. With `through_gateways`, a plain `host:port`, as found in routes
+    and leader hints, means that server's gateway. With `credentials`, requests are signed. With `tls`, connections are
+    encrypted and servers are verified according to that context.
     """
     failure: BaseException | None = None
     async with anyio.create_task_group() as group:
@@ -506,7 +510,7 @@ async def open_remoting_client(
         try:
             yield client
         except (Exception, KeyboardInterrupt, SystemExit) as error:
-            # Kept out of the group: our tasks never raise, so there is nothing to group it with.
+            # Raise it outside the task group. The client's tasks never raise, so an exception group would add nothing.
             failure = error
         finally:
             client.close()

@@ -1,13 +1,13 @@
-"""The server's side of WebSocket connections: handshake, origin check, keep-alive. The result is a `Stream` like any.
+"""The server side of WebSocket connections: handshake, origin check and keep-alive. Produces an ordinary `Stream`.
 
-A browser sends its user's cookies and reaches its user's networks, so the page that asks must be one that the operator
-named, or belong to this very address (RFC 6455, 10.2). Programs outside of browsers send no Origin, and there is
-nothing to check. *This very address* means an IP address or `localhost`: a name in the Host header is whatever a page's
-owner lets it resolve to (DNS rebinding), so names have to be allowed by their full origin.
+A browser sends its user's cookies and can reach its user's networks, so the page's origin must either be allowed by the
+operator or be the gateway's own address (RFC 6455, 10.2). Non-browser clients send no Origin and are not checked. The
+*own address* must be an IP address or `localhost`. An attacker can make a host name resolve to anything (DNS
+rebinding), so names must be allowed explicitly, by their full origin.
 
-Keep-alive: the server pings a client that was silent for `PING_S`, since HTTP proxies drop connections on which nothing
-moves, and a proxy's kernel answers for a browser that is long gone. A client that answers nothing for another `PING_S`
-is closed, unless the server itself does not read (from a client that must first read its answers, see `Limits`).
+The server pings a client that has been silent for `PING_S`, because HTTP proxies drop idle connections, and a proxy
+keeps a TCP connection alive after the browser is gone. If the client stays silent for another `PING_S`, it is
+disconnected, unless the server has stopped reading from it for backpressure (see `ServerLimits`).
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ log = logging.getLogger(__name__)
 
 HANDSHAKE_S = 10.0
 HANDSHAKES_MAX = 256
-"""Connections that have not finished their handshake; further ones are closed at once."""
+"""The maximum number of concurrent handshakes. Further connections are closed immediately."""
 PING_S = 20.0
-"""Below the 60 s after which HTTP proxies like to drop a silent connection."""
+"""Less than the 60 s after which HTTP proxies commonly drop an idle connection."""
 
 
 def origin_allowed(origin: str | None, host: str, allowed: Sequence[str]) -> bool:
-    """Whether a page of `origin` may connect to us under `host` (the Host header). `*` allows every page."""
+    """Return whether a page from `origin` may connect under `host` (the Host header). `*` allows every origin."""
     if origin is None or "*" in allowed:
         return True
     if origin.lower() in (each.lower().rstrip("/") for each in allowed):
@@ -69,23 +69,23 @@ def _is_address(hostname: str | None) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class GatewayStatistics:
-    """A gateway at one moment."""
+    """A snapshot of a gateway's counters."""
 
     connections: int
     refused: int
-    """Handshakes that were refused: another origin, or no WebSocket at all."""
+    """Handshakes rejected for a forbidden origin, or for not being valid WebSocket requests."""
 
 
 @dataclass(slots=True)
 class _Watch:
-    """What was seen of a stream at the last look."""
+    """The state of a stream at the last keep-alive check."""
 
     received: int = 0
     pinged: bool = False
 
 
 class Gateway:
-    """Accepts WebSocket connections and hands them to `handle` (`RemotingServer.handle`), which owns the limits."""
+    """Accepts WebSocket connections for `handle` (`RemotingServer.handle`), which enforces the limits."""
 
     def __init__(
         self,
@@ -113,11 +113,11 @@ class Gateway:
     async def serve(
         self, network: Network, host: str, port: int, *, task_status: TaskStatus = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Listen until cancelled; `started(bound port)`. Raises `OSError` when the address cannot be bound."""
+        """Listen until cancelled, reporting the bound port to `task_status`. Raises `OSError` if binding fails."""
         await serve_streams(network, host, port, self.accept, maintain=self._keep_alive, task_status=task_status)
 
     async def accept(self, stream: Stream) -> None:
-        """Serve one connection from its handshake on; never raises for what its client did."""
+        """Perform the handshake and serve one connection. Client errors never propagate."""
         if self._handshakes >= HANDSHAKES_MAX:
             await stream.aclose()
             return
@@ -142,7 +142,7 @@ class Gateway:
             del self._streams[opened]
 
     async def _handshake(self, stream: Stream) -> WebSocketStream | None:
-        """Read the request and answer it; None when it was refused."""
+        """Read the handshake request and respond. Return the stream, or None if the request was rejected."""
         ws = WSConnection(ConnectionType.SERVER)
         request = None
         while request is None:
@@ -154,22 +154,22 @@ class Gateway:
                     stream = await self._tls.open(stream, data)
                     continue
                 if self._tls.required:
-                    await self._refuse(stream, ws, 426, "this port takes TLS only: connect with wss://")
+                    await self._refuse(stream, ws, 426, "this port requires TLS: connect with wss://")
                     return None
             try:
                 ws.receive_data(data)
                 request = next((event for event in ws.events() if isinstance(event, Request)), None)
             except RemoteProtocolError as error:
                 hint = error.event_hint if isinstance(error.event_hint, RejectConnection) else RejectConnection()
-                text = f"{error}: this port takes WebSocket connections that carry RocketMQ's remoting frames"
+                text = f"{error}: this port accepts only WebSocket connections that carry RocketMQ remoting frames"
                 await self._refuse(stream, ws, hint.status_code, text, hint.headers)
                 return None
-            except ValueError as error:  # a Host that is no host, a target that is not ASCII
+            except ValueError as error:  # an invalid Host, or a non-ASCII target
                 await self._refuse(stream, ws, 400, f"bad request: {error}")
                 return None
         origin = next((value.decode("latin-1") for name, value in request.extra_headers if name == b"origin"), None)
         if not origin_allowed(origin, request.host, self._allowed):
-            text = f"the origin {origin} is not allowed here: add it to {self._origins_key}"
+            text = f"origin {origin} is not allowed: add it to {self._origins_key}"
             await self._refuse(stream, ws, 403, text)
             return None
         await stream.send_all(ws.send(AcceptConnection()))
@@ -180,14 +180,14 @@ class Gateway:
     ) -> None:
         self._refused += 1
         peer = getattr(stream, "peer", "?")
-        self._complaints.warning("WebSocket connection refused", peer, status=status, reason=text)
+        self._complaints.warning("WebSocket connection rejected", peer, status=status, reason=text)
         body = f"{text}\n".encode("utf-8", "replace")
         more = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(body))]
         rejection = RejectConnection(status_code=status, headers=[*headers, *more], has_body=True)
         await stream.send_all(ws.send(rejection) + ws.send(RejectData(data=body)))
 
     async def _keep_alive(self) -> None:
-        """Ping the silent and close the dead: one task for all connections."""
+        """Ping idle connections and close dead ones, with one task for all of them."""
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(PING_S)
@@ -195,10 +195,10 @@ class Gateway:
                     silent = stream.received == watch.received and stream.reading and not stream.sending
                     watch.received = stream.received
                     if not silent:
-                        # Alive; or busy with what was sent, which has limits of its own.
+                        # The client is alive, or a send is in progress, which has its own limits.
                         watch.pinged = False
                     elif watch.pinged:
-                        self._partings.info("WebSocket connection closed: no answer to a ping", stream.peer)
+                        self._partings.info("WebSocket connection closed: ping timed out", stream.peer)
                         nursery.start_soon(stream.aclose)
                     else:
                         watch.pinged = True

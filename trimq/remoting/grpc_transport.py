@@ -1,39 +1,39 @@
-"""gRPC at the server, below what the calls mean: a connection that began with HTTP/2's preface becomes calls.
+"""The server's gRPC transport, which turns a connection that starts with the HTTP/2 preface into calls.
 
-A `CallService` is told what happens, by plain calls of the connection's reader, and answers by `Call.send` and
-`Call.finish`, at once or later from any task. Nothing of this waits, and no call has a task of its own:
+The connection's reader calls a `CallService` synchronously for each event. The service responds with `Call.send` and
+`Call.finish`, either immediately or later from any task. None of this blocks, and calls have no tasks of their own:
 
 ```python
 class Echo:
-    def on_open(self, call):                    # `call.path`, `call.metadata`; `call.data` is the service's
+    def on_open(self, call):                    # `call.path`, `call.metadata`; `call.data` is for the service
         if call.path != "/a.Service/Echo":
-            call.finish(Status.UNIMPLEMENTED, "unknown call")
+            call.finish(CallStatus.UNIMPLEMENTED, "unknown call")
     def on_message(self, call, message):
         call.send(message)
     def on_half_closed(self, call):
         call.finish()
-    def on_over(self, call, *, delivered): ...  # the place to forget the call, and to take back what was not delivered
-    def on_leave(self, call): ...               # the place to end what waits for something
-    def on_pass(self, connection): ...          # the place to do together what one read brought
+    def on_over(self, call, *, delivered): ...  # drop the call's state, and undo an undelivered response
+    def on_leave(self, call): ...               # finish long polls
+    def on_pass(self, connection): ...          # process the requests of one read as a batch
     def on_closed(self, connection): ...
 
 RemotingServer(service, grpc=Echo())
 ```
 
-What a service need not care about: answers to calls that are over go nowhere; an error that it raises is that call's
-answer (`ProtocolError`: INVALID_ARGUMENT, all others INTERNAL, with a log line) and the connection lives on. What it
-should: `connection.queued` says how much its client has not read yet.
+A response to a call that has ended is discarded. An exception from the service fails only that call, with
+INVALID_ARGUMENT for `ProtocolError` and otherwise with INTERNAL and a log line. A service should watch
+`connection.queued`, the number of bytes that its client has not yet read.
 
-**What goes out** is taken from HTTP/2 piece by piece, when the socket has room: so an answer is not stuck behind the
-megabytes of another call, and what is said in one pass or turn goes out together. Where a client does not read, it gets
-no more room for requests (WINDOW_UPDATE) from `ServerLimits.queued_high_bytes` on; the connection itself is still read,
-since that is how the client says that it has room again.
+**Output** is taken from HTTP/2 in chunks, whenever the socket is writable. A response is therefore not held up by
+megabytes of another call's data, and the output of one pass or turn is sent together. Once more than
+`ServerLimits.queued_high_bytes` is queued for a client, it gets no more flow-control credit (WINDOW_UPDATE) for
+requests. The connection is still read, because the client's own window updates arrive on it.
 
-**When the server stops** (`RemotingServer.drain`) clients are told to make new calls elsewhere. Open calls have
-`ServerLimits.linger_s`; the service is told of each (`on_leave`), and ends long polls. Whatever is still open
-afterwards ends with UNAVAILABLE.
+**On shutdown** (`RemotingServer.drain`), clients are notified to make new calls elsewhere. Open calls get
+`ServerLimits.linger_s` to finish, and `on_leave` is called for each so that the service can end long polls. Calls that
+are still open after that fail with UNAVAILABLE.
 
-HTTP/2: RFC 9113, by `ngh2`. gRPC: "gRPC over HTTP2" (PROTOCOL-HTTP2.md).
+HTTP/2 is RFC 9113, implemented by `ngh2`. gRPC is specified in "gRPC over HTTP2" (PROTOCOL-HTTP2.md).
 """
 
 from __future__ import annotations
@@ -65,22 +65,22 @@ log = logging.getLogger(__name__)
 KIB, MIB = 1 << 10, 1 << 20
 
 MESSAGE_MAX_BYTES: Final = 5 * MIB
-"""Of one message, unpacked: a body of 4 MiB and its properties."""
+"""The maximum decompressed size of one message: a 4 MiB body plus its properties."""
 HEADERS_MAX_BYTES: Final = 16 * KIB
-"""Of one call, as HTTP/2 counts them. Clients are told, and keep to it."""
+"""The maximum header list size of one call, as HTTP/2 counts it. It is advertised to clients."""
 CALLS_MAX: Final = 10_000
-"""Open ones of one connection: each long poll is one, and clients wait silently for a free place."""
+"""The maximum number of open calls per connection. Each long poll is one, and at the limit clients block silently."""
 RESETS_AT_ONCE: Final = CALLS_MAX
-"""A client whose calls all time out cancels each of them."""
+"""The burst limit for stream resets. A client whose calls all time out cancels every one of them."""
 RESETS_PER_SECOND: Final = 1_000
 CALL_WINDOW_BYTES: Final = MIB
 CONNECTION_WINDOW_BYTES: Final = 8 * MIB
-"""What a client may send before we say that we have read it: of one call, and of all."""
+"""The flow-control windows for incoming data, per call and per connection."""
 
 _CONFIGURATION: Final = ngh2.Configuration(
     auto_window_update=False,
     max_inbound_header_list_size=HEADERS_MAX_BYTES,
-    max_outbound_ack=10_000,  # Java and Go ping with nearly every piece that they get
+    max_outbound_ack=10_000,  # Java and Go send a ping for nearly every chunk that they receive
     stream_reset_rate_limit=(RESETS_AT_ONCE, RESETS_PER_SECOND),
 )
 _SETTINGS: Final = {
@@ -93,7 +93,7 @@ _HEADERS: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 _NO_GRPC: Final = [(b":status", b"415")]
 _FINE: Final = [(b"grpc-status", b"0")]
 _PLAIN: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
-"""What stands in `grpc-message` as it is."""
+"""The characters that need no escaping in `grpc-message`."""
 _TEXT_MAX: Final = 1_000
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _PREFIX_BYTES: Final = 5
@@ -101,15 +101,15 @@ _UNCOUNTED_HEADER_BYTES: Final = 64 * KIB
 
 
 def read_timeout(text: str) -> float:
-    """The seconds of `grpc-timeout`. Raises `ProtocolError`."""
+    """Parse a `grpc-timeout` header into seconds. Raises `ProtocolError`."""
     number, unit = text[:-1], _UNITS_S.get(text[-1:])
     if unit is None or not (number.isascii() and number.isdigit()) or len(number) > 8:
-        raise ProtocolError(f"grpc-timeout: {text!r} is no time")
+        raise ProtocolError(f"invalid grpc-timeout {text!r}")
     return int(number) * unit
 
 
 class CallStatus(IntEnum):
-    """How a call ends."""
+    """The gRPC status code with which a call ends."""
 
     OK = 0
     INVALID_ARGUMENT = 3
@@ -122,7 +122,7 @@ class CallStatus(IntEnum):
 
 
 class Call:
-    """One call of a client."""
+    """One gRPC call."""
 
     __slots__ = (
         "_accepted",
@@ -145,38 +145,38 @@ class Call:
     def __init__(self, connection: GrpcConnection, stream_id: int, path: str, metadata: Mapping[str, str]) -> None:
         self.connection = connection
         self.path = path
-        """`/package.CallService/Call`."""
+        """The method path, `/package.Service/Method`."""
         self.metadata = metadata
-        """Names in lower case."""
+        """The request headers, with lower-case names."""
         self.deadline = math.inf
-        """When the client gives up, by `trio.current_time()`."""
+        """The client's deadline, on the `trio.current_time()` clock."""
         self.data: Any = None
-        """For the service: whatever it wants to remember about this call."""
+        """Per-call state, owned by the service."""
         self.max_bytes = MESSAGE_MAX_BYTES
         """The limit on each message, decompressed. The service may lower it in `on_open`."""
         self.discarding = False
-        """Set by the service in `on_open`: the client's messages are dropped as they arrive."""
+        """If the service sets this in `on_open`, the client's messages are dropped as they arrive."""
         self.over = False
-        """Finished, cancelled or lost: nothing can be said any more."""
+        """Whether the call is finished, cancelled or lost, so that nothing more can be sent."""
         self._id = stream_id
         self._accepted = False
         self._requested = False
-        """A whole message has come."""
+        """Whether a complete message has been received."""
         self._half_closed = False
         self._begun = bytearray()
-        """Of a message that is not whole yet."""
+        """The bytes of a partially received message."""
         self._message_bytes = _PREFIX_BYTES
-        """With so many of these there is something to do."""
+        """The length that `_begun` must reach before parsing can continue."""
         self._touched = trio.current_time()
 
     def __repr__(self) -> str:
         return f"<Call {self.path} of {self.connection.peer}>"
 
     def accept(self) -> None:
-        """Send the response's headers now. `send` does so by itself; some clients wait for them before they go on."""
+        """Send the response headers now. `send` does this implicitly, but some clients wait for them first."""
         if not self.over and not self._accepted:
             self._accepted = True
-            with suppress(ngh2.NGH2Error):  # reset by the client, as we are about to hear
+            with suppress(ngh2.NGH2Error):  # the client reset the stream; its event is still pending
                 self.connection._http.send_response(self._id, _HEADERS)
                 self.connection._flush_output()
 
@@ -193,7 +193,7 @@ class Call:
             self.connection._flush_output()
 
     def finish(self, status: int = CallStatus.OK, text: str = "") -> None:
-        """Say how the call ended, after all that was sent. Does nothing once the call is over."""
+        """End the call with a status, after all queued messages. Does nothing if the call is already over."""
         if self.over:
             return
         self.over = True
@@ -211,50 +211,50 @@ class Call:
 
 
 class CallService(Protocol):
-    """What is served. Called by the connection's reader, and must not block."""
+    """The handler of gRPC calls. The connection's reader calls its methods, which must not block."""
 
     def on_open(self, call: Call) -> None:
-        """A call begins. It may be finished here."""
+        """Handle a new call. The service may finish it immediately."""
         ...
 
     def on_message(self, call: Call, message: bytes) -> bool | None:
-        """One whole message, unpacked. Not called once the call is over.
+        """Handle one complete, decompressed message. Not called once the call is over.
 
-        False when it was not admitted: the client has not logged in (see `ServerLimits.unauthenticated_max`).
+        Return False if the client is not authenticated (see `ServerLimits.unauthenticated_max`).
         """
         ...
 
     def on_half_closed(self, call: Call) -> None:
-        """The client has said everything. Not called once the call is over."""
+        """Handle the end of the client's messages. Not called once the call is over."""
         ...
 
     def on_over(self, call: Call, *, delivered: bool) -> None:
-        """Exactly once for each call that was opened; `call.over` is set.
+        """Clean up after a call. Called exactly once for each opened call, with `call.over` set.
 
-        `delivered`: it was finished, and all that was sent has gone to the socket.
+        `delivered` is true if the call was finished and all its output was written to the socket.
         """
         ...
 
     def on_leave(self, call: Call) -> None:
-        """The server stops in a moment: an open call that waits for something should be finished."""
+        """Handle the start of shutdown. A call that is waiting, such as a long poll, should be finished."""
         ...
 
     def on_pass(self, connection: GrpcConnection) -> None:
-        """All that one read brought was told. What is sent here goes out with the rest."""
+        """Handle the end of one read's events. Output queued here is sent with the rest of the pass."""
         ...
 
     def on_closed(self, connection: GrpcConnection) -> None:
-        """The connection is over, and so are its calls. Exactly once for each connection."""
+        """Clean up after a connection, whose calls are all over. Called exactly once for each connection."""
         ...
 
 
 class CallTransport(Protocol):
-    """What the server keeps of every connection."""
+    """The server's record of a connection."""
 
     id: int
     peer: str
     local: str
-    stream: Any  # Any: of whatever kind its listener has
+    stream: Any  # Any: the type depends on the listener
     known: bool
     frames_read: int
     last_activity: float
@@ -263,7 +263,7 @@ class CallTransport(Protocol):
 
 
 class Server(Protocol):
-    """Accounts for what is kept for its clients. Any: its own kind of `CallTransport`."""
+    """The server, which tracks the memory held for its clients. Any: its own type of `CallTransport`."""
 
     limits: ServerLimits
     complaints: ThrottledLog
@@ -278,22 +278,22 @@ class Server(Protocol):
 
 
 class GrpcConnection:
-    """A client's connection, once it speaks HTTP/2."""
+    """A client connection that uses HTTP/2."""
 
     def __init__(self, link: CallTransport, server: Server, service: CallService) -> None:
         self.id = link.id
-        """Counts up in this server; never reused."""
+        """A sequence number that is unique within this server."""
         self.peer = link.peer
-        """`ip:port` of the client."""
+        """The client's `ip:port`."""
         self.local = link.local
-        """`ip:port` that the client used to reach us."""
+        """The local `ip:port` that the client connected to."""
         self.encrypted: bool = getattr(link.stream, "encrypted", False)
         self.data: Any = None
-        """For the service: whatever it wants to remember about this client."""
+        """Per-connection state, owned by the service."""
         self.draining = False
-        """The server stops: new calls come from clients that have not heard of it."""
+        """Whether the server is shutting down. New calls may still arrive until the client sees the notice."""
         self.held_bytes = 0
-        """What is kept for this client, as the server counts it."""
+        """The bytes held for this client, as last reported to the server."""
         self._link = link
         self._server = server
         self._service = service
@@ -303,26 +303,26 @@ class GrpcConnection:
         self._http.set_local_window_size(CONNECTION_WINDOW_BYTES)
         self._calls: dict[int, Call] = {}
         self._begun_bytes = 0
-        """Of messages that are not whole yet."""
+        """The total size of partially received messages."""
         self._header_sizes: dict[int, int] = {}
-        """Of each open stream, as HTTP/2 counts them. HPACK lets a few bytes on the wire stand for all of them."""
+        """The decoded header size of each open stream. With HPACK, a few bytes on the wire can expand to all of it."""
         self._header_bytes = 0
         self._piece = b""
-        """Taken from HTTP/2, and not yet sent."""
+        """The chunk taken from HTTP/2 but not yet sent."""
         self._gone: list[Call] = []
-        """Their last bytes are in that piece."""
+        """The calls whose last bytes are in that chunk."""
         self._early: list[Call] = []
-        """Finished before their clients had said everything."""
+        """The calls that were finished before the client half-closed them."""
         self._unread: list[tuple[int, int]] = []
-        """Received of which calls, and how much: to be confirmed when the client reads again."""
+        """The (stream id, size) of received data, to be acknowledged once the client reads again."""
         self._slow = False
-        """The client must read its answers before it may send more requests."""
+        """Whether backpressure is on: the client must read its responses before it may send more requests."""
         self._passing = False
         self._sending = False
         self._heard = False
-        """The client knows that the server stops."""
+        """Whether the client has received the shutdown notice."""
         self._ended = False
-        """HTTP/2 has nothing more to say or to hear."""
+        """Whether the HTTP/2 session has ended."""
         self._wake = trio.Event()
 
     def __repr__(self) -> str:
@@ -330,13 +330,13 @@ class GrpcConnection:
 
     @property
     def queued(self) -> int:
-        """Bytes that wait to be sent."""
+        """The number of bytes waiting to be sent."""
         return self._http.queued_body_size() + len(self._piece)
 
     async def run(self, head: bytes) -> None:
-        """Serve until either side closes the connection, which began with `head`.
+        """Serve the connection until either side closes it. `head` holds the bytes that were already read.
 
-        Raises what a lost connection raises, and `ProtocolError` for a client that does not speak HTTP/2.
+        Raises the stream's error if the connection is lost, and `ProtocolError` if the client violates HTTP/2.
         """
         failure: Exception | None = None
         try:
@@ -358,13 +358,13 @@ class GrpcConnection:
             self._pass(data)
             data = await receive(limits.read_bytes)
             self._link.last_activity = trio.current_time()
-        # Closed with bytes of the client unread, the connection would be reset and our last words lost.
+        # Drain the input. Closing with unread bytes would reset the connection and lose the final output.
         with trio.move_on_after(limits.linger_s):
             while data:
                 data = await receive(limits.read_bytes)
 
     def _pass(self, data: bytes) -> None:
-        """Tell the service everything that one read brought, and send what it says."""
+        """Pass all events of one read to the service, and send its output."""
         http = self._http
         self._passing = True
         try:
@@ -448,7 +448,7 @@ class GrpcConnection:
             self._half_close(call)
 
     def _on_part(self, call: Call, data: bytes) -> None:
-        """A message that spans several frames, or shares one."""
+        """Buffer the data of a message that spans several frames or shares one."""
         begun = call._begun
         self._begun_bytes += len(data)
         begun += data
@@ -468,23 +468,23 @@ class GrpcConnection:
                 self._on_message(call, packed, message)
 
     def _too_large(self, call: Call, size: int) -> None:
-        call.finish(CallStatus.RESOURCE_EXHAUSTED, f"a message of {size} bytes is over the limit of {call.max_bytes}")
+        call.finish(CallStatus.RESOURCE_EXHAUSTED, f"the message is {size} bytes, over the limit of {call.max_bytes}")
 
     def _on_message(self, call: Call, packed: int, message: bytes) -> None:
         call._requested = True
         if packed:
             encoding = call.metadata.get("grpc-encoding", "identity")
             if encoding != "gzip":
-                call.finish(CallStatus.UNIMPLEMENTED, f"messages packed by {encoding} are not read: gzip is")
+                call.finish(CallStatus.UNIMPLEMENTED, f"unsupported grpc-encoding {encoding}: use gzip")
                 return
             unpacker = zlib.decompressobj(16 + zlib.MAX_WBITS)
             try:
                 message = unpacker.decompress(message, call.max_bytes + 1)
             except zlib.error as error:
-                call.finish(CallStatus.INVALID_ARGUMENT, f"the packed message cannot be read: {error}")
+                call.finish(CallStatus.INVALID_ARGUMENT, f"cannot decompress the message: {error}")
                 return
             if not unpacker.eof and len(message) <= call.max_bytes:
-                call.finish(CallStatus.INVALID_ARGUMENT, "the packed message is not whole")
+                call.finish(CallStatus.INVALID_ARGUMENT, "the compressed message is truncated")
                 return
         if len(message) > call.max_bytes:
             self._too_large(call, len(message))
@@ -495,12 +495,12 @@ class GrpcConnection:
 
     def _half_close(self, call: Call) -> None:
         if call._begun and not call.over:
-            call.finish(CallStatus.INVALID_ARGUMENT, "the last message is not whole")
+            call.finish(CallStatus.INVALID_ARGUMENT, "the last message is truncated")
         elif not call.over:
             self._notify(self._service.on_half_closed, call)
 
     def _notify(self, handler: Any, subject: Call | GrpcConnection, *rest: Any, **facts: Any) -> Any:
-        """Call the service. What it fails to do is no client's fault, and no other call's."""
+        """Call the service. An exception fails only the call concerned, not the connection or other calls."""
         try:
             return handler(subject, *rest, **facts)
         except ProtocolError as error:
@@ -513,7 +513,7 @@ class GrpcConnection:
         return None
 
     def _ending(self, call: Call) -> None:
-        """The call was finished."""
+        """Update the connection's state for a call that was just finished."""
         self._drop_begun(call)
         if not call._half_closed:
             self._early.append(call)
@@ -528,18 +528,18 @@ class GrpcConnection:
         call.over = True
         self._drop_begun(call)
         self._notify(self._service.on_over, call, delivered=delivered)
-        call.data = None  # it refers back to the call
+        call.data = None  # break the reference cycle
 
     # --- sending
 
     def _flush_output(self) -> None:
-        """Something is to be sent: at the end of this pass, or of this turn."""
+        """Schedule queued output to be sent at the end of this pass or turn."""
         if not self._passing:
             self._account()
             self._wake.set()
 
     def _flush(self) -> None:
-        """Send what goes out without waiting; the writer gets the rest."""
+        """Send as much as possible without blocking, and leave the rest to the writer."""
         while not self._sending and (piece := self._next_chunk()):
             sent = self._prompt.send_now(piece) if self._prompt is not None else 0
             self._piece = piece[sent:]
@@ -549,7 +549,7 @@ class GrpcConnection:
         self._account()
 
     async def _write(self) -> None:
-        """Send what did not go out at once."""
+        """Send the output that could not be sent immediately."""
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
@@ -568,13 +568,13 @@ class GrpcConnection:
                 self._account()
 
     def _next_chunk(self) -> bytes:
-        """What to send next; the piece before it is out. Empty: nothing, or nothing that the client has room for."""
+        """Return the next chunk to send. Empty if there is no output, or flow control blocks it."""
         if self._piece:
             return self._piece
         self._notify_gone()
         try:
             self._piece = self._http.data_to_send(CHUNK_BYTES)
-        except ngh2.NGH2Error:  # the client broke the protocol, as the reader says
+        except ngh2.NGH2Error:  # a protocol violation, which the reader reports
             return b""
         for event in self._http.events():
             self._take(event)
@@ -583,7 +583,7 @@ class GrpcConnection:
         return self._piece
 
     def _notify_gone(self) -> None:
-        """Everything that was taken from HTTP/2 has been sent."""
+        """Complete the calls whose output has been sent. Call this only when no chunk is pending."""
         gone, self._gone = self._gone, []
         for call in gone:
             self._forget(call, delivered=True)
@@ -599,7 +599,7 @@ class GrpcConnection:
             self._http.terminate_connection()
 
     def _account(self) -> None:
-        """Bring the server's count up to date, and slow down or close a client that does not read."""
+        """Update the server's memory accounting, and throttle or disconnect a client that does not read."""
         queued, limits = self.queued, self._server.limits
         held = queued + self._begun_bytes + max(0, self._header_bytes - _UNCOUNTED_HEADER_BYTES)
         change, self.held_bytes = held - self.held_bytes, held
@@ -608,7 +608,7 @@ class GrpcConnection:
         elif change:
             self._server.released(self._link, -change)
         if queued > limits.queued_max_bytes:
-            self._server.evict(self._link, "the client does not read its answers")
+            self._server.evict(self._link, "the client does not read its responses")
         elif queued > limits.queued_high_bytes:
             self._slow = True
         elif self._slow and queued <= limits.queued_low_bytes:
@@ -618,27 +618,28 @@ class GrpcConnection:
                 self._http.acknowledge_received_data(size, stream_id)
             self._wake.set()
 
-    # --- time, and the end
+    # --- timeouts and shutdown
 
     def sweep(self, now: float) -> None:
-        """End calls whose time is up, and those whose message does not come, or was begun and does not go on."""
+        """Fail calls that are past their deadline, or whose request is missing or has stalled."""
         limits = self._server.limits
         for call in [each for each in self._calls.values() if not each.over]:
             if call.deadline <= now:
-                call.finish(CallStatus.DEADLINE_EXCEEDED, "no answer in time")
+                call.finish(CallStatus.DEADLINE_EXCEEDED, "deadline exceeded")
             elif (call._begun or not call._requested) and call._touched + limits.half_frame_s <= now:
                 call.finish(
-                    CallStatus.INVALID_ARGUMENT, f"nothing more of a message came for {limits.half_frame_s:g} s"
+                    CallStatus.INVALID_ARGUMENT,
+                    f"timed out after {limits.half_frame_s:g} s waiting for the rest of a message",
                 )
         if self._calls:
             self._link.last_activity = now
 
     def leave(self) -> None:
-        """The server stops: say so. The connection ends when its calls have."""
+        """Notify the client of the shutdown. The connection closes once its calls have ended."""
         self.draining = True
         if self._ended:
             return
-        with suppress(ngh2.NGH2Error):  # the client broke the protocol, and is told that
+        with suppress(ngh2.NGH2Error):  # the client violated the protocol, and gets that error instead
             self._http.send_shutdown_notice()
             self._http.ping()
             self._flush_output()
@@ -646,9 +647,9 @@ class GrpcConnection:
             self._notify(self._service.on_leave, call)
 
     def _close(self) -> None:
-        """The last words, for those who still hear them; and nothing is left behind."""
+        """Fail the open calls, flush what can still be sent, and release all state."""
         for call in [each for each in self._calls.values() if not each.over]:
-            call.finish(CallStatus.UNAVAILABLE, "the server stops")
+            call.finish(CallStatus.UNAVAILABLE, "the server is shutting down")
         self._flush()
         self._ended = True
         for call in list(self._calls.values()):

@@ -1,14 +1,16 @@
-"""Accepting connections: the listener's task, the limits per connection, and which clients count as local.
+"""Accepting connections: the listener task, the connection limits, and the definition of a local client.
 
-**Limits** keep memory bounded whatever clients do. Every limit ends one connection (with a logged reason) or slows it
-down; none of them stops the server. docs/limits.md lists them with all others.
+**Limits** keep memory bounded whatever clients do. Exceeding one throttles or closes a single connection, with a logged
+reason, and never stops the server. docs/limits.md lists them along with all other limits.
 
-**Local clients** may change configuration or destroy data by request; there are no accounts, so being on the server's
-machine is the permission. A request is local when it comes from a loopback address, or from the very address that it
-was sent to (a tool on the server's own host that uses the registered address). Servers take further hosts and networks
-by name (`adminAllowFrom`), for operators who work from one known place. A WebSocket client is never local: through a
-reverse proxy everybody has the proxy's address, and in a browser on the server's own host it is some page that asks.
-Nor is the client of a load balancer, whose loopback address is that of another machine.
+**Local clients** may send requests that change configuration or destroy data. Without accounts, being on the server's
+machine is the authorization. A request is local if it comes from a loopback address, or from the same address that it
+was sent to (a tool on the server's host that uses the registered address). `adminAllowFrom` adds more hosts and
+networks.
+
+A WebSocket client is never local: through a reverse proxy, every client has the proxy's address, and in a browser on
+the server's host, any web page could send the request. Nor is a load balancer's client, whose loopback address belongs
+to another machine.
 """
 
 from __future__ import annotations
@@ -29,88 +31,91 @@ __all__ = ["BY_PROXY", "BY_WEBSOCKET", "CROWDED_BYTES", "ServerLimits", "host_of
 MIB = 1024 * 1024
 
 CROWDED_BYTES: Final = 4 * MIB
-"""A client with more unread answers gets none of what it asks for, until it has read."""
+"""A client with more unread response bytes than this is not served until it reads them."""
 
 BY_WEBSOCKET = "ws://"
-"""Begins the address at which a WebSocket client reached us."""
+"""The prefix of the local address of a WebSocket connection."""
 BY_PROXY = "proxy://"
-"""The same for a client of a load balancer (`trimq.remoting.proxy_protocol`)."""
+"""The prefix of the local address of a connection through a load balancer (`trimq.remoting.proxy_protocol`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLimits:
-    """Sizes in bytes, times in seconds."""
+    """A server's limits on connections. Sizes are in bytes, and times in seconds."""
 
     frame_max_bytes: int = 16 * MIB
-    """What RocketMQ's peers accept. A longer frame closes the connection before its body is buffered."""
+    """The same limit as RocketMQ's. A longer frame closes the connection before its body is buffered."""
 
     connections_max: int = 10_000
-    """Further ones are refused. Keep it below the descriptor limit: segments and peer links need some too."""
+    """Further connections are rejected. Keep it below the descriptor limit: segments and peers need descriptors too."""
 
     address_max: int = 0
-    """Of these from one address; 0: half of them, so that no host keeps all others out."""
+    """The maximum connections per address. 0 means half of `connections_max`, so one host cannot lock others out."""
 
     unauthenticated_max: int = 0
-    """Of these without a request that was served; 0: half. Beyond it the one that has waited longest is closed."""
+    """The maximum connections that have not yet had a request served. 0 means half. Beyond it, the oldest is closed."""
 
     refusals_max: int = 16
-    """Refused connections that may wait for their first request, to be told why. Further ones are closed at once."""
+    """The maximum rejected connections kept open to get an error for their first request. Others are closed at once."""
 
     first_frame_s: float = 30.0
-    """A new connection must begin its first frame within this time. Clients connect when they have a request."""
+    """A new connection must start its first frame within this time. Clients connect only when they have a request."""
 
     read_bytes: int = 512 * 1024
-    """At most this much is read, and handled in one pass."""
+    """The maximum size of one read, which is handled in one pass."""
 
     frames_per_pass_max: int = 1024
-    """More frames of one read are handled in several passes, with other tasks in between."""
+    """If one read has more frames, they are handled in several passes, with other tasks running in between."""
 
     queued_high_bytes: int = CROWDED_BYTES
-    """With more bytes queued for a client nothing is read from it: it costs no work ..."""
+    """The high watermark. With more bytes queued for a client, the server stops reading from it."""
 
     queued_low_bytes: int = CROWDED_BYTES // 2
-    """... until no more than this is left."""
+    """The low watermark, at which reading resumes."""
 
     queued_max_bytes: int = 64 * MIB
-    """Answers to what was read before can still pile up; beyond this the connection is closed."""
+    """Responses to earlier requests can still accumulate. Above this, the connection is closed."""
 
     held_max_bytes: int = 512 * MIB
-    """Half frames and queued answers of all connections together; above it the heaviest connection is closed."""
+    """The limit on partial frames and queued responses of all connections. Above it, the largest user is closed."""
 
     unauthenticated_held_max_bytes: int = 128 * MIB
-    """The same for those that have not logged in. A signature covers the body, so a first send has to be buffered."""
+    """The same for unauthenticated connections. A signature covers the body, so a first send must be buffered."""
 
     half_frame_s: float = 30.0
-    """A begun frame must be finished, or grow by `half_frame_progress_bytes`, within this time."""
+    """A partial frame must be completed, or grow by `half_frame_progress_bytes`, within this time."""
 
     half_frame_progress_bytes: int = 64 * 1024
 
     idle_s: float = 120.0
-    """A connection without a byte in either direction for so long is closed, as RocketMQ's servers do."""
+    """A connection with no traffic in either direction for this long is closed, as in RocketMQ."""
 
     linger_s: float = 1.0
-    """How long a closing connection may take to send what is already queued."""
+    """The time that a closing connection has to send its queued output."""
 
     sweep_s: float = 5.0
-    """How often the two time limits above are looked at: one task for all connections, instead of timers for each."""
+    """The interval between timeout checks. One task checks all connections, instead of a timer for each."""
 
     def __post_init__(self) -> None:
         if not 0 < self.queued_low_bytes <= self.queued_high_bytes <= self.queued_max_bytes:
-            raise ValueError("queued bytes: 0 < low <= high <= max")
+            raise ValueError("the queued byte limits must satisfy 0 < low <= high <= max")
 
     @property
     def per_address(self) -> int:
-        """`address_max`, worked out."""
+        """The effective `address_max`."""
         return self.address_max or (self.connections_max + 1) // 2
 
     @property
     def unauthenticated(self) -> int:
-        """`unauthenticated_max`, worked out."""
+        """The effective `unauthenticated_max`."""
         return self.unauthenticated_max or (self.connections_max + 1) // 2
 
 
 def is_local(peer: str, local: str, allowed: Sequence[str] = ()) -> bool:
-    """Does the client at `peer` sit at the machine that it reached as `local` (both `host:port`), or in `allowed`?"""
+    """Return whether the client at `peer` is on the machine that it reached at `local`, or is in `allowed`.
+
+    Both addresses are `host:port`.
+    """
     try:
         address = ipaddress.ip_address(host_of(peer))
     except ValueError:
@@ -123,7 +128,7 @@ def is_local(peer: str, local: str, allowed: Sequence[str] = ()) -> bool:
 
 
 def host_of(address: str) -> str:
-    """The host of `host:port`; an IPv6 host stands in brackets."""
+    """Return the host of `host:port`, without the brackets around an IPv6 address."""
     host = address.rpartition(":")[0]
     return host.removeprefix("[").removesuffix("]")
 
@@ -137,9 +142,9 @@ async def serve_streams(
     maintain: Callable[[], Awaitable[None]],
     task_status: TaskStatus = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Listen until cancelled, with `maintain` beside it; `started(bound port)`.
+    """Listen until cancelled, running `maintain` concurrently. Reports the bound port through `task_status`.
 
-    Raises `OSError`, in no group, when the address cannot be bound.
+    Raises a bare `OSError`, not an exception group, if the address cannot be bound.
     """
     bind_error: OSError | None = None
     async with trio.open_nursery() as nursery:

@@ -1,8 +1,8 @@
-"""Outgoing bytes of one stream, sent in large pieces.
+"""The send queue of one stream, which is drained in large chunks.
 
-Both ends use it: frames pile up while the last `send_all` is in flight, then go out together. So under load one system
-call carries many answers, and on a quiet connection nothing waits. A piece is limited, so that a slow reader still
-shows progress (deadlines are about progress) and joining never copies more than a piece.
+Both client and server use it. Frames accumulate while a `send_all` is in flight, and are then sent together. Under
+load, one system call carries many responses, and on an idle connection nothing is delayed. The chunk size is limited,
+so that a slow reader still makes the progress that timeouts check for, and joining never copies more than one chunk.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import deque
 __all__ = ["CHUNK_BYTES", "Outbox"]
 
 CHUNK_BYTES = 256 * 1024
-"""Small frames are joined up to here; a frame above four pieces is sent in slices."""
+"""Small frames are joined up to this size. A frame larger than four chunks is sent in slices."""
 
 SLICE_BYTES = 4 * CHUNK_BYTES
 
@@ -34,7 +34,7 @@ class Outbox:
         self.size += len(frame)
 
     def take(self) -> bytes:
-        """Remove and return the next piece to send. The outbox must not be empty."""
+        """Remove and return the next chunk to send. The outbox must not be empty."""
         parts = self._parts
         if self.size <= SLICE_BYTES:
             piece = parts[0] if len(parts) == 1 else b"".join(parts)
@@ -53,12 +53,12 @@ class Outbox:
         return piece
 
     def put_back(self, rest: bytes) -> None:
-        """What was taken last did not all go out."""
+        """Put the unsent remainder of the last chunk back at the front."""
         self._parts.appendleft(rest)
         self.size += len(rest)
 
     def clear(self) -> int:
-        """Drop everything; return how many bytes that was."""
+        """Discard all frames and return their total size."""
         size, self.size = self.size, 0
         self._parts.clear()
         return size

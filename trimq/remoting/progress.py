@@ -1,7 +1,7 @@
-"""Completes a consumer group's progress over the replica groups of its topics.
+"""Completes a consumer group's progress report across the replica groups of its topics.
 
-A replica group lists the topics for which it has a record of the subscription. It has none if it was down, or could not
-be reached, while the group's consumers ran. Its messages wait for the group all the same.
+A replica group reports only the topics for which it has a subscription record. It has none if it was down or
+unreachable while the consumers ran, but its messages still count towards the consumer group's lag.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from trimq.wire.headers.admin import ConsumeStatsHeader
 __all__ = ["complete_progress"]
 
 TOPICS_MAX = 100
-"""Topics in one request."""
+"""The maximum number of topics per request."""
 
 
 async def complete_progress(
@@ -25,9 +25,9 @@ async def complete_progress(
     parts: Mapping[str, ConsumeStats | None],
     fetch: Callable[[str, ConsumeStatsHeader], Awaitable[ConsumeStats | None]],
 ) -> list[ConsumeStats]:
-    """The replica groups' `parts`, each with its queues of the topics that only the others list.
+    """Return each replica group's part, extended with its queues of the topics that only other parts list.
 
-    None stands for a replica group that does not know the consumer group. `fetch` takes the keys of `parts`.
+    A part is None if that replica group does not know the consumer group. `fetch` is called with the keys of `parts`.
     """
     listed = {name: {queue.topic for queue in part.offsetTable} if part else set() for name, part in parts.items()}
     subscribed = {topic for topics in listed.values() for topic in topics if not is_derived(topic)}

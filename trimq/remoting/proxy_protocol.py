@@ -1,7 +1,7 @@
-"""HAProxy's PROXY protocol, versions 1 and 2, by which a load balancer passes on the address of its client.
+"""HAProxy's PROXY protocol, versions 1 and 2, with which a load balancer passes on its client's address.
 
-A connection from a trusted address must begin with the header, and no other connection may. Were it optional, a client
-of a load balancer that sends none could send its own, and claim any address.
+A connection from a trusted address must start with the header, and no other connection may. If the header were
+optional, a client of a load balancer that sends none could send its own and claim any address.
 
 Specification: "The PROXY protocol" (proxy-protocol.txt in HAProxy's documentation).
 """
@@ -36,23 +36,23 @@ _V1_VERSIONS: Final = {"TCP4": 4, "TCP6": 6}
 
 HEADER_TIMEOUT_S: Final = 5.0
 PENDING_MAX: Final = 1_024
-"""Connections whose header has not arrived; further ones are closed at once."""
+"""The maximum number of connections waiting for their header. Further ones are closed immediately."""
 
 
 class Endpoints(NamedTuple):
-    """The ends of the client's connection to the load balancer, as `ip:port`."""
+    """The endpoints of the client's connection to the load balancer, as `ip:port`."""
 
     source: str
     destination: str
 
 
 def missing_bytes(head: bytes) -> int:
-    """How many bytes can be read after `head` without passing the end of the header. Raises `ProtocolError`."""
+    """Return how many more bytes can be read without passing the end of the header. Raises `ProtocolError`."""
     if V2.startswith(head[: len(V2)]) and head:
         size = _V2_FIXED_BYTES + (int.from_bytes(head[14:16]) if len(head) >= _V2_FIXED_BYTES else 0)
         return size - len(head)
     if not V1.startswith(head[: len(V1)]):
-        raise ProtocolError("the connection does not begin with a PROXY header")
+        raise ProtocolError("the connection does not start with a PROXY header")
     if head.endswith(b"\r\n"):
         return 0
     if len(head) >= _V1_MAX_BYTES:
@@ -61,7 +61,7 @@ def missing_bytes(head: bytes) -> int:
 
 
 def parse_header(header: bytes) -> Endpoints | None:
-    """None if the load balancer names no client, as in a health check. Raises `ProtocolError`."""
+    """Parse a header. Returns None if it names no client, as in a health check. Raises `ProtocolError`."""
     try:
         return _parse_v2(header) if header.startswith(V2) else _parse_v1(header)
     except ValueError:
@@ -101,15 +101,15 @@ def _text(address: IPv4Address | IPv6Address, port: int) -> str:
 
 
 def _unmapped(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
-    """A dual-stack listener reports an IPv4 client as `::ffff:a.b.c.d`."""
+    """Unwrap `::ffff:a.b.c.d`, which a dual-stack listener reports for an IPv4 client."""
     return address.ipv4_mapped or address if isinstance(address, IPv6Address) else address
 
 
 class ProxiedNetwork:
-    """A network whose listeners see the clients of the `trusted` load balancers at their own addresses."""
+    """A network whose listeners see the real addresses of the clients of `trusted` load balancers."""
 
     def __init__(self, network: Network, trusted: Sequence[str]) -> None:
-        """`trusted`: addresses and networks."""
+        """`trusted` lists addresses and networks."""
         self._network = network
         self._trusted = [ip_network(each) for each in trusted]
         self._pending = 0
@@ -133,7 +133,7 @@ class ProxiedNetwork:
         return any(address in each for each in self._trusted)
 
     async def _accept(self, stream: Stream) -> bool:
-        """Read the header and relabel the stream. False: the connection is to be closed."""
+        """Read the header and update the stream's addresses. Return False if the connection must be closed."""
         assert isinstance(stream, Addressed)
         self._pending += 1
         try:
@@ -144,9 +144,9 @@ class ProxiedNetwork:
             source, destination = parse_header(header) or (stream.peer, stream.local)
         except (ProtocolError, trio.TooSlowError) as error:
             reason = str(error) or f"no PROXY header within {HEADER_TIMEOUT_S:g} s"
-            self._complaints.warning("connection from proxyProtocolFrom refused", stream.peer, reason=reason)
+            self._complaints.warning("connection from proxyProtocolFrom rejected", stream.peer, reason=reason)
             return False
-        except BROKEN:  # a health check connects and leaves
+        except BROKEN:  # a health check connects and disconnects
             return False
         finally:
             self._pending -= 1
@@ -155,7 +155,7 @@ class ProxiedNetwork:
 
 
 async def _read_header(stream: Stream) -> bytes:
-    """Reads nothing past the header, so the stream needs no wrapper afterwards."""
+    """Read exactly the header, so that the stream needs no buffering wrapper afterwards."""
     header = b""
     while missing := missing_bytes(header):
         if not (data := await stream.receive_some(missing)):

@@ -1,8 +1,8 @@
-"""Size limits of requests, by request code. Brokers and name servers check them before they decode a body.
+"""Size limits for requests, by request code. Brokers and name servers check them before they decode a body.
 
-A request code without a line in `BODY_LIMITS` gets `DEFAULT_LIMIT`, so a new request is bounded from the start. The
-limits here bound the cost of decoding; how many topics, queues or messages a request may name is checked by its
-handler. docs/limits.md lists both.
+A request code without an entry in `BODY_LIMITS` gets `DEFAULT_LIMIT`, so a new request is bounded by default. These
+limits bound the cost of decoding. Each handler separately limits the number of topics, queues or messages in a request.
+docs/limits.md lists both.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ KIB, MIB = 1 << 10, 1 << 20
 
 class BodyLimit(NamedTuple):
     size: int
-    """In bytes."""
+    """The maximum body size, in bytes."""
     values: int | None = None
-    """Of a JSON body, counted as its commas and opening brackets. None: it is not JSON, or too small to matter."""
+    """The maximum JSON values, estimated from commas and opening brackets. None for a non-JSON or small body."""
     dialect_values: int = 20_000
-    """The same if it is in fastjson's dialect, whose reader is fifty times slower."""
+    """The same limit for a body in fastjson's dialect, whose parser is fifty times slower."""
 
 
 DEFAULT_LIMIT: Final = BodyLimit(4 * KIB)
 _MESSAGES: Final = BodyLimit(MAX_FRAME_BYTES)
-"""The handlers check `maxMessageSize`, and name it in their refusal."""
+"""The handlers enforce `maxMessageSize`, and name it in their error."""
 _SETTINGS: Final = BodyLimit(256 * KIB, 20_000)
 _LIST: Final = BodyLimit(4 * MIB, 100_000)
 _LOCKS: Final = BodyLimit(8 * MIB, 300_000)
@@ -73,15 +73,15 @@ BODY_LIMITS: Final[Mapping[int, BodyLimit]] = {
     Code.MOVE_QUEUES: _SETTINGS,
     Code.UPDATE_AND_CREATE_STATIC_TOPIC: BodyLimit(4 * MIB, 200_000, 200_000),
     Code.HAND_OVER_QUEUES: BodyLimit(MAX_FRAME_BYTES, 2_000_000),
-    # Name servers. A compressed registration is no JSON: its reader has the limits.
+    # Name servers. A compressed registration is not JSON, so its parser enforces the limits.
     Code.REGISTER_BROKER: BodyLimit(MAX_FRAME_BYTES, 2_000_000, 200_000),
     Code.REGISTER_TOPIC_IN_NAMESRV: _SETTINGS,
 }
 
 FIELDS_MAX: Final = 256
-"""Ext fields in a header."""
+"""The maximum number of ext fields in a header."""
 NAME_MAX: Final = 1_024
-"""Characters in each of `NAME_FIELDS`. Other fields are bounded by the size of the header."""
+"""The maximum characters in each of `NAME_FIELDS`. Other fields are bounded by the header size."""
 # fmt: off
 NAME_FIELDS: Final = frozenset(
     {
@@ -95,35 +95,36 @@ NAME_FIELDS: Final = frozenset(
 """Fields whose values become keys of tables, caches and metrics."""
 
 _SMALL_HEADER: Final = NAME_MAX.to_bytes(3)
-"""As it stands in a frame. A header of this length has room for neither too long a name nor too many fields."""
+"""A header length as encoded in a frame. A header this short cannot exceed `NAME_MAX` or `FIELDS_MAX`."""
 
 
 class RequestLimits:
-    """Checks the requests of one server, and answers those that it refuses."""
+    """Checks the requests of one server, and responds to those that exceed a limit."""
 
     def __init__(self) -> None:
         self._complaints = ThrottledLog(log)
 
     def admitted(self, reply: ReplyTo, frames: Sequence[bytes]) -> Sequence[bytes]:
-        """The frames that are within the limits. Raises `ProtocolError` for a header that cannot be read."""
+        """Return the frames that are within the limits. Raises `ProtocolError` for an unreadable header."""
         if not frames or _all_small(frames):
             return frames
         return [frame for frame in frames if not self.refuses(reply, frame, len(frame))]
 
     def refuses(self, reply: ReplyTo, frame: bytes, size: int) -> bool:
-        """Check a frame of `size` bytes, of which the header at least has arrived."""
+        """Reject a frame of `size` bytes if it exceeds a limit, and return whether it did. Only the header is needed."""
         reason = _violation(frame, size)
         if reason:
-            self._complaints.warning("request refused: it is over a limit", reply.peer, reason=reason)
+            self._complaints.warning("request rejected: over a size limit", reply.peer, reason=reason)
             if response := refusal_of(frame, ResponseCode.MESSAGE_ILLEGAL, reason):
                 reply.send(response)
         return bool(reason)
 
 
 def _all_small(frames: Sequence[bytes]) -> bool:
-    """The usual case, decided without a loop in Python.
+    """Return whether all frames are trivially within the limits. This common case needs no Python loop.
 
-    A frame begins with the form and the length of its header: among frames of one form, the greatest has the longest.
+    A frame starts with the format and the length of its header, so among frames of one format, the greatest has the
+    longest header.
     """
     if len(frames) == 1:
         return frames[0][1:4] <= _SMALL_HEADER and len(frames[0]) <= DEFAULT_LIMIT.size
@@ -136,7 +137,7 @@ def _all_small(frames: Sequence[bytes]) -> bool:
 
 
 def _violation(frame: bytes, size: int) -> str:
-    """Which limit the request exceeds; empty if none."""
+    """Return a description of the limit that the request exceeds, or an empty string."""
     header_bytes = int.from_bytes(frame[1:4])
     body_at = 4 + header_bytes
     if header_bytes > MAX_HEADER_BYTES:
@@ -147,7 +148,8 @@ def _violation(frame: bytes, size: int) -> str:
     if body_bytes <= DEFAULT_LIMIT.size:
         return ""
     peeked = peek(frame)
-    if peeked is None or peeked[0] != peek_code(frame):  # with two codes, one's handler would get the other's limit
+    # With two codes, one code's handler could be reached under the other's limit.
+    if peeked is None or peeked[0] != peek_code(frame):
         raise ProtocolError(f"a frame of {size} bytes has an unreadable or unusual header")
     code, _, flag = peeked
     if flag & FLAG_RESPONSE:

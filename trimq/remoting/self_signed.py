@@ -1,6 +1,7 @@
-"""TLS for a server without a configured certificate: RocketMQ's gRPC clients use TLS by default, and do not verify.
+"""TLS for a server that has no configured certificate.
 
-A process generates one certificate, for its first TLS client. The key is never written to disk.
+RocketMQ's gRPC clients use TLS by default, without verifying the server. A process generates one certificate, when its
+first TLS client connects. The key is never written to disk.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _generating = threading.Lock()
 
 @dataclass(slots=True)
 class SelfSignedTls(ServerTls):
-    """Serves TLS beside plain text, with the generated certificate."""
+    """Serves TLS alongside plaintext, with the generated certificate."""
 
     certificate: str = ""
     key: str = ""
@@ -47,8 +48,8 @@ class SelfSignedTls(ServerTls):
                 self._context = await anyio.to_thread.run_sync(self.load, abandon_on_cancel=True)
             except (OSError, ValueError, subprocess.TimeoutExpired) as error:
                 raise ConnectionError(
-                    f"TLS: no certificate is configured, and the program openssl did not generate one ({error}):"
-                    " install it, or set tls.server.certPath and tls.server.keyPath"
+                    f"TLS: no certificate is configured, and openssl failed to generate one ({error}): install "
+                    "openssl, or set tls.server.certPath and tls.server.keyPath"
                 ) from None
         return await ServerTls.open(self, stream, begun)
 
@@ -61,7 +62,7 @@ class SelfSignedTls(ServerTls):
 
 @cache
 def _generate() -> bytes:
-    """A new key and its certificate, in PEM."""
+    """Generate a key and its certificate, in PEM format."""
     command = ["openssl", "req", "-x509", *NEW_KEY, "-days", "3650", "-subj", "/CN=trimq", "-keyout", "/dev/stdout"]
     done = subprocess.run(  # noqa: S603
         command, stdin=subprocess.DEVNULL, capture_output=True, timeout=OPENSSL_TIMEOUT_S, check=False
@@ -77,7 +78,10 @@ def _generate() -> bytes:
 
 @contextmanager
 def _as_path(data: bytes) -> Iterator[str]:
-    """A path from which `data` can be read once: `ssl` loads keys only from paths. It must fit a pipe's buffer."""
+    """Yield a path from which `data` can be read once, because `ssl` loads keys only from paths.
+
+    `data` must fit in a pipe's buffer.
+    """
     read_end, write_end = os.pipe()
     try:
         with open(write_end, "wb") as pipe:

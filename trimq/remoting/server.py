@@ -1,19 +1,20 @@
-"""The server's side of remoting connections, on Trio.
+"""The server side of remoting connections, on Trio.
 
-Each connection has a task, the *reader*. It takes what has arrived, cuts it into frames and hands all frames of one
-read to the service in one synchronous call, whose answers it sends. While a client does not take its answers, a second
-task sends them, the *writer*. A request is never a task and never waits for another connection: what has to wait (a
-commit, a long poll) becomes an entry in some table of the service, which calls `Connection.send` later.
+Each connection has a *reader* task. It splits the received data into frames, passes all frames of one read to the
+service in one synchronous call, and sends the responses. If the socket cannot accept them immediately, a *writer* task
+sends the rest. A request never gets its own task and never waits for another connection. A request that must wait, for
+a commit or in a long poll, becomes an entry in one of the service's tables, and the service calls `Connection.send`
+later.
 
-`ServerLimits` bound what one client can cost: unread answers stop the server from reading that client's requests; half
-a frame, silence or garbage ends its connection; a client of another protocol is told what is spoken here. Few log lines
-say so, however many such clients come. A request whose header is too long is answered and skipped.
+`ServerLimits` bounds the cost of one client. Unread responses pause reading from that client. A stalled frame, idleness
+or garbage closes its connection, and a client of another protocol is rejected with an explanation. The log messages for
+these events are rate-limited. A request whose header is too long gets an error and is skipped.
 
-A client that begins with HTTP/2 is served gRPC, where there is a service for it (`trimq.remoting.grpc_transport`); the
-same limits hold for it.
+A connection that starts with the HTTP/2 preface is served as gRPC, if a gRPC service is configured
+(`trimq.remoting.grpc_transport`). The same limits apply.
 
-As RocketMQ's NettyRemotingServer: frames of up to 16 MiB, connections closed after 120 s of silence. The one-pass
-design is measured in `bench/`.
+As in RocketMQ's NettyRemotingServer, frames may be up to 16 MiB, and connections are closed after 120 s of idleness.
+`bench/` measures the single-pass design.
 """
 
 from __future__ import annotations
@@ -58,9 +59,9 @@ log = logging.getLogger(__name__)
 
 DEFAULT_LIMITS = ServerLimits()
 
-TLS_ONLY = "this port takes TLS only (trimq: tls=, or TRIMQ_CA=certs/ca.pem; Java: -Dtls.enable=true)"
+TLS_ONLY = "this port requires TLS (trimq: tls=, or TRIMQ_CA=certs/ca.pem; Java: -Dtls.enable=true)"
 SCREENED_BYTES = 64 * 1024
-"""A longer frame is shown to `Screen` before its body is buffered."""
+"""A longer frame is passed to `Screen` before its body is buffered."""
 ILLEGAL, BUSY = ResponseCode.MESSAGE_ILLEGAL, ResponseCode.SYSTEM_BUSY
 
 
@@ -72,54 +73,55 @@ class Screen(Protocol):
     """Decides from its header whether a large frame is worth buffering."""
 
     def __call__(self, conn: Connection, head: bytes, size: int, /) -> bool:
-        """`head` is the frame up to its body, `size` its length. True: it is refused, and has had its response."""
+        """Return True if the frame was rejected and responded to. `head` precedes the body; `size` is the total."""
         ...
 
 
 class Service(Protocol):
-    """What is served. Both methods are called by the connection's reader task and must not block."""
+    """The handler of remoting requests. The connection's reader task calls both methods, which must not block."""
 
     def on_frames(self, conn: Connection, frames: Sequence[bytes], /) -> bool | None:
-        """Handle all frames of one read pass, in order (each without its length word).
+        """Handle all frames of one read, in order. The frames have no length prefix.
 
-        False when none was admitted: the client has not logged in (see `ServerLimits.unauthenticated_max`).
+        Return False if none was admitted because the client is not authenticated (see
+        `ServerLimits.unauthenticated_max`).
 
-        A `ProtocolError` closes this connection; any other exception does too, and is logged as our mistake.
+        A `ProtocolError` closes the connection. So does any other exception, which is logged as an internal error.
         """
         ...
 
     def on_closed(self, conn: Connection) -> None:
-        """The connection is over. Called exactly once for every connection; `conn.send` does nothing any more."""
+        """Clean up after a connection. Called exactly once for each; from now on, `conn.send` does nothing."""
         ...
 
 
 class ReplyTo(Protocol):
-    """Where answers go: a client's connection, or the way back over a peer link for a forwarded request."""
+    """The destination of responses: a client's connection, or the peer link on which a request was forwarded."""
 
     peer: str
-    """`ip:port` of the client (for a forwarded request: of the original client)."""
+    """The client's `ip:port`. For a forwarded request, that of the original client."""
     local: str
-    """`ip:port` the client used to reach us."""
+    """The local `ip:port` that the client connected to."""
 
     @property
     def closed(self) -> bool:
-        """The connection is over: what is sent from now on does not arrive."""
+        """Whether the connection is closed, so that further frames are dropped."""
         ...
 
     @property
     def lost(self) -> bool:
-        """It is over, and what was sent last may not have arrived."""
+        """Whether the connection is closed and the last frames sent may not have arrived."""
         ...
 
     def send(self, frame: bytes) -> None:
-        """Queue one or several whole frames; never blocks; ignored when the connection is gone."""
+        """Queue one or more complete frames. Never blocks, and does nothing if the connection is closed."""
         ...
 
 
 class Replies:
-    """The answers of one pass of a loop, grouped so that every connection gets one `send`.
+    """Collects the responses of one pass, so that each connection gets a single `send`.
 
-    They leave in the order in which their connections were first named.
+    Connections are flushed in the order in which they were first added.
     """
 
     __slots__ = ("_frames",)
@@ -145,7 +147,7 @@ class Replies:
 
 
 class Connection:
-    """One client's connection at a server."""
+    """The server's end of one client connection."""
 
     __slots__ = (
         "_capacity",
@@ -177,23 +179,23 @@ class Connection:
 
     def __init__(self, server: RemotingServer, conn_id: int, stream: Stream) -> None:
         self.id = conn_id
-        """Counts up from 1 in this server; never reused."""
+        """A sequence number, starting at 1, that is unique within this server."""
         self.peer: str = getattr(stream, "peer", "?")
-        """`ip:port` of the client."""
+        """The client's `ip:port`."""
         self.local: str = getattr(stream, "local", "?")
-        """`ip:port` that the client used to reach us."""
+        """The local `ip:port` that the client connected to."""
         self.closed = False
         self.lost = False
-        """It broke, or something was to be sent when it was closed: the newest answers may not have arrived."""
+        """Whether recent responses may be lost, because the connection broke or was sent to after closing."""
         self.data: Any = None
-        """For the service: whatever it wants to remember about this client."""
+        """Per-connection state, owned by the service."""
         self.frames_read = 0
         self.known = False
-        """A request of this client was served."""
+        """Whether a request of this client has been admitted."""
         self.unauthenticated_bytes = 0
-        """Its part of `ServerLimits.unauthenticated_held_max_bytes`."""
+        """This connection's share of `ServerLimits.unauthenticated_held_max_bytes`."""
         self.grpc: GrpcConnection | None = None
-        """Since the client speaks it."""
+        """Set once the client is found to use gRPC."""
         self.stream = stream
         self.decoder = FrameDecoder(server.limits.frame_max_bytes)
         self.last_activity = trio.current_time()
@@ -204,38 +206,38 @@ class Connection:
         self._send_promptly: Callable[[bytes], int] | None = getattr(stream, "send_now", None)
         """See `trimq.env.Prompt`."""
         self._passing = False
-        """True while the service handles frames: its answers go out together afterwards."""
+        """True while the service handles frames. Its responses are sent together afterwards."""
         self._tasks: trio.Nursery
-        """The reader, and the writer while there is one. They end with the connection."""
+        """The nursery of the reader and, if there is one, the writer. Both end with the connection."""
         self._writing = False
-        """There is a writer: all that is queued goes out through it."""
+        """Whether the writer is running. If so, all queued output goes through it."""
         self._capacity: trio.Event | None = None
         self._read_scope = trio.CancelScope()
         self._close_reason = ""
         self._screened = False
-        """The unfinished frame has passed the server's `Screen`."""
+        """Whether the partial frame has passed the server's `Screen`."""
 
     def __repr__(self) -> str:
         return f"<Connection {self.id} {self.peer}>"
 
     @property
     def queued(self) -> int:
-        """Bytes that wait to be sent."""
+        """The number of bytes waiting to be sent."""
         return self._outbox.size
 
     @property
     def held_bytes(self) -> int:
-        """Bytes that are kept for this client: what waits to be sent, and requests that are not whole."""
+        """The bytes held for this client: queued output and partial requests."""
         return self.queued + self.decoder.pending_bytes + (self.grpc.held_bytes if self.grpc is not None else 0)
 
     @property
     def close_reason(self) -> str:
-        """Why the connection ends; empty while it is open."""
+        """The reason why the connection was closed, or an empty string while it is open."""
         return self._close_reason
 
     @property
     def reading_paused(self) -> bool:
-        """True while the client must read its answers before we read more of its requests."""
+        """Whether reading is paused until the client reads its responses."""
         return self._capacity is not None
 
     def send(self, frame: bytes) -> None:
@@ -256,7 +258,7 @@ class Connection:
             self._send_now()
 
     def send_parts(self, parts: Sequence[bytes | memoryview]) -> None:
-        """`send` for a frame in parts. What a plain socket takes at once is not copied, and no part is kept."""
+        """Like `send`, for a frame in parts. Avoids a copy if a plain socket accepts it at once. Keeps no part."""
         sent = 0
         gather = getattr(self.stream, "send_parts_now", None)
         if gather is not None and not (self.closed or self._writing or self._outbox):
@@ -267,7 +269,7 @@ class Connection:
             self.last_activity = trio.current_time()
 
     def _send_now(self) -> None:
-        """Send what goes out without waiting; a writer gets the rest. Saves a pass of the scheduler per answer."""
+        """Send what the socket accepts now, and start a writer for the rest. Saves a scheduler pass per response."""
         if self._writing:
             return
         outbox = self._outbox
@@ -313,9 +315,10 @@ class Connection:
             await self._pass(service, data)
 
     async def _begin(self, service: Service) -> bool:
-        """Look at the first bytes; False when they are no remoting frames (the connection is closed then).
+        """Detect the protocol from the first bytes. Return whether to continue reading remoting frames.
 
-        A client that begins with TLS goes on in it, where this server can.
+        If the client starts a TLS handshake and the server supports it, detection continues inside TLS. A gRPC
+        connection is served to its end here.
         """
         head = b""
         tls = self._server.tls
@@ -331,7 +334,7 @@ class Connection:
                 await self._encrypt(tls, head)
                 head = b""
         if tls is not None and tls.required and not getattr(self.stream, "encrypted", False):
-            self._server.complaints.warning("connection refused: this port takes TLS only", self.peer)
+            self._server.complaints.warning("connection rejected: this port requires TLS", self.peer)
             if kind is FirstBytes.REMOTING and (response := refusal_of(head[4:], ResponseCode.NO_PERMISSION, TLS_ONLY)):
                 self.send(response)
             self.close("no TLS")
@@ -341,7 +344,7 @@ class Connection:
             return False
         if kind is not FirstBytes.REMOTING:
             self._server.complaints.warning(
-                "connection refused: this port speaks RocketMQ's remoting protocol only",
+                "connection rejected: the client does not use RocketMQ's remoting protocol",
                 self.peer,
                 local=self.local,
                 client_speaks=kind.value,
@@ -354,7 +357,7 @@ class Connection:
         return not self.closed
 
     async def _serve_grpc(self, service: CallService, head: bytes) -> None:
-        from trimq.remoting.grpc_transport import GrpcConnection  # costs nothing where no client speaks it
+        from trimq.remoting.grpc_transport import GrpcConnection  # imported lazily: many servers have no gRPC clients
 
         self.half_frame_since = math.inf
         self.grpc = GrpcConnection(self, self._server, service)
@@ -362,11 +365,11 @@ class Connection:
         self.close("closed by the client")
 
     async def _encrypt(self, tls: ServerTls, head: bytes) -> None:
-        """Go on in TLS. Raises `ConnectionError`."""
+        """Switch the connection to TLS. Raises `ConnectionError`."""
         try:
             self.stream = opened = await tls.open(self.stream, head)
         except ConnectionError as error:
-            self._server.complaints.warning("TLS connection refused", self.peer, reason=str(error))
+            self._server.complaints.warning("TLS handshake failed", self.peer, reason=str(error))
             raise
         self._send_promptly = opened.send_now
         self.half_frame_since = math.inf
@@ -382,7 +385,7 @@ class Connection:
                 pass
 
     async def _pass(self, service: Service, data: bytes) -> None:
-        """Handle everything that one read brought."""
+        """Handle the data of one read."""
         decoder = self.decoder
         before = decoder.pending_bytes
         try:
@@ -414,7 +417,7 @@ class Connection:
             await self._wait_for_capacity()
 
     def _screen(self) -> None:
-        """Drop the unfinished frame if its header has arrived and is reason enough to refuse it."""
+        """Discard the partial frame if its header has arrived and the screen rejects it."""
         decoder, screen = self.decoder, self._server.screen
         header_end = _header_end(decoder.pending_start(4))
         if screen is None or header_end > min(4 + MAX_HEADER_BYTES, decoder.pending_bytes - 4):
@@ -428,9 +431,9 @@ class Connection:
             self._screened = True
 
     async def _explain(self, error: FrameTooLarge) -> None:
-        """Answer the request whose frame is too large, and let its client send on for a moment.
+        """Respond to a request whose frame is too large, and drain the client's input briefly.
 
-        Closed with bytes of the client unread, the connection would be reset and the answer lost.
+        Closing with unread bytes would reset the connection and lose the response.
         """
         limits, begun = self._server.limits, error.begun
         reason = f"the frame is over the limit of {limits.frame_max_bytes} bytes (maxFrameSize)"
@@ -447,12 +450,12 @@ class Connection:
                     begun += data
 
     def _skip(self, frame: bytes) -> bool:
-        """Refuse a request whose header is too long; the others of this connection go on. False: it is not."""
+        """Reject a request whose header is too long, and return whether it was. The connection stays open."""
         header_bytes = int.from_bytes(frame[1:4])
         if header_bytes <= MAX_HEADER_BYTES:
             return False
         reason = f"a header of {header_bytes} bytes is over the limit of {MAX_HEADER_BYTES}"
-        self._server.complaints.warning("request refused: its header is too long", self.peer, bytes=header_bytes)
+        self._server.complaints.warning("request rejected: header too long", self.peer, bytes=header_bytes)
         if response := refusal_of(frame, ILLEGAL, reason):
             self.send(response)
         return True
@@ -490,7 +493,7 @@ class Connection:
                 self.half_frame_since = trio.current_time()
 
     async def _write(self) -> None:
-        """Send what is queued until nothing is."""
+        """Send queued output until the queue is empty."""
         outbox = self._outbox
         low = self._server.limits.queued_low_bytes
         try:
@@ -511,23 +514,23 @@ class Connection:
 
 @dataclass(frozen=True, slots=True)
 class ServerStatistics:
-    """A listener at one moment."""
+    """A snapshot of a server's counters."""
 
     connections: int
     held_bytes: int
-    """Half frames and queued answers of all connections."""
+    """The partial frames and queued responses of all connections, in bytes."""
     accepted: int
     refused: int
-    """Connections beyond the limits of all and of one address."""
+    """Connections rejected by the total or the per-address limit."""
     unauthenticated: int
-    """Connections without a request that was served."""
+    """Connections that have not yet had a request admitted."""
 
 
 class RemotingServer:
-    """Serves connections until cancelled; `serve_remoting` is the short form.
+    """Serves connections until cancelled.
 
-    The object exists for those who need more than that: `statistics()`, or `handle(stream)` for a stream that some
-    other listener accepted.
+    `serve_remoting` is a shortcut for the simple case. Use this class for `statistics()`, or to `handle` a stream that
+    another listener accepted.
     """
 
     def __init__(
@@ -542,19 +545,19 @@ class RemotingServer:
         self.limits = limits
         self.screen = screen
         self.tls = tls.with_http2() if tls is not None and grpc is not None else tls
-        """Without it, clients that begin with TLS are turned away."""
+        """If None, TLS clients are rejected."""
         self.grpc = grpc
-        """The same for clients that begin with HTTP/2."""
+        """If None, HTTP/2 clients are rejected."""
         self.complaints = ThrottledLog(log)
-        """Warnings about clients."""
+        """Rate-limited warnings about clients."""
         self._partings = ThrottledLog(log)
-        """What is nobody's mistake: apart, so that it leaves room for them."""
+        """Routine disconnects. They are rate-limited separately, so that they do not suppress warnings."""
         self._service = service
         self._connections: dict[int, Connection] = {}
         self._accepted = 0
         self._by_host: dict[str, int] = {}
         self._unauthenticated: dict[int, Connection] = {}
-        """Those that have not logged in, oldest first."""
+        """The unauthenticated connections, oldest first."""
         self._refused = 0
         self._refusing = 0
         self._held_bytes = 0
@@ -570,29 +573,29 @@ class RemotingServer:
     async def serve(
         self, network: Network, host: str, port: int, *, task_status: TaskStatus = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Listen until cancelled; `started(bound port)`. Raises `OSError` when the address cannot be bound."""
+        """Listen until cancelled, reporting the bound port to `task_status`. Raises `OSError` if binding fails."""
         await serve_streams(network, host, port, self.handle, maintain=self._sweep, task_status=task_status)
 
     async def drain(self) -> None:
-        """Say goodbye: take no more connections, send what is queued, close all. Returns after `linger_s` at most.
+        """Shut down gracefully: stop accepting connections, send queued output, and close all connections.
 
-        Calls of gRPC may finish within that time.
+        Queued output and open gRPC calls get `linger_s` to finish.
         """
         self._draining = True
         for conn in list(self._connections.values()):
             if conn.grpc is None:
-                conn.close("server stops")
+                conn.close("server shutting down")
             else:
                 conn.grpc.leave()
         if self._connections:
             with trio.move_on_after(self.limits.linger_s):
                 await self._empty.wait()
             for conn in list(self._connections.values()):
-                conn.close("server stops")
+                conn.close("server shutting down")
             await self._empty.wait()
 
     async def handle(self, stream: Stream) -> None:
-        """Serve one connection; returns when it is closed, never raises for what its client did."""
+        """Serve one connection until it closes. Client errors never propagate."""
         if self._draining:
             await stream.aclose()
             return
@@ -611,7 +614,7 @@ class RemotingServer:
                 try:
                     await self._read(conn)
                 finally:
-                    conn.close("server stops")
+                    conn.close("server shutting down")
                 if conn._writing:
                     conn._tasks.cancel_scope.deadline = trio.current_time() + self.limits.linger_s
         finally:
@@ -629,17 +632,19 @@ class RemotingServer:
             await stream.aclose()
 
     def _full(self, host: str) -> str:
-        """Which limit keeps another connection of this host out; empty: none."""
+        """Return a description of the limit that blocks another connection from this host, or an empty string."""
         if len(self._connections) >= self.limits.connections_max:
-            return f"{self.limits.connections_max} connections are open, the limit"
+            return f"the limit of {self.limits.connections_max} connections has been reached"
         if self._by_host.get(host, 0) >= self.limits.per_address:
-            return f"{host} has {self.limits.per_address} connections, the limit (maxConnectionsPerAddress)"
+            return f"{host} has reached the limit of {self.limits.per_address} connections (maxConnectionsPerAddress)"
         return ""
 
     async def _refuse(self, stream: Stream, reason: str) -> None:
-        """Answer the first request with the reason, if it comes soon and in plain text; then close."""
+        """Respond to the first request with the reason, if it arrives promptly and in plaintext, then close."""
         self._refused += 1
-        self.complaints.warning("connection refused: too many are open", getattr(stream, "peer", "?"), reason=reason)
+        self.complaints.warning(
+            "connection rejected: too many connections", getattr(stream, "peer", "?"), reason=reason
+        )
         if self._refusing < self.limits.refusals_max:
             self._refusing += 1
             try:
@@ -652,16 +657,16 @@ class RemotingServer:
         await stream.aclose()
 
     def _free_capacity(self) -> None:
-        """Close the connection that has waited longest without logging in: those of others need moments."""
+        """Close the oldest unauthenticated connection. Legitimate clients authenticate almost immediately."""
         oldest = next(iter(self._unauthenticated.values()))
         self._drop_unauthenticated(oldest)
         self.complaints.warning(
-            "connection closed: too many have not logged in", oldest.peer, limit=self.limits.unauthenticated
+            "connection closed: too many unauthenticated connections", oldest.peer, limit=self.limits.unauthenticated
         )
-        oldest.abort("not logged in")
+        oldest.abort("not authenticated")
 
     def introduced(self, conn: Connection) -> None:
-        """A request of this client was served."""
+        """Record that a request of this client was admitted, so that it no longer counts as unauthenticated."""
         self._drop_unauthenticated(conn)
 
     def _drop_unauthenticated(self, conn: Connection) -> None:
@@ -669,7 +674,7 @@ class RemotingServer:
             self._unauthenticated_bytes -= conn.unauthenticated_bytes
 
     async def _read(self, conn: Connection) -> None:
-        """Run the connection's reader and give every way in which it can end its reason and its log line."""
+        """Run the connection's reader, and turn any error into a close reason and a log message."""
         try:
             with conn._read_scope:
                 await conn._read(self._service)
@@ -689,36 +694,36 @@ class RemotingServer:
             log.exception("close handler failed", extra={"peer": conn.peer})
 
     def held(self, conn: Connection, size: int) -> None:
-        """Account for bytes that we keep for a client; closes who goes too far."""
+        """Account for bytes held for a client, and close a connection if a limit is exceeded."""
         self._held_bytes += size
         if not conn.known and conn.id in self._unauthenticated:
             conn.unauthenticated_bytes += size
             self._unauthenticated_bytes += size
         if conn.queued > self.limits.queued_max_bytes:
-            self.evict(conn, "the client does not read its answers")
+            self.evict(conn, "the client does not read its responses")
         elif self._unauthenticated_bytes > self.limits.unauthenticated_held_max_bytes:
             heaviest = max(self._unauthenticated.values(), key=lambda c: (c.unauthenticated_bytes, c.id))
             self._drop_unauthenticated(heaviest)
-            self.evict(heaviest, "connections that have not logged in hold too much")
+            self.evict(heaviest, "unauthenticated connections exceed their buffer limit")
         elif self._held_bytes > self.limits.held_max_bytes:
             heaviest = max(self._connections.values(), key=lambda c: (c.held_bytes, c.id))
-            self.evict(heaviest, "all connections together hold too much")
+            self.evict(heaviest, "connections exceed the total buffer limit")
 
     def released(self, conn: Connection, size: int) -> None:
-        """The opposite of `held`."""
+        """Account for bytes that are no longer held for a client."""
         self._held_bytes -= size
         if not conn.known and conn.id in self._unauthenticated:
             conn.unauthenticated_bytes -= size
             self._unauthenticated_bytes -= size
 
     def evict(self, conn: Connection, reason: str) -> None:
-        """Close the connection of a client for whom too much is kept."""
+        """Abort a connection for which too many bytes are held."""
         facts = {"reason": reason, "bytes": conn.held_bytes}
-        self.complaints.warning("connection closed: too many bytes held for it", conn.peer, **facts)
+        self.complaints.warning("connection closed: buffer limit exceeded", conn.peer, **facts)
         conn.abort(reason)
 
     async def _sweep(self) -> None:
-        """Close connections that are silent, or stuck in the middle of a frame."""
+        """Periodically close connections that are idle or stalled in the middle of a frame."""
         limits = self.limits
         while True:
             await trio.sleep(limits.sweep_s)
@@ -728,10 +733,12 @@ class RemotingServer:
                     conn.grpc.sweep(now)
                 if conn.half_frame_since + limits.half_frame_s <= now and not conn.reading_paused:
                     facts = {"bytes": conn.decoder.pending_bytes, "seconds": limits.half_frame_s}
-                    self.complaints.warning("connection closed: a frame was begun and not finished", conn.peer, **facts)
+                    self.complaints.warning("connection closed: incomplete frame timed out", conn.peer, **facts)
                     conn.abort("unfinished frame")
                 elif not conn.frames_read and conn.last_activity + limits.first_frame_s <= now:
-                    self._partings.info("connection closed: no request came", conn.peer, seconds=limits.first_frame_s)
+                    self._partings.info(
+                        "connection closed: no request received", conn.peer, seconds=limits.first_frame_s
+                    )
                     conn.abort("no request")
                 elif conn.last_activity + limits.idle_s <= now:
                     self._partings.info("connection closed: idle", conn.peer, seconds=limits.idle_s)
@@ -747,8 +754,9 @@ async def serve_remoting(
     limits: ServerLimits = DEFAULT_LIMITS,
     task_status: TaskStatus = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve `service` at `host:port` until cancelled; `started(bound port)` once connections are accepted.
+    """Serve `service` at `host:port` until cancelled.
 
-    Raises `OSError` when the address cannot be bound. Cancelling closes every connection at once.
+    Reports the bound port to `task_status` once connections are accepted. Raises `OSError` if the address cannot be
+    bound. Cancellation closes every connection immediately.
     """
     await RemotingServer(service, limits=limits).serve(network, host, port, task_status=task_status)

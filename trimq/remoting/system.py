@@ -1,17 +1,17 @@
-"""Wall clock and TCP sockets. The only module of the library that touches them.
+"""The real wall clock and TCP sockets. No other module of the library uses them directly.
 
-Code that needs time or a network takes a `trimq.env.Clock` or `Network`; `__main__` modules and the public client pass
-in the classes below, the simulator passes in its own.
+Code that needs time or a network accepts a `trimq.env.Clock` or `Network`. `__main__` modules and the public client
+pass in the classes below, and the simulator passes in its own.
 
 - `SystemClock`: wall time.
 - `TrioNetwork`: servers, and clients under Trio.
-- `AnyioNetwork`: connecting only, under Trio or asyncio, whichever runs. Under Trio it hands out Trio's own streams,
-  since AnyIO's wrapper around them would cost a fifth of every wake-up and give nothing.
+- `AnyioNetwork`: outgoing connections only, under Trio or asyncio. Under Trio it returns native streams, because
+  AnyIO's wrapper would add a fifth to the cost of every wake-up.
 
-Sockets have TCP_NODELAY (both libraries set it: a request waits for its answer, so Nagle's algorithm would only add
-40 ms), and on a quiet connection the kernel gives up on a host after `HOST_DEAD_S`. It must not do so while data waits
-(TCP_USER_TIMEOUT): a peer that merely does not read, in a debugger or since it holds back, looks the same to it. There
-the drivers have rules of their own: servers close what is idle, clients what does not answer.
+Sockets use TCP_NODELAY, which both libraries set; for request-response traffic, Nagle's algorithm would only add 40 ms.
+On an idle connection, TCP keepalive detects a dead host after `HOST_DEAD_S`. TCP_USER_TIMEOUT is deliberately not set,
+because it cannot distinguish a dead host from a peer that is not reading, such as one in a debugger or applying
+backpressure. Higher layers cover that case: servers close idle connections, and clients close unresponsive ones.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from trimq.platform import SOCKETS_ARE_FILES, raise_open_files_limit, write_part
 __all__ = ["HOST_DEAD_S", "AnyioNetwork", "SystemClock", "TrioNetwork", "address_text", "connection_limit"]
 
 HOST_DEAD_S = 15
-"""A machine whose kernel does not answer a keepalive probe by then is dead. The process does not have to answer it."""
+"""A host is dead if its kernel answers no keepalive probe within this time. The process itself is not involved."""
 
 KEEPALIVE_IDLE_S = 9
 KEEPALIVE_PROBES = 3
 READ_ON_BYTES = 16 << 10
-"""Behind a piece of this size there is mostly more."""
+"""After a read of at least this size, more data is usually available."""
 LISTEN_BACKLOG = 1024
-"""A cluster's clients all return in the same second after a restart."""
+"""Large, because after a restart all clients reconnect within the same second."""
 
 
 class SystemClock:
@@ -54,10 +54,10 @@ class SystemClock:
 
 
 def connection_limit(reserve: int = 512, most: int = 10_000) -> int:
-    """How many clients a server process may accept, keeping `reserve` descriptors for its files and peers.
+    """Return how many clients a server process may accept, keeping `reserve` descriptors for files and peers.
 
-    Raises the soft limit of descriptors to the hard one first: the usual soft limit of 1,024 is for programs that use
-    `select`.
+    First raises the soft descriptor limit to the hard limit. The usual soft limit of 1,024 exists only for programs
+    that use `select`.
     """
     soft = raise_open_files_limit()
     if soft is None:
@@ -66,7 +66,7 @@ def connection_limit(reserve: int = 512, most: int = 10_000) -> int:
 
 
 def address_text(address: object) -> str:
-    """`ip:port` of a socket address as Python gives it; an IPv6 address stays without brackets, as in RocketMQ."""
+    """Format a Python socket address as `ip:port`. As in RocketMQ, an IPv6 address gets no brackets."""
     if isinstance(address, tuple) and len(address) >= 2:
         return f"{address[0]}:{address[1]}"
     return "?"
@@ -77,7 +77,7 @@ class _HasOptions(Protocol):
 
 
 def _tune(sock: _HasOptions) -> None:
-    """Options that decide how soon a dead host is noticed. Best effort: a Unix socket has none of them."""
+    """Set the keepalive options that detect a dead host. Errors are ignored, since a Unix socket lacks them."""
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if sys.platform == "linux":
@@ -91,7 +91,7 @@ def _tune(sock: _HasOptions) -> None:
 
 
 class PortableTrioStream:
-    """A Trio stream that knows its addresses and raises `OSError` when the connection is lost."""
+    """A Trio stream that exposes its addresses and raises `OSError` when the connection is lost."""
 
     __slots__ = ("_socket", "_stream", "local", "peer")
 
@@ -102,7 +102,7 @@ class PortableTrioStream:
         try:
             self.peer = address_text(stream.socket.getpeername())
             self.local = address_text(stream.socket.getsockname())
-        except OSError:  # closed by the other side before we looked
+        except OSError:  # the peer has already closed the connection
             pass
 
     async def receive_some(self, max_bytes: int) -> bytes:
@@ -122,10 +122,10 @@ class PortableTrioStream:
 
 
 class TrioStream(PortableTrioStream):
-    """The faster stream for POSIX, which uses the socket's file descriptor.
+    """A faster stream for POSIX, which uses the socket's file descriptor directly.
 
-    It waits before it reads. Trio reads first, which costs a reader that has drained the socket a failed system call
-    and an exception each time, or a pass of the scheduler when there is data.
+    It waits for readability before it reads. Trio reads first, which costs a failed system call and an exception if the
+    socket is drained, or a scheduler pass if there is data.
     """
 
     __slots__ = ()
@@ -136,10 +136,11 @@ class TrioStream(PortableTrioStream):
                 await trio.lowlevel.wait_readable(fd)
             except trio.ClosedResourceError as error:
                 raise _lost(error) from error
-            if self._socket.fileno() == fd:  # else closed in this very pass: the number may be another file's by now
+            # Otherwise it was closed in this pass, and the descriptor may have been reused.
+            if self._socket.fileno() == fd:
                 try:
                     return _read(fd, max_bytes)
-                except BlockingIOError:  # woken for nothing
+                except BlockingIOError:  # spurious wake-up
                     pass
         raise ConnectionError("connection closed")
 
@@ -147,14 +148,14 @@ class TrioStream(PortableTrioStream):
         """See `trimq.env.Prompt`."""
         try:
             return os.write(self._socket.fileno(), data)
-        except OSError:  # no room, or the link is gone: `send_all` waits, or says so
+        except OSError:  # buffer full or connection lost: `send_all` will wait or raise
             return 0
 
     def send_parts_now(self, parts: Sequence[bytes | memoryview]) -> int:
-        """`send_now` without joining the parts first."""
+        """Like `send_now`, without joining the parts first."""
         try:
             return write_parts(self._socket.fileno(), parts)
-        except OSError:  # also: more parts than one call takes
+        except OSError:  # also raised for more parts than one call accepts
             return 0
 
 
@@ -162,10 +163,10 @@ _wrap = TrioStream if SOCKETS_ARE_FILES else PortableTrioStream
 
 
 def _read(fd: int, max_bytes: int) -> bytes:
-    """Read all available bytes; after a large read try again, so that one burst is one batch.
+    """Read the available bytes. After a large read, read again, so that one burst becomes one batch.
 
-    The kernel wakes the reader at the first 64 KiB of a burst. Alone they would become an entry of their own, and the
-    rest another one.
+    The kernel wakes the reader after the first 64 KiB of a burst. Without the second read, those bytes would become one
+    log entry and the rest another.
     """
     data = os.read(fd, max_bytes)
     if len(data) < READ_ON_BYTES:
@@ -175,7 +176,7 @@ def _read(fd: int, max_bytes: int) -> bytes:
     while left:
         try:
             more = os.read(fd, left)
-        except OSError:  # nothing more for now; or the link broke, as the next read will find
+        except OSError:  # no more data for now, or an error that the next read will raise
             break
         if not more:
             break
@@ -185,7 +186,7 @@ def _read(fd: int, max_bytes: int) -> bytes:
 
 
 class AnyioStream:
-    """AnyIO's byte stream as ours."""
+    """Adapts an AnyIO byte stream to `trimq.env.Stream`."""
 
     __slots__ = ("_stream", "local", "peer")
 
@@ -214,12 +215,12 @@ class AnyioStream:
 
 
 def _lost(error: Exception) -> ConnectionError:
-    """The operating system's own words, which the libraries keep as the cause of their error."""
+    """Return a `ConnectionError` with the operating system's message, which the libraries keep as the cause."""
     return ConnectionError(str(error.__cause__ or error) or "connection closed")
 
 
 def _refused(error: BaseException) -> bool:
-    """Whether every attempt behind an error was refused: nobody listens there."""
+    """Return whether every connection attempt that led to this error was refused."""
     if isinstance(error, BaseExceptionGroup):
         return all(_refused(each) for each in error.exceptions)
     if isinstance(error, ConnectionRefusedError):
@@ -229,11 +230,11 @@ def _refused(error: BaseException) -> bool:
 
 @contextmanager
 def _naming(host: str) -> Iterator[None]:
-    """A name that breaks the rules of host names is an `OSError`, as one that nobody has."""
+    """Report a malformed host name as an `OSError`, like a name that does not resolve."""
     try:
         yield
     except UnicodeError:
-        raise OSError(f"{host} is no host name") from None
+        raise OSError(f"invalid host name {host}") from None
 
 
 class TrioNetwork:
@@ -245,9 +246,9 @@ class TrioNetwork:
                 stream = await trio.open_tcp_stream(host, port)
         except OSError as error:
             if _refused(error):
-                # Trio reports any failure as a bare OSError; that *nobody listens* means more than that: a peer's
-                # process is gone (a hint for an election), whereas a timeout says nothing.
-                raise ConnectionRefusedError(errno.ECONNREFUSED, f"{host}:{port} refuses connections") from error
+                # Trio reports every failure as a bare OSError. A refused connection means that the peer's process is
+                # gone, which is a hint for an election, whereas a timeout proves nothing.
+                raise ConnectionRefusedError(errno.ECONNREFUSED, f"{host}:{port} refused the connection") from error
             raise
         _tune(stream.socket)
         return _wrap(stream)
@@ -256,13 +257,13 @@ class TrioNetwork:
         with _naming(host):
             listeners = await trio.open_tcp_listeners(port, host=host or None, backlog=LISTEN_BACKLOG)
         if port == 0:
-            # Several addresses of one name would each get a port of its own; the caller asked for one.
+            # If the name has several addresses, each would get a different port. The caller needs a single one.
             for surplus in listeners[1:]:
                 await surplus.aclose()
             del listeners[1:]
 
         for each in listeners:
-            _tune(each.socket)  # what it accepts has the same options
+            _tune(each.socket)  # accepted sockets inherit these options
 
         async def handle(stream: trio.SocketStream) -> None:
             await handler(_wrap(stream))
@@ -274,7 +275,7 @@ class TrioNetwork:
 
 
 class AnyioNetwork:
-    """TCP for clients, under the event loop that is running."""
+    """TCP for clients, under whichever event loop is running."""
 
     async def connect(self, host: str, port: int) -> Stream:
         if sniffio.current_async_library() == "trio":
@@ -285,5 +286,5 @@ class AnyioNetwork:
         return AnyioStream(stream)
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
-        """Not for servers: they run on Trio. Raises `RuntimeError`."""
+        """Raise `RuntimeError`, because servers require Trio."""
         raise RuntimeError("servers run on Trio: pass a TrioNetwork")

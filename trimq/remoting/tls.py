@@ -1,9 +1,10 @@
-"""TLS over any stream of ours, for servers under Trio and clients under both event loops.
+"""TLS over any `Stream`, for servers under Trio and clients under Trio or asyncio.
 
-A server speaks TLS and plain text on one port: the first byte says which. Certificates are read again when their files
-have changed, for new connections; a pair that does not fit together is reported, and the one before it stays.
+A server accepts TLS and plaintext on the same port, and distinguishes them by the first byte. Certificates are reloaded
+for new connections when their files change. If the new certificate and key do not match, the error is logged and the
+previous pair stays in use.
 
-Between servers of a cluster (`TlsNetwork`) both ends show a certificate of the same authority.
+Between the servers of a cluster (`TlsNetwork`), both ends present a certificate from the same CA.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ log = logging.getLogger(__name__)
 HANDSHAKE_S: Final = 10.0
 READ_BYTES: Final = 512 * 1024
 RECORD_BYTES: Final = 16 * 1024
-"""One read gives no more, whatever room it was given; and it clears all that room first."""
+"""One TLS read returns at most this much, and zeroes its whole buffer first, so a larger one is wasted."""
 
 
 class TlsStream:
-    """The encrypted form of `stream`. One task may receive while another one sends."""
+    """A TLS layer over `stream`. One task may receive while another sends."""
 
     encrypted: Final = True
 
     def __init__(
         self, stream: Stream, context: ssl.SSLContext, *, server_side: bool = False, host: str = "", begun: bytes = b""
     ) -> None:
-        """`host`: whom a client means to reach. `begun`: what was read of the other side already."""
+        """`host` is the server name that a client verifies. `begun` holds bytes already read from the peer."""
         self.peer: str = getattr(stream, "peer", "?")
         self.local: str = getattr(stream, "local", "?")
         self._stream = stream
@@ -51,12 +52,12 @@ class TlsStream:
         self._sending = anyio.Lock()
         self._prompt = stream if isinstance(stream, Prompt) else None
         self._sealed = b""
-        """Encrypted, and not sent promptly: first in line."""
+        """Ciphertext that `send_now` could not send. It goes out before anything else."""
         self._ahead = 0
-        """Bytes that are encrypted already, although the caller was told to send them again."""
+        """The number of bytes that are already encrypted, but were reported to the caller as unsent."""
 
     async def handshake(self) -> None:
-        """Agree on keys, and check certificates. Raises `ConnectionError` saying what was wrong."""
+        """Perform the handshake and verify certificates. Raises `ConnectionError` with the reason."""
         while True:
             try:
                 self._tls.do_handshake()
@@ -64,7 +65,7 @@ class TlsStream:
                 await self._flush()
                 await self._fill()
             except ssl.SSLError as error:
-                await self._flush()  # tells the other side why
+                await self._flush()  # send the alert to the peer
                 raise ConnectionError(f"TLS: {getattr(error, 'verify_message', '') or error.reason or error}") from None
             else:
                 await self._flush()
@@ -74,19 +75,19 @@ class TlsStream:
         parts: list[bytes] = []
         left = max_bytes
         while left:
-            # Looked at first: an attempt that finds nothing costs more than the reading of a small message.
+            # Check first, because a failed read costs more than reading a small message.
             if not (self._incoming.pending or self._tls.pending()):
                 if parts:
                     break
                 if self._outgoing.pending and not (self._sealed or self._sending.locked()):
-                    await self._flush()  # an answer of TLS itself; never wait here for what others send
+                    await self._flush()  # TLS's own output; never wait here for another task's send
                 await self._fill()
             try:
                 part = self._tls.read(min(left, RECORD_BYTES))
             except ssl.SSLWantReadError:
                 continue
             except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-                break  # frames tell by themselves whether they are whole
+                break  # the framing layer detects truncation
             except ssl.SSLError as error:
                 raise ConnectionError(f"TLS: {error.reason or error}") from None
             if not part:
@@ -102,19 +103,19 @@ class TlsStream:
         await self._flush()
 
     def send_now(self, data: bytes) -> int:
-        """See `trimq.env.Prompt`. The caller has to go on with what was left."""
+        """See `trimq.env.Prompt`. The caller must send the unsent remainder next."""
         if self._prompt is None or self._sealed or self._ahead or self._outgoing.pending or self._sending.locked():
             return 0
         if not data:
             return 0
         try:
             self._tls.write(data)
-        except ssl.SSLError:  # `send_all` says so
+        except ssl.SSLError:  # `send_all` will raise it
             return 0
         sealed = self._outgoing.read()
         self._sealed = sealed[self._prompt.send_now(sealed) :]
         if self._sealed:
-            self._ahead = 1  # so that the caller comes back for the last byte, and the rest goes out with it
+            self._ahead = 1  # make the caller resend the last byte, which flushes the rest
         return len(data) - self._ahead
 
     async def aclose(self) -> None:
@@ -136,7 +137,7 @@ class TlsStream:
 
 
 async def open_tls(stream: Stream, context: ssl.SSLContext, host: str) -> TlsStream:
-    """A client's end. Raises `ConnectionError`, with `stream` closed."""
+    """Perform a client handshake. On failure, closes `stream` and raises `ConnectionError`."""
     opened = TlsStream(stream, context, host=host)
     try:
         await opened.handshake()
@@ -148,12 +149,15 @@ async def open_tls(stream: Stream, context: ssl.SSLContext, host: str) -> TlsStr
 
 
 def client_context(ca: str = "") -> ssl.SSLContext:
-    """Checks servers against the authorities in the file `ca`, or those of the system. Raises `OSError`."""
+    """Return a context that verifies servers against the CA file `ca`, or the system's CAs. Raises `OSError`."""
     return ssl.create_default_context(cafile=ca or None)
 
 
 def tls_of(wanted: bool | str | ssl.SSLContext | None, environment: Mapping[str, str]) -> ssl.SSLContext | None:
-    """What an application says of TLS, else TRIMQ_CA. Raises `BadRequest` for a file that cannot be used."""
+    """Return the context for an application's `tls` option, which defaults to TRIMQ_CA.
+
+    Raises `BadRequest` if the CA file cannot be loaded.
+    """
     if isinstance(wanted, ssl.SSLContext):
         return wanted
     if wanted is None:
@@ -163,30 +167,30 @@ def tls_of(wanted: bool | str | ssl.SSLContext | None, environment: Mapping[str,
     try:
         return client_context("" if wanted is True else wanted)
     except OSError as error:
-        raise BadRequest(f"the authority {wanted} cannot be used: {error.strerror or error}") from None
+        raise BadRequest(f"cannot load the CA file {wanted}: {error.strerror or error}") from None
 
 
 @dataclass(slots=True)
 class ServerTls:
-    """How a server speaks TLS. Raises `OSError` or `ValueError` from `load` for files that cannot be used."""
+    """A server's TLS settings. `load` raises `OSError` or `ValueError` if the files are unusable."""
 
     certificate: str
-    """PEM: the server's certificate, followed by those between it and the authority."""
+    """The PEM file with the server's certificate, followed by any intermediates."""
     key: str
     password: str = field(default="", repr=False)
     authority: str = ""
-    """Clients have to show a certificate that this one signed. Empty: they need none."""
+    """The CA that must have signed client certificates. If empty, clients need none."""
     required: bool = False
-    """Plain text is refused."""
+    """Whether plaintext connections are rejected."""
     dials: bool = False
-    """The certificate is shown to servers, whom `authority` has to have signed."""
+    """Whether this is for outgoing connections: present the certificate, and verify servers against `authority`."""
     http2: bool = False
-    """Clients that ask whether HTTP/2 is spoken (ALPN) are told so."""
+    """Whether to offer HTTP/2 through ALPN."""
     _context: ssl.SSLContext | None = None
     _seen: tuple[tuple[int, int], ...] = ()
 
     def load(self) -> ssl.SSLContext:
-        """A context from the files as they are now."""
+        """Create a context from the current contents of the files."""
         for path in filter(None, (self.certificate, self.key, self.authority)):
             open(path, "rb").close()  # OpenSSL's errors do not name the file
         context = client_context(self.authority) if self.dials else ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -196,7 +200,8 @@ class ServerTls:
             context.load_cert_chain(self.certificate, self.key, self.password or "")
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self.certificate} and {self.key} cannot be used together (PEM files are needed): {error.reason}"
+                f"cannot load certificate {self.certificate} with key {self.key} (they must be matching PEM "
+                f"files): {error.reason}"
             ) from None
         if self.http2:
             context.set_alpn_protocols(["h2"])
@@ -206,21 +211,21 @@ class ServerTls:
         return context
 
     def with_http2(self) -> ServerTls:
-        """The same for a port where gRPC is served."""
+        """Return a copy of these settings for a port that serves gRPC."""
         return replace(self, http2=True, _context=None)
 
     async def open(self, stream: Stream, begun: bytes) -> TlsStream:
-        """Go on in TLS with a client that began so. Raises `ConnectionError`."""
+        """Complete the handshake with a client whose first bytes were `begun`. Raises `ConnectionError`."""
         opened = TlsStream(stream, self.context(), server_side=True, begun=begun)
         try:
             with anyio.fail_after(HANDSHAKE_S):
                 await opened.handshake()
         except TimeoutError:
-            raise ConnectionError(f"TLS: no handshake within {HANDSHAKE_S:g} s") from None
+            raise ConnectionError(f"TLS: handshake timed out after {HANDSHAKE_S:g} s") from None
         return opened
 
     def context(self) -> ssl.SSLContext:
-        """The context for a new connection. Files that cannot be used are reported once, until they change."""
+        """Return the context for a new connection, reloading changed files. A failed reload is logged once."""
         seen = tuple(_version(path) for path in (self.certificate, self.key, self.authority) if path)
         if seen != self._seen or self._context is None:
             self._seen = seen
@@ -229,12 +234,12 @@ class ServerTls:
             except (OSError, ValueError) as error:
                 if self._context is None:
                     raise
-                log.warning("the certificate in use stays: the new one cannot be used", extra={"error": str(error)})
+                log.warning("cannot load the new certificate, keeping the current one", extra={"error": str(error)})
         return self._context
 
 
 def _version(path: str) -> tuple[int, int]:
-    """Differs when the file was written, replaced, or made readable."""
+    """Return a value that changes when the file is written, replaced or has its permissions changed."""
     try:
         found = os.stat(path)
     except OSError:
@@ -243,13 +248,13 @@ def _version(path: str) -> tuple[int, int]:
 
 
 class TlsNetwork:
-    """A network of servers that show each other certificates of one authority.
+    """A network of servers that use mutual TLS with one CA.
 
-    Where TLS is not required, a server without it is reached in plain text. So they can get it one after the other.
+    Unless TLS is required, connections to a server without it fall back to plaintext, which allows a rolling upgrade.
     """
 
     def __init__(self, network: Network, tls: ServerTls) -> None:
-        """`tls` has an authority. Raises `OSError` or `ValueError` for files that cannot be used."""
+        """`tls` must have an `authority`. Raises `OSError` or `ValueError` if the files are unusable."""
         self._network = network
         self._accepts = tls
         self._dials = replace(tls, dials=True)
@@ -261,16 +266,18 @@ class TlsNetwork:
         stream = await self._network.connect(host, port)
         context = self._dials.context()
         if not self._dials.required:
-            # Under TLS 1.3 a client learns only later that its certificate was refused: too late for plain text.
+            # With TLS 1.3, a rejected client certificate shows only after the handshake, too late to fall back.
             context.maximum_version = ssl.TLSVersion.TLSv1_2
         try:
             return await open_tls(stream, context, host)
         except ConnectionError as error:
             where = f"{host}:{port}"
             if self._dials.required:
-                self._complaints.warning("no connection: it needs TLS here", where, reason=str(error))
+                self._complaints.warning(
+                    "cannot connect: TLS is required, and the handshake failed", where, reason=str(error)
+                )
                 raise
-            self._complaints.warning("connected in plain text, since TLS failed", where, reason=str(error))
+            self._complaints.warning("TLS handshake failed, falling back to plaintext", where, reason=str(error))
         return await self._network.connect(host, port)
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
@@ -281,9 +288,9 @@ class TlsNetwork:
 
 
 class _Accepted:
-    """A connection that becomes what its first byte says, within the first `receive_some`.
+    """An accepted connection that detects TLS from its first byte, during the first `receive_some`.
 
-    So whoever serves it bounds the time for that, and how many may keep silent, as it does without TLS.
+    The handler's own timeouts and limits on silent connections therefore cover the handshake too.
     """
 
     def __init__(self, stream: Stream, tls: ServerTls, complaints: ThrottledLog) -> None:
@@ -297,14 +304,14 @@ class _Accepted:
         head = await self._stream.receive_some(max_bytes)
         if head[:1] != b"\x16":
             if head and self._tls.required:
-                self._complaints.warning("connection refused: this port takes TLS only", self.peer)
+                self._complaints.warning("connection rejected: this port requires TLS", self.peer)
                 raise ConnectionError("no TLS")
             self._become(self._stream)
             return head
         try:
             opened = await self._tls.open(self._stream, head)
         except ConnectionError as error:
-            self._complaints.warning("TLS connection refused", self.peer, reason=str(error))
+            self._complaints.warning("TLS handshake failed", self.peer, reason=str(error))
             raise
         self._become(opened)
         return await opened.receive_some(max_bytes)
@@ -316,7 +323,7 @@ class _Accepted:
         await self._stream.aclose()
 
     def _become(self, stream: Stream) -> None:
-        """From now on all calls go straight to `stream`."""
+        """Delegate all further calls directly to `stream`."""
         for name in ("receive_some", "send_all", "send_now", "aclose"):
             if hasattr(stream, name):
                 setattr(self, name, getattr(stream, name))

@@ -1,8 +1,9 @@
-"""Recognises the protocol of a new connection on the remoting port from its first bytes. Sans-I/O.
+"""Sans-I/O detection of a new connection's protocol from its first bytes.
 
 A remoting frame starts with its length, at most 16 MiB, so its first byte is 0, or 1 for the very largest frame. Every
-other protocol that reaches this port starts with a larger byte. An unexpected client therefore causes a clear log line
-instead of "frame of 369295616 bytes", and an HTTP/1.1 client gets a response that says what this port is for.
+other protocol that reaches this port starts with a larger byte. An unexpected client therefore causes a clear log
+message instead of "frame of 369295616 bytes", and an HTTP/1.1 client gets a response that explains what this port is
+for.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ __all__ = ["HTTP1_REFUSAL", "FirstBytes", "sniff"]
 
 
 class FirstBytes(Enum):
-    """What the other side speaks; the value is the text for the log."""
+    """The protocol of a connection. The value is its name in log messages."""
 
     REMOTING = "remoting protocol"
     TLS = "TLS"
@@ -38,7 +39,7 @@ _SIGNATURES: tuple[tuple[bytes, FirstBytes], ...] = (
 
 
 def sniff(head: bytes) -> FirstBytes | None:
-    """Name the protocol of a connection that began with `head`; None when more bytes are needed to tell."""
+    """Return the protocol of a connection that starts with `head`, or None if more bytes are needed."""
     if not head:
         return None
     if head[0] <= 1:

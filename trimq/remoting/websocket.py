@@ -1,12 +1,12 @@
-"""Remoting frames in WebSocket messages, as a `Stream`: one binary message is one frame.
+"""Remoting frames over WebSocket, exposed as a `Stream`. Each binary message is one frame.
 
-Server and client see the same bytes as on a TCP connection, so there is one code path for both: the server's limits,
-passes and back-pressure, the client's channels. The codec passes a message's bytes on as they arrive instead of
-collecting it; so what is held for a client is held, counted and timed in one place, `FrameDecoder`.
+Server and client see the same bytes as on a TCP connection, so both transports share one code path for limits, passes,
+backpressure and channels. The codec forwards a message's bytes as they arrive instead of reassembling it, so all
+buffering, accounting and timeouts stay in one place, `FrameDecoder`.
 
-The protocol is wsproto's (sans-I/O, RFC 6455). The codec runs on any stream and in any task: the broker's under Trio,
-an application's under Trio or asyncio. No extension is agreed on: bodies are compressed by their producers, and a
-compressed message could be any size. Why not trio-websocket: docs/decisions/0006.
+wsproto implements the protocol (sans-I/O, RFC 6455). The codec works on any stream, under Trio or asyncio. No
+extensions are negotiated: producers already compress bodies, and a compressed message could expand to any size.
+docs/decisions/0006 explains why trio-websocket is not used.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = ["PORT_OFFSET", "Codec", "WebSocketStream", "open_websocket"]
 log = logging.getLogger(__name__)
 
 PORT_OFFSET: Final = 4
-"""A WebSocket gateway listens so far above the port it stands for: name servers and brokers alike."""
+"""The offset of the WebSocket gateway's port from the remoting port, for both name servers and brokers."""
 
 NORMAL: Final = 1000
 GOING_AWAY: Final = 1001
@@ -49,28 +49,30 @@ NOT_A_FRAME: Final = 1007
 TOO_BIG: Final = 1009
 
 BYE_S: Final = 0.5
-"""How long an orderly goodbye may take."""
+"""The timeout for sending the close frame."""
 LINGER_S: Final = 1.0
-"""Bytes that a refused peer has already sent are read for so long: closing at once would reset the connection and the
-reason would never arrive."""
+"""The time to keep draining a rejected peer's input.
+
+Closing immediately would reset the connection, and the peer would never receive the reason.
+"""
 REFUSAL_MAX_BYTES: Final = 4096
 EVENTS_MAX: Final = 1_024
-"""WebSocket frames decoded in one step. One read can hold 80,000 empty ones, which need no login."""
+"""The maximum WebSocket frames decoded per step. An unauthenticated client can fit 80,000 empty ones in one read."""
 
 
 class Codec:
-    """Between the bytes of an open WebSocket connection and those of the remoting frames in its messages. No I/O.
+    """A sans-I/O converter between the bytes of an open WebSocket connection and the remoting frames it carries.
 
-    After `failure` or `ended` nothing more comes; `reply()` still has to be sent.
+    Once `failure` or `ended` is set, no more data arrives, but `reply()` must still be sent.
     """
 
     def __init__(self, ws: WSConnection, frame_max_bytes: int = MAX_FRAME_BYTES) -> None:
         self.failure: ProtocolError | None = None
-        """What the other side did wrong; the close frame that says so is in `reply()`."""
+        """The peer's protocol violation, if any. `reply()` has the corresponding close frame."""
         self.ended = False
-        """The other side closed."""
+        """Whether the peer has closed the connection."""
         self.more = False
-        """Received frames are left: call `receive(b"")`."""
+        """Whether undecoded frames remain. If so, call `receive(b"")`."""
         self._ws = ws
         self._max = frame_max_bytes
         self._reply = bytearray()
@@ -80,7 +82,7 @@ class Codec:
         self._out_head = b""
 
     def receive(self, data: bytes) -> bytes:
-        """Take received bytes; returns the frame bytes among them, in order, frames not necessarily whole."""
+        """Decode received bytes and return their payload, which may end in a partial remoting frame."""
         pieces: list[bytes] = []
         self.more = False
         try:
@@ -95,10 +97,10 @@ class Codec:
                         self._reply += self._ws.send(event.response())
                     case CloseConnection():
                         self.ended = True
-                        with suppress(LocalProtocolError):  # we closed first: this is the answer
+                        with suppress(LocalProtocolError):  # this side closed first, so this is the reply
                             self._reply += self._ws.send(event.response())
                     case TextMessage():
-                        raise _Violation(NOT_BINARY, "binary messages only: one message is one remoting frame")
+                        raise _Violation(NOT_BINARY, "only binary messages are accepted, each with one remoting frame")
                     case Pong():
                         pass
                 if count == EVENTS_MAX and not self.ended:
@@ -111,13 +113,13 @@ class Codec:
         return b"".join(pieces)
 
     def reply(self) -> bytes:
-        """Control frames that must be sent now, each once."""
+        """Remove and return the control frames that must be sent now."""
         reply = bytes(self._reply)
         self._reply.clear()
         return reply
 
     def send(self, data: bytes) -> bytes:
-        """Frame bytes, cut anywhere, as WebSocket bytes. Raises `ConnectionError` once either side has closed."""
+        """Encode remoting bytes, split at any point, for WebSocket. Raises `ConnectionError` after a close."""
         out: list[bytes] = []
         data = self._out_head + data
         self._out_head = b""
@@ -138,21 +140,21 @@ class Codec:
         return b"".join(out)
 
     def ping(self) -> bytes:
-        """A ping; empty when the connection is closing."""
+        """Return a ping frame, or empty bytes if the connection is closing."""
         try:
             return self._ws.send(Ping())
         except LocalProtocolError:
             return b""
 
     def close(self, code: int, reason: str = "") -> bytes:
-        """The close frame; empty when one was sent already."""
+        """Return the close frame, or empty bytes if one was already sent."""
         try:
             return self._ws.send(CloseConnection(code=code, reason=_shortened(reason)))
         except LocalProtocolError:
             return b""
 
     def _check(self, piece: bytes, finished: bool) -> None:
-        """One message, one frame; too long a frame is refused by its length word, before its body comes."""
+        """Check that each message is exactly one frame. An oversized frame is rejected by its length prefix."""
         if len(self._head) < 4:
             self._head += piece[: 4 - len(self._head)]
         self._got += len(piece)
@@ -160,7 +162,7 @@ class Codec:
         if size > self._max:
             raise _Violation(TOO_BIG, f"a frame of {size} bytes is over the limit of {self._max}")
         if self._got > size or (finished and self._got != size):
-            raise _Violation(NOT_A_FRAME, "one message must be exactly one remoting frame")
+            raise _Violation(NOT_A_FRAME, "each message must contain exactly one remoting frame")
         if finished:
             self._head = b""
             self._got = 0
@@ -179,29 +181,29 @@ class _Violation(Exception):
 
 
 class WebSocketStream:
-    """A `Stream` whose bytes travel as WebSocket messages over another `Stream`. Made when the handshake is done."""
+    """A `Stream` that carries its bytes as WebSocket messages over another `Stream`, after the handshake."""
 
     def __init__(self, stream: Stream, codec: Codec, *, close_code: int = NORMAL) -> None:
         self.peer: str = getattr(stream, "peer", "?")
         self.local: str = getattr(stream, "local", "?")
         self.encrypted: bool = getattr(stream, "encrypted", False)
         self.received = 0
-        """Bytes received, of any kind: they show that the peer is alive."""
+        """The total bytes received, including control frames. Used to check that the peer is alive."""
         self.reading = False
-        """A reader waits for bytes. While none does, a pong would not be seen either."""
+        """Whether a task is waiting to receive. If none is, a pong would go unnoticed."""
         self._stream = stream
         self._codec = codec
         self._close_code = close_code
-        # Replies to pings come from the reader's task, data from the writer's. Not re-entered, so it need not yield.
+        # The reader task sends pongs, and the writer task sends data. Acquiring the lock need not be a checkpoint.
         self._lock = anyio.Lock(fast_acquire=True)
         self._torn = False
-        """A send was cut off: nothing can follow."""
+        """Whether a send was interrupted, after which nothing more can be sent."""
         self._early = codec.receive(b"")
-        """What came in one read with the handshake."""
+        """The payload that arrived in the same read as the handshake."""
 
     @property
     def sending(self) -> bool:
-        """A send is under way: the other side has not read what went before."""
+        """Whether a send is in progress, because the peer has not yet read earlier data."""
         return self._lock.locked()
 
     async def receive_some(self, max_bytes: int) -> bytes:
@@ -234,12 +236,12 @@ class WebSocketStream:
             await self._send(encoded)
 
     async def ping(self) -> None:
-        """Ask for a sign of life, unless something is being sent anyway. Raises as `send_all` does."""
+        """Send a ping, unless a send is already in progress. Raises the same errors as `send_all`."""
         if not self.sending and (ping := self._codec.ping()):
             await self._send(ping)
 
     async def aclose(self) -> None:
-        # With a send under way, or cut off, a goodbye would come in the middle of a message.
+        # During or after an incomplete send, a close frame would land in the middle of a message.
         if not self.sending and not self._torn and (bye := self._codec.close(self._close_code)):
             with anyio.move_on_after(BYE_S, shield=True), suppress(*BROKEN):
                 await self._stream.send_all(bye)
@@ -258,9 +260,10 @@ class WebSocketStream:
 
 
 async def open_websocket(stream: Stream, host: str, port: int, *, frame_max_bytes: int = MAX_FRAME_BYTES) -> Stream:
-    """The client's handshake on a fresh connection to `host:port`. Cancelled or failed, the stream is closed.
+    """Perform the client handshake on a new connection to `host:port`.
 
-    Raises `ConnectionError` with the server's own words when it refuses.
+    Closes the stream on failure or cancellation. If the server rejects the handshake, raises `ConnectionError` with its
+    message.
     """
     ws = WSConnection(ConnectionType.CLIENT)
     where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -281,7 +284,7 @@ async def _accepted(stream: Stream, ws: WSConnection, where: str) -> None:
         try:
             ws.receive_data(data or None)
         except RemoteProtocolError as error:
-            raise ConnectionError(f"{where} is no WebSocket gateway: {error}") from error
+            raise ConnectionError(f"{where} is not a WebSocket gateway: {error}") from error
         for event in ws.events():
             match event:
                 case AcceptConnection():
@@ -293,10 +296,10 @@ async def _accepted(stream: Stream, ws: WSConnection, where: str) -> None:
         refused = status and (len(declared) >= REFUSAL_MAX_BYTES or ws.state.name == "CLOSED")
         if refused or not data:
             text = declared[:REFUSAL_MAX_BYTES].decode("utf-8", "replace").strip()
-            why = f"answered {status}{': ' + text if text else ''}" if status else "closed the connection"
-            raise ConnectionError(f"{where} is no WebSocket gateway for us: it {why}")
+            why = f"returned HTTP status {status}{': ' + text if text else ''}" if status else "closed the connection"
+            raise ConnectionError(f"WebSocket handshake with {where} failed: the server {why}")
 
 
 def _shortened(reason: str) -> str:
-    """A close frame has room for 123 bytes of text."""
+    """Truncate a reason to fit a close frame, which holds at most 123 bytes of text."""
     return reason.encode()[:120].decode("utf-8", "ignore")

@@ -1,13 +1,13 @@
-# A scanner for compact JSON as clients write it, shared by the compiled modules of the broker.
+# A scanner for compact JSON as clients write it, shared by the broker's compiled modules.
 #
-# The scan functions return the position after what they read, or NULL for anything unusual, which the caller leaves to
-# the full decoder. None of them reads at or past `end`. With `ascii_only`, strings must not hold bytes above 126.
+# The scan functions return the position after the token, or NULL for anything unusual, which the caller leaves to the
+# full decoder. They never read at or past `end`. With `ascii_only`, strings must not contain bytes above 126.
 
 from libc.stdint cimport uint8_t
 from libc.string cimport memcmp
 
 cdef struct Value:
-    const uint8_t* at       # of a string: its content, without quotes and still escaped
+    const uint8_t* at       # for a string, the content without quotes, still escaped
     Py_ssize_t size
     bint quoted
     bint escaped
@@ -18,7 +18,7 @@ cdef inline bint equals(const Value* value, const char* word, Py_ssize_t size) n
 cdef inline const uint8_t* scan_string(
     const uint8_t* at, const uint8_t* end, Value* value, bint ascii_only
 ) noexcept nogil:
-    """A string whose opening quote is at `at`."""
+    """Scan a string whose opening quote is at `at`."""
     cdef uint8_t c
     at += 1
     value.at = at
@@ -43,7 +43,7 @@ cdef inline const uint8_t* scan_string(
 cdef inline const uint8_t* scan_name(
     const uint8_t* at, const uint8_t* end, Value* name, bint ascii_only
 ) noexcept nogil:
-    """The name of a member, without escapes, and its colon."""
+    """Scan a member name, which must have no escapes, and its colon."""
     if at >= end or at[0] != 34:
         return NULL
     at = scan_string(at, end, name, ascii_only)
@@ -54,7 +54,7 @@ cdef inline const uint8_t* scan_name(
 cdef inline const uint8_t* scan_value(
     const uint8_t* at, const uint8_t* end, Value* value, bint ascii_only
 ) noexcept nogil:
-    """A string, a boolean, or a run of digits and minus signs."""
+    """Scan a string, a boolean, or a run of digits and minus signs."""
     if at < end and at[0] == 34:
         return scan_string(at, end, value, ascii_only)
     value.at = at
@@ -70,7 +70,7 @@ cdef inline const uint8_t* scan_value(
     return at if value.size else NULL
 
 cdef inline int _code_unit(const uint8_t* at, const uint8_t* end) noexcept nogil:
-    """The value of four hex digits; -1 when they are not there."""
+    """Return the value of four hex digits, or -1 if they are missing or invalid."""
     cdef int digit, unit = 0
     if end - at < 4:
         return -1
@@ -93,9 +93,9 @@ cdef inline uint8_t* _put_utf8(uint8_t* to, int point) noexcept nogil:
     return to + 1
 
 cdef inline uint8_t* unescape(const uint8_t* at, const uint8_t* end, uint8_t* to) noexcept nogil:
-    """Decode the inside of a JSON string to UTF-8, which is never longer; returns its end, NULL for a bad escape.
+    """Decode a JSON string's content to UTF-8, which is never longer. Return its end, or NULL for a bad escape.
 
-    There is something after each backslash: whoever found the closing quote has seen to it.
+    The caller guarantees that a byte follows each backslash, as `scan_string` does.
     """
     cdef uint8_t c
     cdef int point, low

@@ -1,1 +1,1 @@
-"""JSON bodies as typed values. One module per family; `base` says how they are read and written."""
+"""Typed JSON bodies, with one module per family of requests. `base` defines their encoding and decoding."""

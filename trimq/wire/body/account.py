@@ -1,6 +1,6 @@
-"""Bodies of accounts (3001 to 3005) and their policies (3006 to 3010), as RocketMQ's ACL 2.0 has them.
+"""Bodies for accounts (3001 to 3005) and their policies (3006 to 3010), as in RocketMQ's ACL 2.0.
 
-`rotate`, `finish`, `force` and `secrets` are trimq extensions: how a secret is changed without refusing a message.
+`rotate`, `finish`, `force` and `secrets` are trimq extensions for rotating a secret without rejecting any request.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ __all__ = ["AclInfo", "AuditLine", "PolicyEntry", "PolicyInfo", "SecretInfo", "U
 
 
 class SecretInfo(Body, frozen=True, kw_only=True):
-    """A secret that is valid, without the secret."""
+    """The metadata of a valid secret, without the secret itself."""
 
     sinceMs: I64
     unusedMs: I64 = -1
-    """Of an older one: how long ago the leader last saw it; -1: not since it leads."""
+    """For an older secret, the time since the leader last saw it used, or -1 if not since it became leader."""
 
 
 class UserInfo(Body, frozen=True, kw_only=True):
-    """One account. Answers have no password in them."""
+    """An account. Responses omit the password."""
 
     username: str | None = None
     password: Optional[str] = UNSET
@@ -28,11 +28,11 @@ class UserInfo(Body, frozen=True, kw_only=True):
     userStatus: str | None = None
     """`enable` or `disable`."""
     rotate: Optional[bool] = UNSET
-    """The older secret stays valid beside `password`."""
+    """Keep the previous secret valid alongside `password`."""
     finish: Optional[bool] = UNSET
-    """Only the newest secret stays valid."""
+    """Finish a rotation by revoking all but the newest secret."""
     force: Optional[bool] = UNSET
-    """... even when an older one is in use."""
+    """Revoke an older secret even if it is still in use."""
     secrets: Optional[list[SecretInfo]] = UNSET
 
 
@@ -46,7 +46,7 @@ class PolicyEntry(Body, frozen=True, kw_only=True):
 
 class PolicyInfo(Body, frozen=True, kw_only=True):
     policyType: str | None = None
-    """`Custom`, or `Default` for what counts when nothing else matches."""
+    """`Custom`, or `Default` for a policy that applies only if no other matches."""
     entries: list[PolicyEntry] | None = None
 
 
@@ -59,7 +59,7 @@ class AclInfo(Body, frozen=True, kw_only=True):
 
 
 class AuditLine(Body, frozen=True, kw_only=True):
-    """Who changed what, and when: an answer to 9009."""
+    """One record of the audit trail, in the response to 9009."""
 
     atMs: I64
     account: str = ""

@@ -1,7 +1,7 @@
 """Bodies of an atomic send (code 9021, a trimq extension): messages that are stored together, and their positions.
 
-The request's body is a canonical CBOR array, per message `[topic, queue, sysFlag, flag, properties, body]`; the body of
-the answer is JSON, per message `[queue, queue offset, offset id]`, in the same order.
+The request body is a canonical CBOR array with `[topic, queue, sysFlag, flag, properties, body]` for each message. The
+response body is a JSON array with `[queue, queue offset, offset id]` for each message, in the same order.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MESSAGES_MAX = 1_024
 
 
 class AtomicMessage(NamedTuple):
-    """One of them."""
+    """One message of an atomic send."""
 
     topic: str
     queue: int
@@ -38,30 +38,30 @@ def encode_atomic(messages: Sequence[AtomicMessage]) -> bytes:
 
 
 def decode_atomic(raw: bytes) -> list[AtomicMessage]:
-    """Raises `ProtocolError`."""
+    """Decode the request body. Raises `ProtocolError`."""
     reader = CborReader(bytes(raw))
     try:
         count = reader.array()
     except ProtocolError as error:
-        raise ProtocolError(f"the messages are not CBOR: {error.message}") from None
+        raise ProtocolError(f"the messages are not a CBOR array: {error.message}") from None
     if not 1 <= count <= MESSAGES_MAX:
-        raise ProtocolError(f"1 to {MESSAGES_MAX} messages are wanted")
+        raise ProtocolError(f"an atomic send must have 1 to {MESSAGES_MAX} messages")
     return [_message(reader, number) for number in range(1, count + 1)]
 
 
 def _message(reader: CborReader, number: int) -> AtomicMessage:
     try:
         if reader.array() != 6:
-            raise ProtocolError("not six items")
+            raise ProtocolError("expected six items")
         topic, queue, sys_flag, flag = reader.text(), reader.integer(), reader.integer(), reader.integer()
         if len(topic) > MAX_DERIVED_BYTES:
-            raise ProtocolError(f"a topic has at most {MAX_DERIVED_BYTES} characters")
+            raise ProtocolError(f"the topic is over the limit of {MAX_DERIVED_BYTES} characters")
         if not (0 <= queue <= 0xFFFF and 0 <= sys_flag < 1 << 31 and -(1 << 31) <= flag < 1 << 31):
             raise ProtocolError("a number is out of range")
         return AtomicMessage(topic, queue, sys_flag, flag, reader.binary(), reader.binary())
     except ProtocolError as error:
         raise ProtocolError(
-            f"message {number} is no [topic, queue, sysFlag, flag, properties, body]: {error.message}"
+            f"message {number} is not a valid [topic, queue, sysFlag, flag, properties, body]: {error.message}"
         ) from None
 
 
@@ -70,5 +70,5 @@ def encode_places(places: Sequence[tuple[int, int, str]]) -> bytes:
 
 
 def decode_places(raw: bytes) -> list[tuple[int, int, str]]:
-    """Raises `ProtocolError`."""
+    """Decode the response body. Raises `ProtocolError`."""
     return decode_body(raw, list[tuple[int, int, str]])

@@ -1,11 +1,11 @@
-"""The base of all JSON bodies: typed structs with Java's field names, read leniently, written strictly.
+"""The base of all JSON bodies: typed structs with Java's field names, decoded leniently and encoded strictly.
 
-Reading takes what the various clients write: numbers as text, unknown fields, a newline at the end, and Java's own
-dialect (`fastjson`) as a second try. Writing gives compact, strictly valid JSON with quoted keys: the one form that
-every known reader accepts (Go cuts `brokerAddrs` out of the text and allows no white space).
+Decoding accepts what the various clients write: numbers as strings, unknown fields, a trailing newline and, as a
+fallback, Java's `fastjson` dialect. Encoding produces compact, strictly valid JSON with quoted keys, the only form that
+every known client accepts. (The Go client extracts `brokerAddrs` from the raw text and allows no whitespace.)
 
-Field names are those of the wire, camel case, since a body *is* its JSON shape. A field of type `Optional` is left out
-of what is written while it is `UNSET`.
+Field names are the camel-case wire names, because a body mirrors its JSON. An `Optional` field is omitted from the
+output while it is `UNSET`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ["I32", "I64", "UNSET", "Body", "Optional", "convert_body", "decode_bo
 T = TypeVar("T")
 
 Optional: TypeAlias = T | UnsetType | None
-"""A field that Java leaves out when it is null."""
+"""A field that Java omits when it is null."""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -37,7 +37,7 @@ def _decoder(kind: Any) -> Callable[[bytes], Any]:  # Any: types are values here
 
 
 def decode_body(data: bytes | memoryview, kind: type[T]) -> T:
-    """Read a JSON body as `kind`. Raises `ProtocolError` naming what is wrong and where."""
+    """Decode a JSON body as `kind`. Raises `ProtocolError` with the problem and its location."""
     raw = bytes(data)
     try:
         return cast(T, _decoder(cast(Any, kind))(raw))
@@ -48,7 +48,7 @@ def decode_body(data: bytes | memoryview, kind: type[T]) -> T:
 
 
 def convert_body(value: fastjson.Value, kind: type[T]) -> T:
-    """The same for a body that has been parsed already."""
+    """Like `decode_body`, for a body that is already parsed."""
     try:
         return msgspec.convert(value, kind, strict=False, str_keys=True)
     except DECODE_ERRORS as error:
@@ -56,7 +56,7 @@ def convert_body(value: fastjson.Value, kind: type[T]) -> T:
 
 
 def encode_body(value: object) -> bytes:
-    """Compact JSON. Raises `UnicodeEncodeError` for text with half surrogates, which never comes out of a decoder."""
+    """Encode as compact JSON. Raises `UnicodeEncodeError` for lone surrogates, which the decoders never produce."""
     return _encode(value)
 
 
@@ -65,7 +65,7 @@ class Body(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_json(cls, data: bytes | memoryview) -> Self:
-        """Raises `ProtocolError`."""
+        """Decode a body. Raises `ProtocolError`."""
         return decode_body(data, cls)
 
     def to_json(self) -> bytes:

@@ -1,7 +1,7 @@
-"""The catalog: what is true of a whole cluster, though each replica group stores its own copy.
+"""The catalog: cluster-wide metadata, of which each replica group stores its own copy.
 
-A catalog is a flat list of entries. An entry without a value records a deletion, and `combine` uses these to keep a
-replica group that missed a deletion from bringing the thing back.
+A catalog is a flat list of entries. An entry without a value is a tombstone. `combine` uses tombstones to stop a
+replica group that missed a deletion from resurrecting the entry.
 """
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list of its own)
@@ -33,7 +33,7 @@ __all__ = [
 ACCOUNT: Final = "account"
 """The value is an `AccountRecord`. A response has `{"digest": ...}` or `{"sealed": ...}` in its place."""
 CONSUMER_GROUP: Final = "consumer group"
-"""The value is a `SubscriptionGroupConfig`. A group that nobody has configured has no entry."""
+"""The value is a `SubscriptionGroupConfig`. A consumer group that was never configured has no entry."""
 SUBSCRIPTION: Final = "subscription"
 """The value is a `SubscriptionRecord`."""
 REQUEST_MODE: Final = "request mode"
@@ -45,13 +45,13 @@ TOPIC: Final = "topic"
 class CatalogEntry(Body, frozen=True, kw_only=True, omit_defaults=True):
     kind: str
     name: str
-    """Of a subscription or request mode: its consumer group."""
+    """For a subscription or request mode, the consumer group."""
     topic: str = ""
-    """Of a subscription or request mode."""
+    """Set only for a subscription or request mode."""
     timeMs: I64 = 0
-    """When it was last changed, or deleted; 0: unknown."""
+    """The time of the last change or of the deletion, or 0 if unknown."""
     value: dict[str, Any] | None = None
-    """None: it was deleted."""
+    """None for a tombstone."""
 
     @classmethod
     def of(cls, kind: str, name: str, value: object, time_ms: int = 0, topic: str = "") -> Self:
@@ -70,7 +70,7 @@ class CatalogPage(Body, frozen=True, kw_only=True):
 
     entries: list[CatalogEntry] = []
     next: str = ""
-    """The field `after` of the next request; empty on the last page."""
+    """The value of `after` for the next request. Empty on the last page."""
 
 
 class PolicyRecord(Body, frozen=True, kw_only=True):
@@ -83,14 +83,14 @@ class PolicyRecord(Body, frozen=True, kw_only=True):
 
 class AccountRecord(Body, frozen=True, kw_only=True):
     secrets: list[tuple[str, I64]]
-    """Each with the time at which it was set, the newest first."""
+    """Each secret with the time at which it was set, newest first."""
     admin: bool = False
     disabled: bool = False
     policies: list[PolicyRecord] = []
 
 
 def topic_kind(attributes: Mapping[str, str], *, logical: bool) -> str:
-    """What distinguishes a topic from one that a send would create, such as "compacted"; empty for a plain topic."""
+    """Return the traits that distinguish a topic from an auto-created one, such as "compacted", or an empty string."""
     traits = {
         "logical": logical,
         "compacted": attributes.get(CLEANUP_POLICY) == COMPACTION,
@@ -102,9 +102,9 @@ def topic_kind(attributes: Mapping[str, str], *, logical: bool) -> str:
 
 
 def combine(entries: Iterable[CatalogEntry]) -> list[CatalogEntry]:
-    """One entry per key out of several catalogs, sorted, without deletions and without what they have deleted.
+    """Merge several catalogs into one sorted entry per key, without tombstones and the entries that they delete.
 
-    The newest value wins. Of subscriptions the oldest does, since it is owed the most.
+    The newest value wins, except for subscriptions, where the oldest wins because it covers the most messages.
     """
     entries = list(entries)
     deleted: dict[tuple[str, str], int] = {}
@@ -119,7 +119,7 @@ def combine(entries: Iterable[CatalogEntry]) -> list[CatalogEntry]:
 
 
 def _owners(entry: CatalogEntry) -> list[tuple[str, str]]:
-    """The things whose deletion deletes this entry."""
+    """Return the (kind, name) of each object whose deletion also deletes this entry."""
     if entry.kind == SUBSCRIPTION:
         return [(CONSUMER_GROUP, entry.name), (TOPIC, entry.topic)]
     if entry.kind == REQUEST_MODE:

@@ -1,16 +1,16 @@
-"""A reader for the JSON that Java programs really write: fastjson 1.x leaves the standard in three places.
+"""A parser for the JSON that Java programs write. fastjson 1.x deviates from the standard in three ways:
 
-* Integer map keys stand without quotes: `{0:"10.0.0.1:10911"}`; names too, in programs that switched them off.
-* A map whose keys are objects has raw objects as keys: `{{"queueId":3,"topic":"T"}:{...}}`.
-* The second appearance of one object is a reference: `{"$ref":"$.brokerAddrTable.a"}`, also as a key.
+* Integer map keys are unquoted: `{0:"10.0.0.1:10911"}`. So are field names, in programs that disable quoting.
+* A map keyed by objects has raw objects as keys: `{{"queueId":3,"topic":"T"}:{...}}`.
+* The second occurrence of an object is a reference: `{"$ref":"$.brokerAddrTable.a"}`, even as a key.
 
-`parse` reads all of that, and plain JSON, into dicts with text keys: an integer key becomes its decimal text, an object
-key its compact JSON with sorted names. So does a key that was written as a string holding an object's JSON, the form
-that trimq writes; after parsing the two look alike. `decode_body` uses this reader only when the strict one fails, so
-it is not on the hot path.
+`parse` reads this dialect, and standard JSON, into dicts with string keys. An integer key becomes its decimal string,
+and an object key becomes its compact JSON with sorted names. A string key that contains an object's JSON, the form that
+trimq writes, is normalized the same way. `decode_body` uses this parser only if the strict one fails, so it is not on
+the hot path.
 
-Anybody may send such a body, so what it costs is bounded by its length: no key holds keys of the raw kind (each level
-would double the escapes of the one within), and what references repeat has a limit.
+The input is untrusted, so the cost is bounded by its length. Object keys cannot be nested, since each level would
+double the escapes, and the expansion of references is limited.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Value = dict[str, "Value"] | list["Value"] | str | int | float | bool | None
 _MAX_DEPTH: Final = 64
 _MAX_INT_DIGITS: Final = 19
 _MAX_REPEATED: Final = 200_000
-"""Values that the references of one body may repeat, all together."""
+"""The maximum total number of values that the references in one body may expand to."""
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 _NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?", re.ASCII)
 _STRING: Final = re.compile(r'"(?:[^"\\\x00-\x1f]|\\.)*"')
@@ -42,7 +42,7 @@ _WORDS: Final[dict[str, Value]] = {"true": True, "false": False, "null": None}
 
 
 def parse(data: bytes) -> Value:
-    """Read a body. Raises `ProtocolError` for anything that neither JSON nor fastjson would write."""
+    """Parse a body. Raises `ProtocolError` if it is neither standard JSON nor fastjson's dialect."""
     try:
         text = data.decode()
     except UnicodeDecodeError as error:
@@ -54,7 +54,7 @@ def parse(data: bytes) -> Value:
 
 
 def is_standard(data: bytes) -> bool:
-    """Whether this is plain JSON without references, for which `parse` is not needed. Builds no values."""
+    """Return whether this is standard JSON without references, which does not need `parse`. Builds no values."""
     try:
         msgspec.json.decode(data, type=msgspec.Raw)
     except DECODE_ERRORS:
@@ -63,9 +63,9 @@ def is_standard(data: bytes) -> bool:
 
 
 def bare_keys(body: bytes) -> bytes:
-    """Rewrite keys that are strings holding a queue's JSON as bare objects, the only form that fastjson2 reads.
+    """Rewrite string keys that contain a queue's JSON as bare objects, the only form that fastjson2 reads.
 
-    The result is not standard JSON. Everything else in the body stays as it is.
+    The result is not standard JSON. The rest of the body is unchanged.
     """
 
     def rewrite(token: re.Match[bytes]) -> bytes:
@@ -81,12 +81,12 @@ def bare_keys(body: bytes) -> bytes:
 
 
 def object_key(value: object) -> str:
-    """The text that stands for an object used as a key: compact JSON, names sorted."""
+    """Return the string form of an object key: compact JSON with sorted names."""
     return msgspec.json.encode(value, order="sorted").decode()
 
 
 class _Reader:
-    """Recursive descent over the text; `at` is where the next token begins."""
+    """A recursive descent parser. `at` is the position of the next token."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -98,7 +98,7 @@ class _Reader:
         return ProtocolError(f"JSON body: {what} at character {self.at}: {self.text[self.at : self.at + 20]!r}")
 
     def skip(self) -> str:
-        """Step over white space; the character found, or "" at the end."""
+        """Skip whitespace and return the next character, or "" at the end."""
         match = _SPACE.match(self.text, self.at)
         assert match is not None
         self.at = match.end()
@@ -110,12 +110,12 @@ class _Reader:
 
     def expect(self, wanted: str) -> None:
         if self.skip() != wanted:
-            raise self.fail(f"{wanted!r} wanted")
+            raise self.fail(f"expected {wanted!r}")
         self.at += 1
 
     def value(self, depth: int) -> Value:
         if depth > _MAX_DEPTH:
-            raise self.fail(f"more than {_MAX_DEPTH} levels")
+            raise self.fail(f"more than {_MAX_DEPTH} levels of nesting")
         first = self.skip()
         if first == "{":
             return self.object(depth)
@@ -132,25 +132,25 @@ class _Reader:
     def string(self) -> str:
         match = _STRING.match(self.text, self.at)
         if match is None:
-            raise self.fail("a string that does not end")
+            raise self.fail("unterminated string")
         try:
             value = msgspec.json.decode(match.group().encode(), type=str)
         except DECODE_ERRORS:
-            raise self.fail("a bad string") from None
+            raise self.fail("invalid string") from None
         self.at = match.end()
         return value
 
     def number(self) -> int | float:
         match = _NUMBER.match(self.text, self.at)
         if match is None:
-            raise self.fail("a value wanted")
+            raise self.fail("expected a value")
         self.at = match.end()
         digits = match.group()
         if match.group(1) is None and match.group(2) is None and len(digits.lstrip("-")) <= _MAX_INT_DIGITS:
             return int(digits)
         number = float(digits)
         if number in (float("inf"), float("-inf")):
-            raise self.fail("a number out of range")
+            raise self.fail("number out of range")
         return number
 
     def array(self, depth: int) -> Value:
@@ -191,7 +191,7 @@ class _Reader:
             return _canonical(self.string())
         if first == "{":
             if self.within_key:
-                raise self.fail("an object as a key within a key")
+                raise self.fail("nested object key")
             self.within_key = True
             key = object_key(self.value(depth + 1))
             self.within_key = False
@@ -202,12 +202,12 @@ class _Reader:
             return name.group()
         number = self.number()
         if isinstance(number, float):
-            raise self.fail("a fraction as a key")
+            raise self.fail("non-integer number as a key")
         return str(number)
 
 
 def _canonical(key: str) -> str:
-    """A string key that holds an object's JSON, in the same form as a raw object key."""
+    """Normalize a string key that contains an object's JSON to the same form as a raw object key."""
     if not key.startswith("{"):
         return key
     try:
@@ -218,7 +218,7 @@ def _canonical(key: str) -> str:
 
 
 class _References:
-    """Puts in what references point to. A reference that leads nowhere, or to another one, is left as it is."""
+    """Resolves references. A reference that is dangling, or whose target contains another, is left unchanged."""
 
     def __init__(self, root: Value) -> None:
         self._root = root
@@ -239,19 +239,19 @@ class _References:
         return {key: self.filled_in(item, depth + 1) for key, item in value.items()}
 
     def _target(self, path: str) -> Value:
-        """Nothing that contains further references is handed out: it could be a circle."""
+        """Return a reference's target, or None if it contains further references, which could form a cycle."""
         if path not in self._known:
             found = _follow(path, self._root)
             self._known[path] = found, _size(found)
         value, size = self._known[path]
         self._repeated += size
         if self._repeated > _MAX_REPEATED:
-            raise ProtocolError(f"JSON body: its references repeat more than {_MAX_REPEATED} values")
+            raise ProtocolError(f"JSON body: references expand to more than {_MAX_REPEATED} values")
         return value if size else None
 
 
 def _follow(path: str, root: Value) -> Value:
-    """What `$.a.b[0]` names, or None."""
+    """Return the value at a path such as `$.a.b[0]`, or None."""
     if not path.startswith("$"):
         return None
     at, value = 1, root
@@ -273,7 +273,7 @@ def _follow(path: str, root: Value) -> Value:
 
 
 def _size(value: Value) -> int:
-    """How many values there are in one; 0 when a reference is among them."""
+    """Return the number of values in a tree, or 0 if it contains a reference."""
     if not isinstance(value, dict | list):
         return 1
     if isinstance(value, dict) and "$ref" in value:

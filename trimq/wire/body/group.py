@@ -1,4 +1,4 @@
-"""Bodies of trimq extensions: what both sides can do (HELLO, 9000), a replica group's status (GROUP_STATUS, 9001)."""
+"""Bodies of two trimq extensions: feature negotiation (HELLO, 9000) and replica group status (GROUP_STATUS, 9001)."""
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list or dict of its own)
 from __future__ import annotations
@@ -22,95 +22,98 @@ FEATURES: Final = (
     "level-5",
     "level-6",
 )
-"""What this release can do: read CBOR headers; number sends (`pid pe ps pf`) and read codes from 9100; follow
-`leaderAddr`; as a broker, know accounts in its log."""
+"""The features of this release.
+
+The first four are CBOR headers; numbered sends (`pid pe ps pf`) and response codes from 9100; following `leaderAddr`;
+and, for a broker, accounts in its log.
+"""
 
 
 class Hello(Body, frozen=True, kw_only=True):
-    """Request and answer of 9000. A side that never says hello gets nothing that Apache's would not send."""
+    """The request and response of 9000. A peer that never sends it receives only what Apache RocketMQ would send."""
 
     clientId: str = ""
     clusterName: str = ""
     features: list[str] = []
     group: str = ""
-    """Replica group (brokerName) of a broker."""
+    """A broker's replica group (brokerName)."""
     nodeId: str = ""
     product: str = "trimq"
     protocol: I32 = 1
-    """Grows when a peer must know more than `features` can say."""
+    """Incremented for changes that `features` cannot express."""
 
     @classmethod
     def of_trimq(cls, client_id: str = "", *, cluster: str = "", group: str = "", node_id: str = "") -> Self:
-        """What this release says of itself, as a client or as a broker."""
+        """Return the hello of this release, for a client or a broker."""
         return cls(clientId=client_id, clusterName=cluster, features=list(FEATURES), group=group, nodeId=node_id)
 
 
 class RoleChangeRow(Body, frozen=True, kw_only=True):
-    """One of a replica's last role events."""
+    """A recent role change of a replica."""
 
     ago: I64 = 0
-    """Milliseconds since then: no clocks need to agree."""
+    """The age of the event in milliseconds, which avoids comparing clocks."""
     leader: str = ""
-    """Node id of who leads, as it knew then."""
+    """The node id of the leader known at that time."""
     ready: bool = False
     role: str = ""
     silent: I64 = 0
-    """Milliseconds for which the last leader had been silent then; 0 when it ended in order, or its process did."""
+    """The milliseconds for which the previous leader had been silent. 0 if it stepped down, or its process exited."""
     term: I64 = 0
 
 
 class ReplicaStatus(Body, frozen=True, kw_only=True):
     addr: str = ""
-    """`ip:port` for clients."""
+    """The `ip:port` for clients."""
     commit: I64 = 0
-    """Log index; likewise `last` (written) and `dispatched`."""
+    """A log index, as are `last` (written) and `dispatched`."""
     detail: str = ""
-    """What is wrong with it, and what to do; it alone knows."""
+    """The replica's problem, if any, and the remedy. Reported only by the replica itself."""
     dispatched: I64 = 0
     durable: I64 = 0
-    """Log index that is synced; `first` is the oldest that it keeps. It alone knows, likewise `inSync`, `visible`."""
+    """The last synced log index; `first` is the oldest retained. Self-reported only, like `inSync` and `visible`."""
     first: I64 = 0
     gave: I64 = 0
-    """Messages that consumers got from it, and that it `took`, since it started; it alone knows."""
+    """Messages delivered to consumers since the replica started; `took` counts those received. Self-reported only."""
     inSync: list[str] = []
-    """Master-slave: the replicas that the master counts."""
+    """In a master-slave group, the replicas that the master considers in sync."""
     last: I64 = 0
     lastPosition: I64 = 0
-    """Where the log ends, in bytes: what a lag is measured in."""
+    """The end of the log in bytes, the unit of replication lag."""
     learner: bool = False
-    """Replicated to, never counted."""
+    """Whether the replica receives the log but does not count towards a quorum."""
     peer: str = ""
-    """`host:port` where it listens for its peers; it alone knows, likewise `uuid`."""
+    """The `host:port` of the peer listener. Self-reported only, like `uuid`."""
     pid: I64 = 0
-    """Process id; 0 when it is not known."""
+    """The process id, or 0 if unknown."""
     rank: I32 = -1
-    """Its place among the preferred leaders by its own configuration, 0 first."""
+    """The replica's rank among the preferred leaders in its own configuration, starting at 0."""
     ready: bool = False
     roles: list[RoleChangeRow] = []
-    """Its last role events, oldest first; it alone knows."""
+    """The recent role changes, oldest first. Self-reported only."""
     role: str = "unknown"
-    """`leader`, `follower`, `candidate`, `learner`, `unformed`, `impaired`, ... or `unknown` for one that is silent."""
+    """`leader`, `follower`, `candidate`, `learner`, `unformed`, `impaired`, ..., or `unknown` if it is silent."""
     suspect: bool = False
-    """Its log may lack what it had acknowledged: it grants no vote until a leader has made it good."""
+    """Whether its log may lack entries that it acknowledged. It does not vote until a leader has repaired the log."""
     term: I64 = 0
     took: I64 = 0
     uuid: str = ""
-    """Which store it is: drawn when the store was empty."""
+    """The identity of the store, generated at random when it was created."""
     version: str = ""
-    """Its release and commit; empty before 0.3, and in another replica's response."""
+    """The release and commit. Empty before 0.3, and in another replica's response."""
     visible: I64 = 0
-    """Log position up to which consumers can read."""
+    """The log position up to which consumers can read."""
 
 
 class GroupStatus(Body, frozen=True, kw_only=True):
-    """The answer to 9001: the group as the asked replica sees it."""
+    """The response to 9001: the state of a replica group, as seen by the responding replica."""
 
     answeredBy: str = ""
-    """Node id of that replica."""
+    """The node id of the responding replica."""
     cluster: str = ""
     group: str
     leader: str | None = None
-    """Node id of the leader, None while nobody is known to lead."""
+    """The node id of the leader, or None if no leader is known."""
     replicas: dict[str, ReplicaStatus] = {}
     strategy: str = "raft"
     term: I64 = 0

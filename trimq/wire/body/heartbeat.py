@@ -1,9 +1,9 @@
-"""Bodies of clients and consumer groups: heartbeat (34), members (38), queue locks (41, 42), subscription check (46).
+"""Bodies for clients and consumer groups: heartbeat (34), members (38), queue locks (41, 42), subscription check (46).
 
-A heartbeat says which groups a client belongs to and what it subscribes to. Heartbeats of foreign clients are read with
-distrust. C++ writes enums as numbers, versions as text, leaves out empty sets and fills `codeSet` with zeros; Go writes
-codes as text and hashes UTF-8. So enums are turned into names, and tags and codes are computed from the expression,
-whatever the sets say.
+A heartbeat lists a client's groups and subscriptions. RocketMQ's clients encode it inconsistently. C++ writes enums as
+numbers and versions as strings, omits empty sets, and fills `codeSet` with zeros. Go writes hashes as strings and
+computes them over UTF-8. Enums are therefore normalized to names, and tags and hashes are recomputed from the
+expression, ignoring the sets.
 """
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list or dict of its own)
@@ -33,26 +33,26 @@ __all__ = [
 ]
 
 GROUPS_MAX: Final = 1_000
-"""Consumer and producer groups of one client."""
+"""The maximum number of consumer and producer groups of one client."""
 ALL_SUBSCRIPTIONS_MAX: Final = 16_384
-"""Of one client, in all its groups."""
+"""The maximum number of subscriptions of one client, across all its groups."""
 TAG_TEXT_MAX: Final = 256 << 10
-"""Characters of all tag expressions in one heartbeat: each tag is hashed."""
+"""The maximum total length of the tag expressions in one heartbeat, since each tag is hashed."""
 FILTER_TEXT_MAX: Final = 2 << 20
-"""Characters of all filters of one client, SQL included."""
+"""The maximum total length of one client's filters, including SQL92."""
 NAME_MAX: Final = 255
-"""Characters of a group's or topic's name."""
+"""The maximum length of a group or topic name."""
 CLIENT_ID_MAX: Final = 1_024
 
 
 class ConsumerIdList(Body, frozen=True, kw_only=True):
-    """The answer to 38. Clients sort it themselves; ours is sorted already."""
+    """The response to 38. trimq sends the list sorted, although clients sort it again."""
 
     consumerIdList: list[str] = []
 
 
 class CheckClientRequest(Body, frozen=True, kw_only=True):
-    """Code 46: may this client subscribe so?"""
+    """The request of 46, which validates a client's subscription."""
 
     clientId: str = ""
     group: str = ""
@@ -65,7 +65,7 @@ class CheckClientRequest(Body, frozen=True, kw_only=True):
 
 
 class MQ(Body, frozen=True, kw_only=True, order=True):
-    """A queue as bodies name it."""
+    """A queue, as represented in bodies."""
 
     brokerName: str = ""
     queueId: I32
@@ -73,7 +73,7 @@ class MQ(Body, frozen=True, kw_only=True, order=True):
 
 
 class LockRequest(Body, frozen=True, kw_only=True):
-    """Also the body of an unlock."""
+    """The body of a lock or unlock request."""
 
     clientId: str
     consumerGroup: str
@@ -83,7 +83,7 @@ class LockRequest(Body, frozen=True, kw_only=True):
 
 class LockResponse(Body, frozen=True, kw_only=True):
     lockOKMQSet: list[MQ] = []
-    """Those of the request that the client owns now."""
+    """The requested queues that the client now holds."""
 
 
 CONSUME_TYPES: Final = ("CONSUME_ACTIVELY", "CONSUME_PASSIVELY", "CONSUME_POP")
@@ -103,14 +103,14 @@ class ProducerData(Body, frozen=True, kw_only=True):
 
 
 class SubscriptionData(Body, frozen=True, kw_only=True):
-    """One topic that a consumer wants. Build it with `of`, which fills the sets."""
+    """A consumer's subscription to one topic. Create it with `of`, which fills in the sets."""
 
     classFilterMode: bool = False
     codeSet: list[int] = []
     expressionType: str = "TAG"
     subString: str = "*"
     subVersion: I64 = 0
-    """Grows whenever the subscription or the set of queues changes."""
+    """Increases whenever the subscription or the set of queues changes."""
     tagsSet: list[str] = []
     topic: str
 
@@ -128,7 +128,7 @@ class SubscriptionData(Body, frozen=True, kw_only=True):
 
 
 class ConsumerData(Body, frozen=True, kw_only=True):
-    """One consumer group of a client; the enums by name."""
+    """One consumer group of a client, with enums as names."""
 
     consumeFromWhere: str = "CONSUME_FROM_LAST_OFFSET"
     consumeType: str = "CONSUME_PASSIVELY"
@@ -144,11 +144,11 @@ class HeartbeatData(Body, frozen=True, kw_only=True):
     heartbeatFingerprint: I32 = 0
     producerDataSet: list[ProducerData] = []
     withoutSub: bool = False
-    """The client left its subscriptions out: keep those it had."""
+    """Whether the client omitted its subscriptions, so that its previous ones stay in effect."""
 
     @classmethod
     def from_json(cls, data: bytes | memoryview) -> Self:
-        """Read any client's heartbeat. Raises `ProtocolError`."""
+        """Decode and normalize the heartbeat of any client. Raises `ProtocolError`."""
         raw = decode_body(data, _RawHeartbeat)
         raw.check_limits()
         return cls(
@@ -161,7 +161,7 @@ class HeartbeatData(Body, frozen=True, kw_only=True):
 
 
 class RawSubscription(Body, frozen=True, kw_only=True):
-    """A subscription as it came, sets unread."""
+    """A subscription as received, with its sets unparsed."""
 
     topic: str
     classFilterMode: bool | None = None
@@ -172,7 +172,7 @@ class RawSubscription(Body, frozen=True, kw_only=True):
     subVersion: I64 | None = None
 
     def clean(self) -> SubscriptionData:
-        """The same with its sets computed from the expression; nothing said means all tags."""
+        """Return the subscription with its sets computed from the expression. No expression means all tags."""
         kind = self.expressionType or "TAG"
         return SubscriptionData.of(self.topic, self.subString or "*", self.subVersion or 0, kind)
 
@@ -208,7 +208,7 @@ class _RawHeartbeat(Body, frozen=True, kw_only=True):
     withoutSub: bool | None = None
 
     def check_limits(self) -> None:
-        """Raises `ProtocolError`. Runs before any expression is parsed."""
+        """Raise `ProtocolError` if the heartbeat exceeds a limit. Runs before any expression is parsed."""
         consumers, producers = self.consumerDataSet or [], self.producerDataSet or []
         if len(consumers) + len(producers) > GROUPS_MAX:
             raise ProtocolError(f"a client may belong to at most {GROUPS_MAX} groups")
@@ -224,12 +224,13 @@ class _RawHeartbeat(Body, frozen=True, kw_only=True):
         tags = [len(each.subString or "") for each in subscriptions if each.expressionType != "SQL92"]
         if max(tags, default=0) > EXPRESSION_MAX or sum(tags) > TAG_TEXT_MAX:
             raise ProtocolError(
-                f"a tag expression may have at most {EXPRESSION_MAX} characters, and all together {TAG_TEXT_MAX}"
+                f"a tag expression may have at most {EXPRESSION_MAX} characters, and all of them together "
+                f"{TAG_TEXT_MAX}"
             )
 
 
 def _enum(value: str | int | None, names: tuple[str, ...], default: str) -> str:
-    """An enum given by name, by ordinal or by an ordinal as text."""
+    """Return the name of an enum value that is given as a name, an ordinal, or an ordinal in a string."""
     if value is None or value == "":
         return default
     if isinstance(value, str):
@@ -238,4 +239,4 @@ def _enum(value: str | int | None, names: tuple[str, ...], default: str) -> str:
         value = int(value) if value.isascii() and value.isdigit() and len(value) < 4 else -1
     if 0 <= value < len(names):
         return names[value]
-    raise ProtocolError(f"heartbeat: {value!r} is none of {', '.join(names)}")
+    raise ProtocolError(f"heartbeat: {value!r} is not one of {', '.join(names)}")

@@ -1,4 +1,4 @@
-"""Bodies that describe savepoints (cuts) and past offsets (9056 to 9058)."""
+"""Bodies that describe savepoints and past offsets (9056 to 9058)."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ __all__ = ["CutRow", "Places", "RestoredCut"]
 
 
 class CutRow(Body, frozen=True, kw_only=True):
-    """The answer to 9056 is a list of these. The log has them in the same form."""
+    """A savepoint, as listed in the response to 9056 and as stored in the log."""
 
     name: str
     token: I64
-    """The same in all replica groups that made this cut at one request."""
+    """Identifies the request that created the savepoint. It is the same in all replica groups."""
     atMs: I64
     groups: list[str]
-    """Those that were asked to."""
+    """The replica groups that were requested to create the savepoint."""
 
 
 class RestoredCut(Body, frozen=True, kw_only=True):
@@ -26,13 +26,13 @@ class RestoredCut(Body, frozen=True, kw_only=True):
     cut: CutRow
     topics: list[str]
     ends: list[tuple[str, int, I64]]
-    """Topic, queue, offset. Other queues of `topics` were empty."""
+    """(topic, queue, offset) rows. The other queues of `topics` were empty."""
 
 
 class Places(Body, frozen=True, kw_only=True):
-    """The answer to 9057 and 9058."""
+    """The response to 9057 and 9058."""
 
     topics: list[str] = []
     offsets: list[tuple[str, str, int, int]] = []
-    """Topic, replica group, queue, offset. Other queues of the topics had not begun."""
+    """(topic, replica group, queue, offset) rows. The topics' other queues had no messages yet."""
     more: bool = False

@@ -1,4 +1,4 @@
-"""Bodies of the requests for lite topics: subscriptions (200071) and the operators' queries (200074 to 200078)."""
+"""Bodies of the requests for lite topics: subscriptions (200071) and admin queries (200074 to 200078)."""
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list of its own)
 
@@ -29,7 +29,7 @@ LiteAction: TypeAlias = Literal["PARTIAL_ADD", "PARTIAL_REMOVE", "COMPLETE_ADD",
 
 
 class OffsetOption(Body, frozen=True, kw_only=True):
-    """Where a consumer group continues in a lite topic. The policies are 0: where it is, 1: earliest, 2: latest."""
+    """A consumer group's start position in a lite topic. The policies are 0 (current), 1 (earliest) and 2 (latest)."""
 
     type: Literal["POLICY", "OFFSET", "TAIL_N", "TIMESTAMP"]
     value: I64 = 0
@@ -40,7 +40,7 @@ LATEST: Final = OffsetOption(type="POLICY", value=2)
 
 
 class LiteSubscription(Body, frozen=True, kw_only=True):
-    """One change of one client's lite topics."""
+    """One change to a client's lite topic subscriptions."""
 
     action: LiteAction
     clientId: str
@@ -57,17 +57,17 @@ class LiteSubscriptionRequest(Body, frozen=True, kw_only=True):
 class BrokerLiteInfo(Body, frozen=True, kw_only=True):
     storeType: str = "trimq"
     maxLmqNum: int = -1
-    """There is no limit."""
+    """Always -1, because there is no limit."""
     currentLmqNum: int = 0
     liteSubscriptionCount: int = 0
     orderInfoCount: int = 0
-    """Messages in flight."""
+    """The number of messages in flight."""
     cqTableSize: int = 0
-    """The queues of the parent topics."""
+    """The number of queues of the parent topics."""
     offsetTableSize: int = 0
     """Lite topics with unacknowledged messages, summed over the consumer groups."""
     eventMapSize: int = 0
-    """Those of them whose next message can be delivered."""
+    """The number of those lite topics whose next message can be delivered."""
     topicMeta: dict[str, int] = {}
     """Parent topic → expiration in minutes."""
     groupMeta: dict[str, list[str]] = {}
@@ -93,9 +93,9 @@ class LiteTopicInfo(Body, frozen=True, kw_only=True):
     subscriber: list[LiteSubscriber] = []
     topicOffset: TopicOffset
     shardingToBroker: bool = False
-    """This replica group has messages of it."""
+    """Whether this replica group has messages of the lite topic."""
     messageCount: int = 0
-    """trimq extension: offsets are those of the parent's queue, so their difference is no count."""
+    """A trimq extension. The offsets are those of the parent's queue, so their difference is not a count."""
 
 
 class LiteClientInfo(Body, frozen=True, kw_only=True):
@@ -105,7 +105,7 @@ class LiteClientInfo(Body, frozen=True, kw_only=True):
     lastAccessTime: int = 0
     lastConsumeTime: int = 0
     liteTopicCount: int = -1
-    """-1: the client is unknown."""
+    """-1 if the client is unknown."""
     liteTopicSet: list[str] = []
 
 

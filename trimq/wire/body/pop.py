@@ -29,15 +29,15 @@ __all__ = [
 PULL = "PULL"
 POP = "POP"
 BITS_MAX = 65_536
-"""Messages that one batch acknowledgement may span."""
+"""The maximum range of offsets in one batch acknowledgement."""
 
 
 class BatchAck(Body, frozen=True, kw_only=True):
-    """Messages of one queue that came with one answer."""
+    """An acknowledgement of messages from one queue and one pop response."""
 
     group: str = msgspec.field(name="c")
     topic: str = msgspec.field(name="t")
-    """The original topic; with `retry` it says where the messages lie."""
+    """The original topic. Together with `retry`, it identifies the topic that stores the messages."""
     retry: str = msgspec.field(name="r", default="0")
     start: I64 = msgspec.field(name="so")
     queue: I32 = msgspec.field(name="q")
@@ -48,18 +48,18 @@ class BatchAck(Body, frozen=True, kw_only=True):
     """Base64 of a little-endian bit set: bit i is offset `start + i`."""
 
     def offsets(self) -> list[int]:
-        """Raises `ProtocolError`."""
+        """Return the acknowledged offsets. Raises `ProtocolError`."""
         try:
             raw = base64.b64decode(self.bits, validate=True)
         except (binascii.Error, ValueError):
-            raise ProtocolError("batch acknowledgement: b is no base64") from None
+            raise ProtocolError("batch acknowledgement: field b is not valid base64") from None
         if len(raw) * 8 > BITS_MAX:
             raise ProtocolError(f"batch acknowledgement: more than {BITS_MAX} offsets")
         return [self.start + 8 * at + bit for at, byte in enumerate(raw) if byte for bit in range(8) if byte >> bit & 1]
 
     @staticmethod
     def pack(start: int, offsets: Iterable[int]) -> str:
-        """The `b` of these offsets."""
+        """Encode offsets as the bit set field `b`."""
         word = 0
         for offset in offsets:
             word |= 1 << (offset - start)
@@ -87,7 +87,7 @@ class QueueAssignment(Body, frozen=True, kw_only=True):
 
 class QueryAssignmentResponse(Body, frozen=True, kw_only=True):
     messageQueueAssignments: list[QueueAssignment] | None = None
-    """None: nothing can be said now, the client keeps what it has."""
+    """None if no assignment is available now. The client then keeps its current one."""
 
 
 class SetRequestModeRequest(Body, frozen=True, kw_only=True):

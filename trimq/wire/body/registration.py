@@ -27,10 +27,10 @@ __all__ = ["MAX_EXPANDED_BYTES", "RegisterBrokerBody", "body_crc32"]
 
 
 MAX_EXPANDED_BYTES: Final = 64 * 1024 * 1024
-"""More than half a million topics."""
+"""Enough for more than half a million topics."""
 
 CHUNK_MAX_BYTES: Final = 32 << 10
-"""Of one topic with its attributes, or of another piece of a compressed registration."""
+"""The maximum size of one field of a compressed registration, such as a topic with its attributes."""
 
 _INFLATE_STEP: Final = 1024
 _V5: Final = 413
@@ -49,7 +49,7 @@ class RegisterBrokerBody(Body, frozen=True, kw_only=True):
 
     @classmethod
     def read(cls, data: bytes, *, compressed: bool, crc32: int = 0) -> Self:
-        """Read either form. Raises `ProtocolError` when the checksum (unless 0) or anything inside does not fit."""
+        """Decode either form. Raises `ProtocolError` for a malformed body, or a checksum mismatch unless `crc32` is 0."""
         if crc32 and body_crc32(data) != crc32:
             raise ProtocolError("crc32 not match")
         if not compressed:
@@ -67,7 +67,7 @@ class RegisterBrokerBody(Body, frozen=True, kw_only=True):
         )
 
     def compress(self, version: int) -> bytes:
-        """The compressed form, for a receiver that takes `version` as ours."""
+        """Return the compressed form, in the layout that a receiver expects from a sender of `version`."""
         table = self.topicConfigSerializeWrapper
         parts = [_piece(table.dataVersion.to_json()), _WORD.pack(len(table.topicConfigTable))]
         for topic in table.topicConfigTable.values():
@@ -79,7 +79,7 @@ class RegisterBrokerBody(Body, frozen=True, kw_only=True):
 
 
 class _Chunks:
-    """Takes length-prefixed pieces off a buffer."""
+    """Reads length-prefixed fields from a buffer."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -87,25 +87,25 @@ class _Chunks:
 
     def number(self) -> int:
         if len(self._data) - self._at < 4:
-            raise ProtocolError(f"registration: cut short at byte {self._at}")
+            raise ProtocolError(f"registration: truncated at byte {self._at}")
         value: int = _WORD.unpack_from(self._data, self._at)[0]
         if value < 0:
-            raise ProtocolError(f"registration: length {value} at byte {self._at}")
+            raise ProtocolError(f"registration: invalid length {value} at byte {self._at}")
         self._at += 4
         return value
 
     def take(self) -> bytes:
         size = self.number()
         if CHUNK_MAX_BYTES < size <= len(self._data) - self._at:
-            raise ProtocolError(f"registration: a piece of {size} bytes is over the limit of {CHUNK_MAX_BYTES}")
+            raise ProtocolError(f"registration: a field of {size} bytes is over the limit of {CHUNK_MAX_BYTES}")
         if size > len(self._data) - self._at:
-            raise ProtocolError(f"registration: a piece of {size} bytes at {self._at} runs over the end")
+            raise ProtocolError(f"registration: the field of {size} bytes at {self._at} is truncated")
         self._at += size
         return self._data[self._at - size : self._at]
 
 
 def _expand(data: bytes) -> bytes:
-    """Measures first, in small steps that are thrown away: a body over the limit takes no memory."""
+    """Decompress a body. It is measured first, in small discarded steps, so an oversized one uses little memory."""
     inflater, size = zlib_ng.decompressobj(), 0
     try:
         for at in range(0, len(data), _INFLATE_STEP):
@@ -113,7 +113,7 @@ def _expand(data: bytes) -> bytes:
             if inflater.eof or size > MAX_EXPANDED_BYTES:
                 break
         if not inflater.eof or size > MAX_EXPANDED_BYTES:
-            raise ProtocolError(f"registration: cut short, or more than {MAX_EXPANDED_BYTES} bytes")
+            raise ProtocolError(f"registration: truncated, or expands to more than {MAX_EXPANDED_BYTES} bytes")
         return zlib_ng.decompress(data, bufsize=size)
     except zlib_ng.error as error:  # type: ignore[misc]  # its stubs declare an instance
         raise ProtocolError(f"registration: {error}") from None

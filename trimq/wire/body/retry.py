@@ -20,7 +20,7 @@ class CustomizedRetryPolicy(Body, frozen=True, kw_only=True):
 
 
 class GroupRetryPolicy(Body, frozen=True, kw_only=True):
-    """The default value, which RocketMQ's tools send unless told otherwise, means that the group has no delays."""
+    """A retry policy on the wire. The default value, which RocketMQ's tools send by default, means no delays are set."""
 
     customizedRetryPolicy: Optional[CustomizedRetryPolicy] = UNSET
     exponentialRetryPolicy: Optional[ExponentialRetryPolicy] = UNSET
@@ -40,7 +40,7 @@ class GroupRetryPolicy(Body, frozen=True, kw_only=True):
 
 
 def read_policy(retries: int, wire: Optional[GroupRetryPolicy]) -> RetryPolicy:
-    """The policy that `retryMaxTimes` and `groupRetryPolicy` describe. Raises `BadRequest`."""
+    """Return the policy that `retryMaxTimes` and `groupRetryPolicy` describe. Raises `BadRequest`."""
     limit = None if retries < 0 else min(retries + 1, ATTEMPTS_MAX)
     wire = wire or GroupRetryPolicy()
     if wire.type == "EXPONENTIAL":
@@ -48,13 +48,13 @@ def read_policy(retries: int, wire: Optional[GroupRetryPolicy]) -> RetryPolicy:
         delays = Exponential(given.initial / 1000, given.max / 1000, given.multiplier)
         return RetryPolicy(max_attempts=limit, delays=delays)
     if wire.type != "CUSTOMIZED":
-        raise BadRequest(f"retry policy: type is {wire.type[:40]!r}; allowed are CUSTOMIZED and EXPONENTIAL")
+        raise BadRequest(f"retry policy: type must be CUSTOMIZED or EXPONENTIAL, got {wire.type[:40]!r}")
     steps = wire.customizedRetryPolicy.next if wire.customizedRetryPolicy else None
     if steps is None and wire.exponentialRetryPolicy:
-        raise BadRequest("retry policy: exponentialRetryPolicy needs the type EXPONENTIAL")
+        raise BadRequest("retry policy: exponentialRetryPolicy requires the type EXPONENTIAL")
     return RetryPolicy(max_attempts=limit, delays=None if steps is None else [each / 1000 for each in steps])
 
 
 def retry_max_times(policy: RetryPolicy) -> int:
-    """RocketMQ counts retries, not attempts; -1 is no limit."""
+    """Return the policy's `retryMaxTimes`, which counts retries rather than attempts. -1 means no limit."""
     return -1 if policy.max_attempts is None else policy.max_attempts - 1

@@ -26,16 +26,16 @@ GLOBAL_SCOPE = "__global__"
 
 
 class DataVersion(Body, frozen=True, kw_only=True):
-    """How new a broker's tables are; equal only when all three are. 4.9 knows no `stateVersion`."""
+    """The version of a broker's tables. Versions are equal only if all three fields are. 4.9 has no `stateVersion`."""
 
     counter: I64 = 0
     stateVersion: I64 = 0
-    """trimq extension: the term (epoch) of the replica group."""
+    """A trimq extension: the term (epoch) of the replica group."""
     timestamp: I64 = 0
 
 
 class BrokerData(Body, frozen=True, kw_only=True):
-    """The addresses of one replica group: broker id to `ip:port`, id 0 leads."""
+    """The addresses of one replica group, as `ip:port` by broker id. Id 0 is the leader."""
 
     brokerAddrs: dict[int, str] = {}
     brokerName: str
@@ -55,11 +55,11 @@ class QueueData(Body, frozen=True, kw_only=True):
 
 
 class MappingInfo(Body, frozen=True, kw_only=True):
-    """Which logical queues of a topic are at home in one replica group (Java: TopicQueueMappingInfo)."""
+    """The logical queues of a topic that one replica group owns (Java: TopicQueueMappingInfo)."""
 
     bname: str
     currIdMap: dict[int, int] = {}
-    """Logical queue to the physical one that takes its messages."""
+    """Maps each logical queue to the physical queue that receives its new messages."""
     dirty: bool = False
     epoch: I64 = 0
     scope: str = GLOBAL_SCOPE
@@ -68,7 +68,7 @@ class MappingInfo(Body, frozen=True, kw_only=True):
 
 
 class MappingItem(Body, frozen=True, kw_only=True):
-    """One physical queue as a piece of a logical one (Java: LogicQueueMappingItem)."""
+    """One physical queue in the chain of a logical queue (Java: LogicQueueMappingItem)."""
 
     bname: str
     endOffset: I64 = -1
@@ -81,7 +81,7 @@ class MappingItem(Body, frozen=True, kw_only=True):
 
 
 class MappingDetail(MappingInfo, frozen=True, kw_only=True):
-    """The same with the pieces of each queue, oldest first: the request of 513."""
+    """The request of 513: `MappingInfo` plus the mapping items of each queue, oldest first."""
 
     hostedQueues: dict[int, list[MappingItem]] = {}
 
@@ -95,17 +95,17 @@ class TopicRouteData(Body, frozen=True, kw_only=True):
 
     @property
     def logical_queues(self) -> int:
-        """How many the topic has; 0 for a plain topic."""
+        """The number of logical queues, or 0 for a plain topic."""
         return max((info.totalQueues for info in (self.topicQueueMappingByBroker or {}).values()), default=0)
 
     def disguised_groups(self) -> list[str]:
-        """In a route that shows logical queues as plain ones: the replica groups that have the topic."""
+        """Return the replica groups that have the topic, if this route presents logical queues as plain ones."""
         disguised = any(each.brokerName == LOGICAL_GROUP for each in self.queueDatas)
         names = {each.brokerName for each in self.brokerDatas} - {each.brokerName for each in self.queueDatas}
         return sorted(names) if disguised else []
 
     def owners(self) -> dict[int, str]:
-        """Logical queue to its replica group. One that is just moving, or whose group is down, is missing."""
+        """Return the replica group of each logical queue. Queues that are moving, or whose group is down, are omitted."""
         infos = sorted((self.topicQueueMappingByBroker or {}).values(), key=lambda info: info.epoch)
         return {queue: info.bname for info in infos for queue in info.currIdMap}
 
@@ -113,9 +113,9 @@ class TopicRouteData(Body, frozen=True, kw_only=True):
 class ClusterInfo(Body, frozen=True, kw_only=True):
     brokerAddrTable: dict[str, BrokerData] = {}
     clusterAddrTable: dict[str, list[str]] = {}
-    """Cluster to broker names."""
+    """The broker names of each cluster."""
     missingGroups: Optional[list[BrokerData]] = UNSET
-    """trimq extension, sent on request: replica groups that were registered and have no replica left."""
+    """A trimq extension, sent on request: replica groups that were registered but have no live replica."""
 
     @property
     def missing(self) -> dict[str, BrokerData]:
