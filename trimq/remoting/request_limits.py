@@ -111,7 +111,7 @@ class RequestLimits:
         return [frame for frame in frames if not self.refuses(reply, frame, len(frame))]
 
     def refuses(self, reply: ReplyTo, frame: bytes, size: int) -> bool:
-        """Reject a frame of `size` bytes if it exceeds a limit, and return whether it did. Only the header is needed."""
+        """Reject a frame of `size` bytes that exceeds a limit, and return whether it did. The body may be partial."""
         reason = _violation(frame, size)
         if reason:
             self._complaints.warning("request rejected: over a size limit", reply.peer, reason=reason)

@@ -1,7 +1,7 @@
-"""A reader for CBOR from clients: the caller names the next type, and checks each count before it reads on.
+"""A reader for untrusted CBOR. The caller specifies each expected type, and checks each count before reading on.
 
-A general decoder builds whatever the bytes describe before anybody can object: millions of empty arrays, or the big
-numbers and regular expressions behind semantic tags.
+A general decoder builds whatever the input describes before the caller can validate it, such as millions of empty
+arrays, or the big numbers and regular expressions of semantic tags.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from trimq.errors import ProtocolError
 __all__ = ["CborReader"]
 
 _UNSIGNED, _NEGATIVE, _BYTES, _TEXT, _ARRAY, _MAP = range(6)
-_NAMES: Final = ("a number", "a number", "a byte string", "a text", "an array", "a map")
+_NAMES: Final = ("a number", "a number", "a byte string", "a text string", "an array", "a map")
 
 
 class CborReader:
@@ -40,11 +40,11 @@ class CborReader:
             raise ProtocolError(f"CBOR text is not UTF-8: {error}") from None
 
     def array(self) -> int:
-        """The number of items that follow."""
+        """Read an array header and return the number of items."""
         return self._head(_ARRAY)
 
     def map(self) -> int:
-        """The number of pairs that follow."""
+        """Read a map header and return the number of pairs."""
         return self._head(_MAP)
 
     def _head(self, major: int) -> int:
@@ -59,5 +59,5 @@ class CborReader:
         start = self._at
         self._at = end = start + size
         if end > len(self._data):
-            raise ProtocolError(f"{size} bytes at byte {start} run over the end")
+            raise ProtocolError(f"truncated input: expected {size} bytes at byte {start}")
         return self._data[start:end]

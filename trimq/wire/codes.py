@@ -1,8 +1,8 @@
-"""Numbers of the remoting protocol: request codes, response codes, languages, versions, serialize types.
+"""Constants of the remoting protocol: request codes, response codes, languages, versions and serialize types.
 
-The numbers up to 200151 are Apache RocketMQ's (its classes RequestCode and ResponseCode, releases 4.9 to 5.3). Those
-from 9000 are ours: foreign servers answer them with REQUEST_CODE_NOT_SUPPORTED, and a foreign client never gets one
-unless it introduced itself with HELLO. `docs/protocol.md` says what this project does with each.
+Codes from 9000 to 9999 are trimq extensions. The others are Apache RocketMQ's (its classes RequestCode and
+ResponseCode, releases 4.9 to 5.3). RocketMQ's servers respond to an extension with REQUEST_CODE_NOT_SUPPORTED, and a
+client never receives one unless it has sent HELLO. `docs/protocol.md` describes how trimq handles each code.
 """
 
 from __future__ import annotations
@@ -23,20 +23,23 @@ __all__ = [
 ]
 
 VERSION: Final = 479
-"""The version ordinal that our servers and clients report: RocketMQ 5.3.3. Java clients read the broker's from
-heartbeat answers and refuse SQL filters below 232; a name server prints standard JSON for requests from 401 on."""
+"""The version ordinal that trimq's servers and clients report: RocketMQ 5.3.3.
+
+Java clients read the broker's version from heartbeat responses, and reject SQL filters below 232. A name server returns
+standard JSON for requests from version 401 on.
+"""
 
 VERSION_5: Final = 413
-"""RocketMQ 5.0.0: the first that delivers at any time. An older broker ignores the properties that ask for it."""
+"""RocketMQ 5.0.0, the first version with timer messages. Older brokers ignore the timer properties."""
 
 
 class SerializeType(IntEnum):
-    """How a header is written; the high byte of the second word of a frame."""
+    """The encoding of a header, stored in the high byte of a frame's second word."""
 
     JSON = 0
     ROCKETMQ = 1
     CBOR = 2
-    """trimq extension; sent only to a peer that announced it in HELLO."""
+    """A trimq extension, sent only to a peer that announced it in HELLO."""
 
 
 class RequestCode(IntEnum):
@@ -155,68 +158,70 @@ class RequestCode(IntEnum):
     AUTH_GET_ACL = 3009
     AUTH_LIST_ACL = 3010
     HELLO = 9000
-    """trimq extension: capabilities both ways. Body `trimq.wire.body.group.Hello`."""
+    """trimq extension: exchange capabilities. Body: `trimq.wire.body.group.Hello`."""
     GROUP_STATUS = 9001
-    """trimq extension: roles and marks of one replica group. Body `trimq.wire.body.group.GroupStatus`."""
+    """trimq extension: get the roles and log positions of a replica group. Body: `trimq.wire.body.group.GroupStatus`.
+    """
     CHANGE_GROUP_MEMBERS = 9002
     TRANSFER_GROUP_LEADER = 9003
     CREATE_GROUP = 9004
     SET_GROUP_STRATEGY = 9005
     PROMOTE_MASTER = 9006
-    """trimq extension: running replica groups. Headers in `trimq.wire.headers.group`."""
+    """trimq extensions (9002 to 9006): manage replica groups. Headers: `trimq.wire.headers.group`."""
     JOIN_GROUP = 9007
-    """trimq extension: a slave asks the master of its group to let it follow."""
+    """trimq extension: a slave requests to join its master's replica group."""
     TRUST_LOG = 9008
-    """trimq extension: a suspect replica's log is taken as it is."""
+    """trimq extension: accept a suspect replica's log as it is."""
     LIST_AUDIT = 9009
-    """trimq extension: who changed what, and when. Body: a list of `trimq.wire.body.account.AuditLine`."""
+    """trimq extension: list the audit trail. Body: a list of `trimq.wire.body.account.AuditLine`."""
     LIST_TIMERS = 9020
-    """trimq extension: timed messages that wait. Body `trimq.wire.body.timers.TimerList`."""
+    """trimq extension: list pending timed messages. Body: `trimq.wire.body.timers.TimerList`."""
     SEND_ATOMIC = 9021
-    """trimq extension: messages of several topics as one entry. Body `trimq.wire.body.atomic`."""
+    """trimq extension: store messages of several topics as one entry. Body: `trimq.wire.body.atomic`."""
     LIST_TRANSACTIONS = 9022
-    """trimq extension: undecided transactions. Body `trimq.wire.body.transactions.TransactionList`."""
+    """trimq extension: list open transactions. Body: `trimq.wire.body.transactions.TransactionList`."""
     PURGE_TOPIC = 9023
     """Delete the messages of a topic."""
     MOVE_QUEUES = 9030
-    """trimq extension: logical queues go on in another group. Body `trimq.wire.body.topic_config.MoveQueues`."""
+    """trimq extension: move logical queues to another replica group. Body: `trimq.wire.body.topic_config.MoveQueues`.
+    """
     HAND_OVER_QUEUES = 9031
-    """trimq extension: from the old home of logical queues to the new one."""
+    """trimq extension: transfer logical queues from their old owner to the new one."""
     RELEASE_ITEMS = 9032
-    """trimq extension: logical queues let go of what a group holds of them, once it is read."""
+    """trimq extension: release the mapping items that a replica group holds, once they have been consumed."""
     LIST_LEFTOVERS = 9033
-    """trimq extension: what would be lost with a replica group."""
+    """trimq extension: list the data that removing a replica group would lose."""
     REMOVE_GROUP = 9034
-    """trimq extension: a process closes its replica of a drained group."""
+    """trimq extension: make a process close its replica of a drained replica group."""
     FORGET_GROUP = 9035
-    """To a name server: stop reporting a replica group as missing."""
+    """Make a name server stop reporting a replica group as missing."""
     PUT_SCHEDULE = 9050
-    """Have a message sent again and again."""
+    """Create or replace a cron schedule."""
     DELETE_SCHEDULE = 9051
     LIST_SCHEDULES = 9052
     MATCH_TOPICS = 9053
-    """The topics of a wildcard subscription."""
+    """List the topics that match a wildcard subscription."""
     CREATE_CUT = 9054
-    """Give the present ends of all queues a name."""
+    """Create a savepoint from the current end offsets of all queues."""
     DELETE_CUT = 9055
     LIST_CUTS = 9056
     READ_CUT = 9057
     QUERY_PAST_OFFSETS = 9058
-    """Where a consumer group stood at a time."""
+    """Get a consumer group's offsets at a past time."""
     GET_CATALOG = 9070
-    """trimq extension: accounts, consumer group settings, subscriptions. Body `trimq.wire.body.catalog.CatalogPage`."""
+    """trimq extension: read the catalog. Body: `trimq.wire.body.catalog.CatalogPage`."""
     MERGE_CATALOG = 9071
     POLL_TOPIC_KINDS = 9072
-    """To a name server: the topics of other replica groups that are not plain, once they have changed."""
+    """Poll a name server for changes to the non-plain topics of other replica groups."""
     GET_SCHEDULE = 9073
-    """One cron schedule with its message."""
+    """Get one cron schedule with its message."""
     RESTORE_CUT = 9074
-    """Create a cut with given ends."""
+    """Create a savepoint with given end offsets."""
     MARK_REDRIVEN = 9080
-    """The dead letters that were redriven one by one: add some, and list all."""
+    """Mark dead letters as individually redriven, and list all that are marked."""
     LIST_TOPIC_TOTALS = 9081
+    """Get the message counts of all topics. Body: `trimq.wire.body.stats.TopicTotals`."""
     RELAY_LITE_REQUEST = 9090
-    """The message counts of all topics. Body `trimq.wire.body.stats.TopicTotals`."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
@@ -280,13 +285,13 @@ class ResponseCode(IntEnum):
     ILLEGAL_OPERATION = 604
     GO_AWAY = 1500
     OUTCOME_UNKNOWN = 9101
-    """trimq extension: the write may or may not have been stored; with leader fields."""
+    """trimq extension: the write may or may not have been stored. Includes a leader hint."""
     NOT_STORED = 9102
-    """trimq extension: the write surely was not stored; with leader fields."""
+    """trimq extension: the write was definitely not stored. Includes a leader hint."""
     OUT_OF_SEQUENCE = 9103
-    """trimq extension: not stored, an earlier sequence of this producer is missing; ext `next`."""
+    """trimq extension: not stored, because an earlier sequence number of this producer is missing. Includes `next`."""
     STALE_SEQUENCE = 9104
-    """trimq extension: not stored now, the producer itself declared this sequence settled; ext `next`."""
+    """trimq extension: not stored, because the producer has declared this sequence number settled. Includes `next`."""
 
 
 class LanguageCode(IntEnum):
@@ -312,17 +317,17 @@ _REQUEST_NAMES: Final[dict[int, str]] = {int(code): code.name for code in Reques
 
 
 def language_name(code: int) -> str:
-    """The text form of a language ordinal; an unknown one is `OTHER`, which every reader accepts."""
+    """Return the name of a language ordinal. An unknown one is `OTHER`, which every client accepts."""
     return _LANGUAGE_NAMES.get(code, "OTHER")
 
 
 def language_of(value: str | int | None) -> int:
-    """The ordinal for a name or an ordinal as received; anything unknown is OTHER, as Java reads it without failing."""
+    """Return the ordinal for a received language name or ordinal. An unknown one is OTHER, which Java can read."""
     if isinstance(value, str):
         return _LANGUAGES.get(value, int(LanguageCode.OTHER))
     return value if value in _LANGUAGE_NAMES and value is not None else int(LanguageCode.OTHER)
 
 
 def code_name(code: int) -> str:
-    """A request code for logs: `SEND_MESSAGE_V2`, or the bare number when it is unknown."""
+    """Return the name of a request code for logs, such as `SEND_MESSAGE_V2`, or its number if it is unknown."""
     return _REQUEST_NAMES.get(code, str(code))

@@ -1,12 +1,11 @@
-"""One request or response (Java: RemotingCommand), and the way to and from a frame.
+"""A request or response (Java: RemotingCommand), and its conversion to and from a frame.
 
-`decode` and `encode` know the three header forms; nothing above them does. Every byte string either decodes or raises
-`ProtocolError`. Which form to answer in is decided per frame: the form of the request, since a JSON-only client must
-never see a binary header.
+`decode` and `encode` handle the three header formats, so higher layers need not. Any byte string either decodes or
+raises `ProtocolError`. A response always uses the format of its request, because a JSON-only client must never receive
+a binary header.
 
-Sends and pulls are the bulk of all frames and have a path of their own that skips the dictionary of ext fields:
-`trimq.wire.requests` and `trimq.wire.responses`. For everything else a `Command` is quick enough (about 2 µs either
-way).
+Sends and pulls make up most frames, and have a fast path that skips the dictionary of ext fields: `trimq.wire.requests`
+and `trimq.wire.responses`. For everything else, a `Command` is fast enough (about 2 µs to encode or decode).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ FLAG_ONEWAY: Final = 2
 MAX_HEADER_BYTES: Final = 64 * 1024
 """The largest header a server accepts."""
 MAX_RESPONSE_HEADER_BYTES: Final = 4 * 1024 * 1024
-"""The largest header a client accepts: Apache's brokers list one id per message of a batch in it."""
+"""The largest header a client accepts. RocketMQ's brokers list an id for each message of a batch in it."""
 
 _WORDS: Final = Layout(">II")
 _PYTHON: Final = int(LanguageCode.PYTHON)
@@ -52,12 +51,12 @@ _TYPES: Final = tuple(SerializeType)
 
 
 class Command(msgspec.Struct, gc=False, kw_only=True):
-    """A remoting command. As decoded, all ext values are text and the body is a copy of its own."""
+    """A remoting command. After decoding, all ext values are strings and the body is an independent copy."""
 
     code: int
-    """Request code, or response code when `is_response`."""
+    """The request code, or the response code if `is_response`."""
     opaque: int = 0
-    """Correlation id: a response repeats the request's. Each side of a connection counts for itself."""
+    """The correlation id, which a response echoes. Each side of a connection numbers its requests independently."""
     flag: int = 0
     remark: str = ""
     language: int = _PYTHON
@@ -72,30 +71,30 @@ class Command(msgspec.Struct, gc=False, kw_only=True):
 
     @property
     def is_of_java_5(self) -> bool:
-        """Of RocketMQ's clients and tools only these know logical queues."""
+        """Whether the sender is Java 5.x, the only RocketMQ client that supports logical queues."""
         return self.language == LanguageCode.JAVA and self.version >= VERSION_5
 
     @property
     def is_oneway(self) -> bool:
-        """The sender waits for nothing: never answer."""
+        """Whether the sender expects no response."""
         return self.flag & FLAG_ONEWAY != 0
 
 
 def split_frame(frame: bytes, max_header: int = MAX_HEADER_BYTES) -> tuple[int, int]:
-    """Serialize type and the offset at which the body begins (the header begins at 4), both checked."""
+    """Return the serialize type and the offset of the body, after checking the header length."""
     if len(frame) < 4:
-        raise ProtocolError(f"frame of {len(frame)} bytes has no header length")
+        raise ProtocolError(f"a frame of {len(frame)} bytes is too short to contain a header length")
     kind = frame[0]
     header_end = 4 + ((frame[1] << 16) | (frame[2] << 8) | frame[3])
     if header_end > len(frame):
-        raise ProtocolError(f"header of {header_end - 4} bytes in a frame of {len(frame)}")
+        raise ProtocolError(f"a header of {header_end - 4} bytes does not fit in a frame of {len(frame)} bytes")
     if header_end - 4 > max_header:
         raise ProtocolError(f"header of {header_end - 4} bytes is over the limit of {max_header}")
     return kind, header_end
 
 
 def decode(frame: bytes | memoryview, *, max_header: int = MAX_HEADER_BYTES) -> Command:
-    """Take a frame (without its length word) apart. Raises `ProtocolError`, and nothing else, for any bad bytes."""
+    """Decode a frame, given without its length prefix. Invalid input raises only `ProtocolError`."""
     data = frame if type(frame) is bytes else bytes(frame)
     kind, body_at = split_frame(data, max_header)
     header = data[4:body_at]
@@ -122,7 +121,7 @@ def decode(frame: bytes | memoryview, *, max_header: int = MAX_HEADER_BYTES) -> 
 
 
 def encode(cmd: Command) -> bytes:
-    """The whole frame, length word included. Raises `BadRequest` when it would be over 16 MiB."""
+    """Encode a complete frame, including its length prefix. Raises `BadRequest` if it would exceed 16 MiB."""
     header, kind = _header(
         cmd.serialize, cmd.code, cmd.opaque, cmd.flag, cmd.version, cmd.language, cmd.remark, cmd.ext
     )
@@ -150,7 +149,7 @@ def _words(kind: int, header_bytes: int, body_bytes: int) -> bytes:
 def response_to(
     req: Command, code: int, *, ext: Mapping[str, str] | None = None, remark: str = "", body: bytes = b""
 ) -> bytes:
-    """The frame that answers a request: same opaque, same header form."""
+    """Encode the response to a request, with the same opaque and header format."""
     return encode_response(req.opaque, req.serialize, code, ext or {}, remark, body)
 
 
@@ -162,12 +161,12 @@ def encode_response(
     remark: str = "",
     body: bytes = b"",
 ) -> bytes:
-    """A response frame of ours, length word included."""
+    """Encode a response frame, including its length prefix."""
     head = encode_response_head(opaque, serialize, code, ext, remark, len(body))
     return head + body if body else head
 
 
-# What stands around the varying fields of a response in JSON form; flag 1 = response.
+# The template of a JSON response header. Flag 1 marks a response.
 _RESPONSE_TAIL: Final = b',"serializeTypeCurrentRPC":"JSON","version":%d}' % VERSION
 _RESPONSE: Final = b'{"code":%d,"extFields":%b,"flag":1,"language":"PYTHON","opaque":%d%b' + _RESPONSE_TAIL
 _ext_json: Final = msgspec.json.Encoder().encode
@@ -176,7 +175,7 @@ _ext_json: Final = msgspec.json.Encoder().encode
 def encode_response_head(
     opaque: int, serialize: int, code: int, ext: Mapping[str, str], remark: str, body_bytes: int
 ) -> bytes:
-    """Everything of a response frame before its body: for bodies that come in parts and are joined only once."""
+    """Encode a response frame up to its body, so that a body in several parts is joined only once."""
     if serialize == 0:
         try:
             fields = _ext_json(ext) if ext else b"{}"
@@ -191,7 +190,7 @@ def encode_response_head(
 
 
 def with_ext(frame: bytes, extra: Mapping[str, str]) -> bytes:
-    """The same request with more ext fields, as a whole frame: what a forwarding replica sends on."""
+    """Return the request as a complete frame with extra ext fields, for a replica to forward."""
     cmd = decode(frame)
     cmd.ext.update(extra)
     return encode(cmd)

@@ -1,9 +1,9 @@
-"""The frame decoder: cuts a byte stream into remoting frames.
+"""The frame decoder, which splits a byte stream into remoting frames.
 
-A frame is a 4-byte length word, which does not count itself, and that many bytes: a second word (serialize type in the
-high byte, header length in the low three), the header, the body. This decoder looks at the length word only, keeps at
-most one unfinished frame, and refuses a length over the limit before it stores anything of that frame: a client that
-sends `GET / HTTP/1.1` is recognised by its first four bytes.
+A frame is a 4-byte length prefix, which excludes itself, followed by that many bytes: a second word (serialize type in
+the high byte, header length in the low three), the header and the body. The decoder reads only the length prefix and
+buffers at most one partial frame. It rejects an oversized length before it buffers any of that frame, so a client that
+sends `GET / HTTP/1.1` is detected from its first four bytes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ else:
 __all__ = ["MAX_FRAME_BYTES", "FrameDecoder"]
 
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
-"""The largest frame, length word included: what a Java peer accepts by default."""
+"""The largest frame, including its length prefix. This is the default limit of Java peers."""
 
 _WORD: Final = Struct(">I")
 _MIN_LENGTH: Final = 4
@@ -31,9 +31,9 @@ _MIN_LENGTH: Final = 4
 
 
 class FrameDecoder:
-    """Collects received bytes and hands out whole frames, without their length word.
+    """Buffers received bytes and returns complete frames, without their length prefix.
 
-    After an error the stream has no frame boundary any more: the connection must be closed.
+    After an error, the frame boundaries are lost and the connection must be closed.
     """
 
     __slots__ = ("_buffer", "_max_length", "_skipping", "_wanted")
@@ -42,34 +42,34 @@ class FrameDecoder:
         self._max_length = max_bytes - 4
         self._buffer = bytearray()
         self._wanted = 0
-        """Bytes that must be in the buffer before another look at it is worth while."""
+        """The buffer size at which parsing can continue."""
         self._skipping = 0
-        """Bytes still to come of a frame that was dropped."""
+        """The remaining bytes of a skipped frame."""
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes kept of a frame that is not complete yet."""
+        """The number of buffered bytes of the partial frame."""
         return len(self._buffer)
 
     @property
     def pending_length(self) -> int:
-        """The length of the unfinished frame, without its length word; 0 while it is not known."""
+        """The length of the partial frame, excluding its length prefix, or 0 if it is not yet known."""
         return self._wanted - 4 if self._buffer else 0
 
     def pending_start(self, size: int) -> bytes:
-        """Up to `size` bytes of the unfinished frame, without its length word."""
+        """Return the first `size` bytes of the partial frame, or fewer, without its length prefix."""
         return bytes(self._buffer[4 : 4 + size])
 
     def skip(self) -> None:
-        """Drop the unfinished frame, whose length is known, and the rest of it as it arrives."""
+        """Discard the partial frame, and the rest of it as it arrives. Its length must be known."""
         self._skipping = self._wanted - len(self._buffer)
         self._buffer.clear()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add received bytes and return the frames that they complete, oldest first.
+        """Add received bytes and return the frames that they complete, in order.
 
-        Raises `FrameTooLarge` for a length word over the limit and `ProtocolError` for one below 4. Frames that the
-        same call completed before the bad one are dropped with the connection.
+        Raises `FrameTooLarge` for a length over the limit, and `ProtocolError` for one below 4. Frames that the same
+        call completed before the invalid one are discarded, along with the connection.
         """
         if self._skipping:
             skipped = min(self._skipping, len(data))
@@ -107,6 +107,6 @@ class FrameDecoder:
             return ProtocolError(f"frame length {length} is below {_MIN_LENGTH}")
         return FrameTooLarge(
             f"frame length {length} is over the limit of {self._max_length} bytes (first bytes {begun[:8].hex(' ')})",
-            advice="is this a remoting client? A message may have at most 4 MiB",
+            advice="check that this is a remoting client, and that messages are at most 4 MiB",
             begun=begun[4:],
         )

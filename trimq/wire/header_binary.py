@@ -7,8 +7,8 @@
 | 2 | version | | | per pair: 2 + n key, 4 + n value |
 | 4 + 4 | opaque, flag | | | |
 
-There is no pair count. A pair with an empty value equals a missing pair (Java reads it back as null), and the last of
-two equal keys wins. The code has 16 bits: `fits` says whether a header can be written in this form at all.
+There is no pair count. A pair with an empty value is equivalent to a missing pair (Java reads it as null). If a key
+occurs twice, the last value wins. The code has only 16 bits, so use `fits` to check whether this format can be used.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _LENGTH: Final = Struct(">i")
 
 
 def decode_header(header: bytes) -> HeaderParts:
-    """Take a binary header apart. Raises `ProtocolError` for lengths that do not add up or text that is not UTF-8."""
+    """Decode a binary header. Raises `ProtocolError` for inconsistent lengths or invalid UTF-8."""
     start = locate_pairs(header)
     code, language, version, opaque, flag, _ = FIXED.unpack_from(header)
     try:
@@ -51,14 +51,14 @@ def decode_header(header: bytes) -> HeaderParts:
 
 
 def locate_pairs(header: bytes) -> int:
-    """The offset at which the pairs begin; they run to the end of the header. Checks all lengths before that."""
+    """Validate the lengths and return the offset of the pairs, which run to the end of the header."""
     size = len(header)
     if size < _MIN_BYTES:
         raise ProtocolError(f"binary header of {size} bytes is shorter than {_MIN_BYTES}")
     remark_bytes: int = _LENGTH.unpack_from(header, FIXED_BYTES - 4)[0]
     start = FIXED_BYTES + remark_bytes + 4
     if remark_bytes < 0 or start > size:
-        raise ProtocolError(f"binary header: remark of {remark_bytes} bytes in a header of {size}")
+        raise ProtocolError(f"binary header: invalid remark length {remark_bytes} in a header of {size} bytes")
     ext_bytes: int = _LENGTH.unpack_from(header, start - 4)[0]
     if ext_bytes != size - start:
         raise ProtocolError(f"binary header: {ext_bytes} bytes of pairs announced, {size - start} present")
@@ -66,7 +66,7 @@ def locate_pairs(header: bytes) -> int:
 
 
 def decode_pairs(data: bytes, at: int = 0, end: int | None = None) -> dict[str, str]:
-    """The pairs in `data[at:end]`, which must be used up exactly. Empty values are left out."""
+    """Decode the pairs, which must fill `data[at:end]` exactly. Empty values are omitted."""
     ext: dict[str, str] = {}
     if end is None:
         end = len(data)
@@ -77,19 +77,19 @@ def decode_pairs(data: bytes, at: int = 0, end: int | None = None) -> dict[str, 
             value_at = key_end + 4
             value_end = value_at + from_bytes(data[key_end:value_at], "big")
             if value_end > end:
-                raise ProtocolError(f"binary header: pair at byte {at} runs over the end")
+                raise ProtocolError(f"binary header: pair at byte {at} extends past the end")
             if value_end > value_at:
                 ext[data[at + 2 : key_end].decode()] = data[value_at:value_end].decode()
             at = value_end
     except UnicodeDecodeError as error:
         raise ProtocolError(f"binary header: pair at byte {at} is not UTF-8: {error}") from None
     except IndexError:
-        raise ProtocolError(f"binary header: pair at byte {at} is cut short") from None
+        raise ProtocolError(f"binary header: pair at byte {at} is truncated") from None
     return ext
 
 
 def fits(code: int) -> bool:
-    """Whether a code has room in this form; POP's request codes have not and are sent as JSON."""
+    """Return whether a code fits in this format. Pop's request codes do not, and are sent as JSON."""
     return -0x8000 <= code <= 0x7FFF
 
 
@@ -110,7 +110,7 @@ def encode_header(
 
 
 def encode_pairs(ext: Mapping[str, str]) -> bytes:
-    """The pairs of a header; empty values are left out, since they would read back as missing anyway."""
+    """Encode the pairs of a header. Empty values are omitted, since they would be read as missing anyway."""
     parts: list[bytes] = []
     for key, value in ext.items():
         if not value:
@@ -118,6 +118,6 @@ def encode_pairs(ext: Mapping[str, str]) -> bytes:
         k = key.encode("utf-8", "replace")
         v = value.encode("utf-8", "replace")
         if len(k) > 0x7FFF:
-            raise BadRequest(f"ext key of {len(k)} bytes; the binary header allows 32767")
+            raise BadRequest(f"an ext key of {len(k)} bytes is over the binary header's limit of 32767")
         parts += (pack(">H", len(k)), k, pack(">i", len(v)), v)
     return b"".join(parts)

@@ -1,8 +1,8 @@
-"""The CBOR header (serialize type 2): a trimq extension, between peers that announced it in HELLO.
+"""The CBOR header (serialize type 2), a trimq extension used between peers that announced it in HELLO.
 
-A canonical CBOR array of seven: `[code, opaque, flag, version, language, remark, ext]`, ext a map of text to text.
-Only the canonical form is accepted (a decoded header is encoded again and compared), so trailing bytes, duplicate keys,
-tags and indefinite lengths are refused, and equal headers are equal bytes.
+It is a canonical CBOR array, `[code, opaque, flag, version, language, remark, ext]`, where ext maps strings to strings.
+Only the canonical form is accepted, which is checked by re-encoding. Trailing bytes, duplicate keys, tags and
+indefinite lengths are therefore rejected, and equal headers have equal bytes.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ _I32_MAX: Final = 2**31 - 1
 
 
 def decode_header(header: bytes) -> HeaderParts:
-    """Take a CBOR header apart. Raises `ProtocolError` for anything but the one canonical form."""
+    """Decode a CBOR header. Raises `ProtocolError` unless it is valid and canonical."""
     reader = CborReader(header)
     try:
         if reader.array() != _FIELDS:
-            raise ProtocolError(f"not an array of {_FIELDS}")
+            raise ProtocolError(f"expected an array of {_FIELDS} items")
         code, opaque, flag, version, language = numbers = [reader.integer() for _ in range(5)]
         remark = reader.text()
         ext = {reader.text(): reader.text() for _ in range(reader.map())}
     except ProtocolError as error:
         raise ProtocolError(f"CBOR header: {error.message}") from None
     if not all(_I32_MIN <= n <= _I32_MAX for n in numbers):
-        raise ProtocolError(f"CBOR header: not five 32-bit numbers: {numbers}")
+        raise ProtocolError(f"CBOR header: expected five 32-bit integers, got {numbers}")
     if encode_header(code, opaque, flag, version, language, remark, ext) != header:
         raise ProtocolError("CBOR header: not in canonical form")
     return code, opaque, flag, version, language, remark, ext

@@ -1,9 +1,11 @@
-"""The JSON header (serialize type 0): decoded by msgspec, leniently; encoded compactly, with string values only.
+"""The JSON header (serialize type 0), decoded leniently with msgspec, and encoded compactly with string values only.
 
-What real clients send decides how lenient: ext values arrive as strings, numbers, booleans or null; the language as a
-name, an ordinal or a word nobody knows; a newline may follow. Hence two decoders: the first expects string values and
-costs under a microsecond, the second takes anything and is used only when the first one refuses. Out goes what every
-known reader accepts: keys in alphabetical order, no white space, each ext value a string, `extFields` always there.
+The leniency follows what real clients send. Ext values arrive as strings, numbers, booleans or null; the language as a
+name, an ordinal or an unknown word; and a newline may follow. There are therefore two decoders. The first expects
+string values and takes under a microsecond. The second accepts anything, and is used only if the first fails.
+
+The output is what every known client accepts: keys in alphabetical order, no whitespace, string ext values, and
+`extFields` always present.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ I32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 I64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 
 DECODE_ERRORS: Final = (ValueError, RecursionError)
-"""What msgspec raises for bad bytes: its own errors and Unicode's are ValueErrors, deep nesting is a RecursionError."""
+"""The errors that msgspec raises for bad input: ValueError, including Unicode errors, or RecursionError."""
 
 HeaderParts = tuple[int, int, int, int, int, str, dict[str, str]]
 """code, opaque, flag, version, language, remark, ext."""
@@ -40,7 +42,7 @@ class _Strict(Struct, gc=False):
 
 class _Lenient(Struct, gc=False):
     code: I32
-    extFields: Any = None  # Any: the whole point is to take whatever came
+    extFields: Any = None  # Any: accepts whatever the client sent
     opaque: I32 = 0
     flag: I32 = 0
     version: I32 = 0
@@ -54,7 +56,7 @@ _json = msgspec.json.Encoder().encode
 
 
 def decode_header(header: bytes | memoryview) -> HeaderParts:
-    """Take a JSON header apart. Raises `ProtocolError` for anything that is not one."""
+    """Decode a JSON header. Raises `ProtocolError` if it is invalid."""
     try:
         h: _Strict | _Lenient = _decode_strict(header)
         ext: dict[str, str] | None = h.extFields
@@ -78,7 +80,7 @@ def _lenient(header: bytes | memoryview) -> _Lenient:
 
 
 def ext_text(ext: object) -> dict[str, str]:
-    """Ext fields of any JSON types as text: numbers in decimal, booleans `true`/`false`, null left out."""
+    """Convert ext values to strings: numbers in decimal, booleans as `true` or `false`. Nulls are omitted."""
     if ext is None:
         return {}
     if not isinstance(ext, dict):
@@ -102,7 +104,7 @@ def _value_text(value: object) -> str:
 
 
 def json_text(text: str) -> bytes:
-    """One JSON string, quotes included. Half surrogates, which UTF-8 cannot carry, become `?`."""
+    """Encode a JSON string, with its quotes. Lone surrogates, which UTF-8 cannot encode, become `?`."""
     try:
         return _json(text)
     except UnicodeEncodeError:
@@ -119,7 +121,7 @@ def _ext_json(ext: dict[str, str]) -> bytes:
 def encode_header(
     code: int, opaque: int, flag: int, version: int, language: int, remark: str, ext: dict[str, str]
 ) -> bytes:
-    """Write a JSON header: compact, keys sorted, `remark` only when there is one."""
+    """Encode a compact JSON header with sorted keys. An empty `remark` is omitted."""
     return (
         b'{"code":%d,"extFields":%b,"flag":%d,"language":"%b","opaque":%d%b,"serializeTypeCurrentRPC":"JSON","version":%d}'
         % (

@@ -1,8 +1,8 @@
-"""Paging of the responses that grow with the number of topics, groups, offsets or accounts. A trimq extension.
+"""Paging for responses that grow with the number of topics, groups, offsets or accounts. A trimq extension.
 
-A request with the field `after` gets one page, in the order of the names; an empty value starts at the beginning. If
-more remains, the response has `next`, which is the `after` of the following request. A request without the field gets
-everything, and so does one to a server that ignores it: Apache's, and earlier versions of trimq.
+A request with the field `after` gets one page, sorted by name; an empty value starts at the beginning. If more items
+remain, the response has `next`, which is the `after` for the following request. A request without the field gets all
+items. So does any request to a server that ignores the field, such as RocketMQ or an earlier version of trimq.
 """
 
 from __future__ import annotations
@@ -44,22 +44,22 @@ PAGED: Final[Mapping[int, tuple[str, ...]]] = {
     RequestCode.READ_CUT: ("topics", "offsets"),
     RequestCode.LIST_TOPIC_TOTALS: ("totals",),
 }
-"""Request code → the members of the body that are spread over the pages; none if the body is an array."""
+"""Maps each request code to the body members that are split across pages. Empty if the body is an array."""
 
 
 class Page:
-    """The server's side of one request."""
+    """The server-side paging state of one request."""
 
     def __init__(self, ext: Mapping[str, str]) -> None:
         self.after = ext.get("after")
-        """None: the client wants everything at once."""
+        """None if the client requested all items at once."""
         self.size = 0
-        """Bytes so far. The caller adds those of each item that it includes."""
+        """The size of the page so far. The caller adds the bytes of each item that it includes."""
         self.ext: dict[str, str] = {}
-        """For the response."""
+        """The ext fields for the response."""
 
     def select(self, items: Iterable[T], key: Callable[[T], str]) -> Iterator[T]:
-        """The items of this page. `items` must be in the order of their keys, which are unique and not empty."""
+        """Yield the items of this page. `items` must be sorted by key, and keys must be unique and non-empty."""
         last = ""
         for item in items:
             if self.after is not None:
@@ -72,7 +72,7 @@ class Page:
             yield item
 
     def encoded(self, items: Iterable[tuple[str, T]]) -> dict[str, msgspec.Raw]:
-        """The page of these values, as JSON by name. They must be in the order of their names."""
+        """Return this page's values as JSON, by name. `items` must be sorted by name."""
         found = {}
         for name, value in self.select(items, lambda item: f"/{item[0]}"):  # a name may be empty
             found[name] = msgspec.Raw(encode_body(value))
@@ -80,7 +80,7 @@ class Page:
         return found
 
     def names(self, names: Iterable[str]) -> list[str]:
-        """The page of a list of names."""
+        """Return the names on this page."""
         found = []
         for name in self.select(sorted(names), str):
             found.append(name)
@@ -89,12 +89,12 @@ class Page:
 
 
 def starts_paging(command: Command) -> bool:
-    """Whether `all_pages` should send this request."""
+    """Return whether this request should be sent through `all_pages`."""
     return command.code in PAGED and "after" not in command.ext
 
 
 async def all_pages(send: Callable[[Command], Awaitable[Command]], command: Command) -> Command:
-    """Request every page, and return them as one response; or the first response that is an error."""
+    """Request every page and return them as one response, or return the first error response."""
     bodies: list[bytes] = []
     after = ""
     while True:
@@ -110,7 +110,7 @@ async def all_pages(send: Callable[[Command], Awaitable[Command]], command: Comm
 
 
 def _joined(bodies: Sequence[bytes], members: Sequence[str]) -> bytes:
-    """Objects and arrays are concatenated without being decoded, and numbers are added up."""
+    """Merge the pages' bodies. Objects and arrays are concatenated without decoding, and numbers are summed."""
     if not members:
         return msgspec.json.encode([item for body in bodies for item in decode_body(body, list[msgspec.Raw])])
     pages = [decode_body(body, dict[str, msgspec.Raw]) for body in bodies]

@@ -1,4 +1,4 @@
-"""The consumer's side of pop: decode a pop response, and build the requests that acknowledge or hide a message."""
+"""The consumer side of pop: decodes responses, and builds the requests that acknowledge or hide a message."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ _POP_CK = POP_CK.encode()
 
 
 class Popped(msgspec.Struct, frozen=True, gc=False):
-    """A message as it came, and the handle it came under."""
+    """A popped message and its handle."""
 
     record: Record
     handle: Handle
     topic: str
-    """Where it lies: the topic, or its retry topic."""
+    """The topic that stores the message: the subscribed topic or its retry topic."""
     count: int
-    """Ordered: how often it was given out before."""
+    """For an ordered pop, the number of earlier deliveries."""
 
 
 def read_popped(ext: Mapping[str, str], body: bytes, broker: str, topic: str, consumer_group: str) -> list[Popped]:
-    """The messages of an answer to a pop of `topic`. Raises `ProtocolError`, `RecordError`."""
+    """Decode the messages in the response to a pop of `topic`. Raises `ProtocolError` or `RecordError`."""
     head = PopResponse.from_ext(ext)
     starts, counts = parse_starts(head.start_offset_info), parse_counts(head.order_count_info)
     found: list[Popped] = []
@@ -65,9 +65,9 @@ def read_popped(ext: Mapping[str, str], body: bytes, broker: str, topic: str, co
 def hide_request(
     consumer_group: str, topic: str, handle: Handle, invisible_ms: int, broker: str = "", *, release: bool = False
 ) -> Command:
-    """Make the message invisible for so long from now on. With `release` it then comes again as the same attempt.
+    """Return a request that makes a message invisible for `invisible_ms` from now.
 
-    `topic` is where it lies.
+    With `release`, the redelivery does not use up an attempt. `topic` is the topic that stores the message.
     """
     header = ChangeInvisibleHeader(
         consumer_group=consumer_group,
@@ -83,13 +83,13 @@ def hide_request(
 
 
 def hidden(handle: Handle, ext: Mapping[str, str]) -> Handle:
-    """The handle that counts after such a request was answered with these fields."""
+    """Return the new handle, given the ext fields of the response to `hide_request`."""
     got = ChangeInvisibleResponse.from_ext(ext)
     return replace(handle, pop_ms=got.pop_time, invisible_ms=got.invisible_time, revive_queue=got.revive_qid)
 
 
 def ack_request(consumer_group: str, topic: str, handle: Handle, broker: str = "") -> Command:
-    """The message is done. `topic` is where it lies."""
+    """Return a request that acknowledges a message. `topic` is the topic that stores it."""
     header = AckHeader(
         consumer_group=consumer_group,
         topic=topic,

@@ -1,15 +1,15 @@
-"""Fast decoding of hot requests: from a frame's bytes to a typed header in one step.
+"""Fast decoding of hot requests, from a frame's bytes to a typed header in one step.
 
-A broker spends more on header decoding than on anything else it does per message, so sends, pulls and offset updates
-do not go through a `Command` and its dictionary:
+Header decoding is a broker's largest per-message cost, so sends, pulls and offset updates bypass `Command` and its
+dictionary:
 
-* JSON headers: msgspec decodes the header and its ext fields straight into the typed struct, taking text, numbers and
-  booleans alike (about 1 µs for a send);
-* binary headers: in the pairs of a send only the born time and the properties differ from one message to the next, so
-  the run of pairs before them and the run after them are looked up in a bounded cache (about 2 µs).
+* For JSON headers, msgspec decodes the header and its ext fields directly into the typed struct, accepting strings,
+  numbers and booleans (about 1 µs for a send).
+* For binary headers, only the born time and the properties of a send vary between messages, so the pairs before and
+  after them are looked up in a bounded cache (about 2 µs).
 
-A header that the fast way does not take is decoded by `decode` and `from_ext`, which give the same result, or an error
-that names the field. `peek_code` tells which decoder a frame needs.
+A header that the fast path cannot handle falls back to `decode` and `from_ext`, which give the same result or an error
+that names the field. `peek_code` selects the decoder for a frame.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ PULL_CODES: Final = frozenset({int(RequestCode.PULL_MESSAGE), int(RequestCode.LI
 
 
 class TypedRequest(Struct, Generic[H_co], gc=False, kw_only=True):
-    """A request with its typed header. Built once per message on the hot path: treat as immutable."""
+    """A request with its typed header. It is not frozen, for speed, but must be treated as immutable."""
 
     code: I32
     header: H_co = msgspec.field(name="extFields")
@@ -74,7 +74,7 @@ class TypedRequest(Struct, Generic[H_co], gc=False, kw_only=True):
     flag: I32 = 0
     version: I32 = 0
     language_text: str | int | None = msgspec.field(name="language", default=None)
-    # Never read from JSON: filled in from the frame, whatever the header may say under these names.
+    # Always filled in from the frame, overwriting any JSON fields with these names.
     body: bytes = msgspec.field(name="~body", default=b"")
     serialize: int = msgspec.field(name="~serialize", default=0)
 
@@ -98,10 +98,10 @@ _peek_json = msgspec.json.Decoder(_Peeked, strict=False).decode
 
 
 def peek_code(frame: bytes) -> int:
-    """The code of a frame (without its length word), or -1 when its header is none.
+    """Return the code of a frame (without its length prefix), or -1 if its header is invalid.
 
-    Only a hint of which decoder to use. Nothing else is checked, not even whether it is a request: the decoders do.
-    Clients write the code first, so for the known codes below 1000 this is one table look-up.
+    This is only a hint for choosing a decoder, which does all validation, including whether the frame is a request.
+    Clients write the code first, so for known codes below 1000 this is a single table lookup.
     """
     code = _STARTS.get(frame[4:16])
     if code is not None and frame[0] == 0:
@@ -116,7 +116,7 @@ _STARTS: Final = {(b'{"code":%d,"' % code)[:12]: int(code) for code in RequestCo
 
 
 def peek_opaque(frame: bytes) -> int | None:
-    """The opaque of a frame, for an answer to a request that is refused unread; None when it cannot be found."""
+    """Return the opaque of a frame, or None if it cannot be found. Used to reject a request without decoding it."""
     head = _peek(frame)
     return None if head is None else head[1]
 
@@ -126,7 +126,7 @@ def _peek(frame: bytes) -> tuple[int, int, int] | None:
 
 
 def peek(frame: bytes) -> tuple[int, int, int] | None:
-    """Code, opaque and flag; None when they cannot be found. Builds nothing else, however long the header is."""
+    """Return the code, opaque and flag, or None if they cannot be found. Allocates no other header fields."""
     try:
         kind, body_at = split_frame(frame, len(frame))
         if kind == 0:
@@ -145,7 +145,7 @@ def peek(frame: bytes) -> tuple[int, int, int] | None:
 
 
 def refusal_of(frame: bytes, code: int, reason: str) -> bytes:
-    """The response to a request that is refused unread; its header is enough. Empty when nobody waits for one."""
+    """Return the error response to a request, using only its header. Empty if no response is expected."""
     peeked = peek(frame)
     if peeked is None or peeked[2] & (FLAG_RESPONSE | FLAG_ONEWAY):
         return b""
@@ -153,9 +153,9 @@ def refusal_of(frame: bytes, code: int, reason: str) -> bytes:
 
 
 def decoder_of(header: type[H], codes: frozenset[int] | None = None) -> Callable[[bytes], TypedRequest[H]]:
-    """A decoder for requests with this header. It raises `ProtocolError`, naming the field, for anything else.
+    """Return a decoder for requests with this header. It raises `ProtocolError`, naming the field, for bad input.
 
-    With `codes`, a frame whose code is not among them is refused as well.
+    If `codes` is given, it also rejects frames with any other code.
     """
     decode_json = _json_decoder(header)
 
@@ -172,14 +172,14 @@ def decoder_of(header: type[H], codes: frozenset[int] | None = None) -> Callable
         else:
             request = _long_way(frame, header)
         if request.flag & FLAG_RESPONSE or (codes is not None and request.code not in codes):
-            raise ProtocolError(f"{header.__name__}: code {request.code}, flag {request.flag} does not carry it")
+            raise ProtocolError(f"{header.__name__}: unexpected code {request.code} or flag {request.flag}")
         return request
 
     return decode_request
 
 
 def _json_decoder(header: type[H]) -> Callable[[bytes], TypedRequest[H]]:
-    # Any: a type that is put together at run time is beyond the checker.
+    # Any: the type checker cannot handle a type that is built at run time.
     typed: Any = TypedRequest
     return cast("Callable[[bytes], TypedRequest[H]]", msgspec.json.Decoder(typed[header], strict=False).decode)
 
@@ -219,7 +219,7 @@ _V1_START: Final = b'{"code":10,'
 
 
 def decode_send(frame: bytes) -> TypedRequest[SendHeader]:
-    """Codes 10, 310 and 320, in either spelling of the header. Raises `ProtocolError` naming the field."""
+    """Decode a send (10, 310 or 320) in either spelling. Raises `ProtocolError`, naming the field."""
     kind, body_at = split_frame(frame)
     if kind == 0:
         try:
@@ -234,11 +234,11 @@ def decode_send(frame: bytes) -> TypedRequest[SendHeader]:
     else:
         request = _long_way(frame, SendHeader)
     if request.flag & FLAG_RESPONSE or request.code not in SEND_CODES:
-        raise ProtocolError(f"SendHeader: code {request.code}, flag {request.flag} is no send")
+        raise ProtocolError(f"SendHeader: unexpected code {request.code} or flag {request.flag}")
     return request
 
 
-# The binary form of a send, in the order in which Java writes it: a b c d e f | g h i | j k l m n and whatever follows.
+# The binary header of a send, in Java's field order: a b c d e f | g h i | j k l m n, then any others.
 _PAIRS_AT: Final = 4 + header_binary.FIXED_BYTES + 4
 _BORN_MARK: Final = b"\0\x01g\0\0\0"
 _FLAG_MARK: Final = b"\0\x01h\0\0\0"
@@ -250,7 +250,7 @@ _CACHED_BYTES_MAX: Final = 1024
 
 
 class _Known:
-    """Headers by the bytes of the pairs before and after the varying ones; forgets everything when it is full."""
+    """A cache of headers, keyed by the pairs before and after the varying ones. It is cleared when full."""
 
     def __init__(self) -> None:
         self.size = 0
@@ -268,10 +268,10 @@ _known = _Known()
 
 
 def _send_binary(frame: bytes, body_at: int) -> TypedRequest[SendHeader] | None:
-    """The short way: None when anything about the header is not as expected.
+    """Decode a binary send from the cache. Return None on a miss, or if the layout is unexpected.
 
-    A run of pairs that is known was parsed once from its first byte to its last, so what follows it is the next pair,
-    whatever the run may contain.
+    A cached run of pairs was once parsed from its first byte to its last, so the next pair always follows it, whatever
+    bytes the run contains.
     """
     born_at = frame.find(_BORN_MARK, _PAIRS_AT, body_at)
     by_tail = _known.headers.get(frame[_PAIRS_AT:born_at])
@@ -326,7 +326,7 @@ def _send_binary_long(frame: bytes, body_at: int) -> TypedRequest[SendHeader]:
 
 
 def _remember(frame: bytes, body_at: int, header: SendHeader) -> None:
-    """Keep a header under the runs of pairs before and after the varying ones, if it is laid out as expected."""
+    """Cache a header under the pairs before and after the varying ones, if it has the expected layout."""
     start = header_binary.locate_pairs(frame[4:body_at]) + 4
     born_at = frame.find(_BORN_MARK, start, body_at)
     if start != _PAIRS_AT or born_at < 0 or born_at - start > _CACHED_BYTES_MAX:

@@ -1,7 +1,7 @@
-"""Fast encoding of hot answers from byte templates: an OK to a send, the head of a pull answer.
+"""Fast encoding of hot responses from byte templates: a successful send, and the head of a pull response.
 
-In JSON form only numbers and ids of hex digits vary, so one `%` builds the header (0.3 to 0.5 µs). In the other forms
-the general encoder does it. Values are always text, which is all that some clients read.
+In a JSON header only numbers and hex ids vary, so one `%` operation builds it (0.3 to 0.5 µs). Other formats use the
+general encoder. Values are always strings, because some clients accept nothing else.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = [
 DEFAULT_REGION: Final = "DefaultRegion"
 
 MAX_LISTED_IDS: Final = 900
-"""Offset ids listed in the answer to a batch. More would not fit a header of 64 KiB; clients use only the first."""
+"""The maximum offset ids in a batch response. More would exceed a 64 KiB header, and clients use only the first."""
 
 _WORDS: Final = Layout(">II")
 _TAIL: Final = b',"serializeTypeCurrentRPC":"JSON","version":%d}' % VERSION
@@ -47,7 +47,7 @@ _PULL: Final = (
 
 
 def joined_ids(ids: list[str]) -> str:
-    """The `msgId` of a batch's answer: the ids joined by commas, as many as a header has room for."""
+    """Return the `msgId` of a batch response: as many comma-separated ids as fit in a header."""
     return ",".join(ids[:MAX_LISTED_IDS])
 
 
@@ -70,7 +70,7 @@ def encode_send_response(
     dup: bool = False,
     recall_handle: str = "",
 ) -> bytes:
-    """The frame that answers a send; `msg_id` is an offset id or several joined by commas."""
+    """Encode the response to a send. `msg_id` is one offset id, or several separated by commas."""
     if serialize != 0:
         ext = SendResponse(
             msg_id=msg_id,
@@ -91,7 +91,7 @@ def encode_send_response(
 
 
 def send_response_fields(serialize: int, transaction_id: str, recall_handle: str) -> bytes:
-    """The fields that follow the queue offset in the JSON or binary response to a half or timed message."""
+    """Encode the fields after the queue offset in the JSON or binary response to a half or timed message."""
     if serialize != 0:
         return encode_pairs({"transactionId": transaction_id, "recallHandle": recall_handle})
     fields = b',"transactionId":' + json_text(transaction_id) if transaction_id else b""
@@ -101,11 +101,14 @@ def send_response_fields(serialize: int, transaction_id: str, recall_handle: str
 def send_response_parts(
     id_prefix: str, region: str, *, trace_on: bool, serialize: int = 0
 ) -> tuple[bytes, bytes, bytes, bytes, bytes]:
-    """The constant parts of a JSON or binary header of `encode_send_response`, around the four values that vary: the
-    last 16 digits of the id (which begins with `id_prefix`), queue id, queue offset, opaque.
+    """Return the constant parts of the JSON or binary header that `encode_send_response` builds.
 
-    In a binary header the two numbers also need their lengths, and the first part has room for the opaque and for the
-    length of all pairs. In a JSON header the quote after the queue offset is left out, since more may follow it.
+    They surround the four values that vary: the last 16 digits of the id (which starts with `id_prefix`), the queue id,
+    the queue offset and the opaque.
+
+    In a binary header, the two numbers also need length prefixes, and the first part has placeholders for the opaque
+    and the total length of the pairs. In a JSON header, the quote after the queue offset is omitted, since more fields
+    may follow.
     """
     if serialize != 0:
         msg_id = id_prefix + "0" * 16
@@ -131,7 +134,7 @@ def encode_pull_head(
     remark: str = "",
     queue_uid: int | None = None,
 ) -> bytes:
-    """The head of a pull answer; `body_bytes` of records follow it on the wire. All four offsets on every code."""
+    """Encode the head of a pull response, to be followed by `body_bytes` of records. Every code has all four fields."""
     if serialize != 0 or body_bytes > 0xFFFFFF:
         ext = PullResponse(
             suggest_which_broker_id=suggest,

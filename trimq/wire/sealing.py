@@ -1,8 +1,9 @@
 """Authenticated encryption under an account's secret, for the one response that carries other accounts' secrets.
 
-Request signatures have no nonce and responses are not signed. So whoever replays a signed request must learn nothing,
-and whoever poses as a broker must not be able to supply accounts. The construction is SIV from the standard library:
-the tag is an HMAC-SHA256 of context and plaintext, and seeds a SHAKE-256 key stream. It needs no randomness.
+Request signatures have no nonce, and responses are not signed. An attacker who replays a signed request must therefore
+learn nothing, and one who impersonates a broker must not be able to supply accounts. The construction is SIV, built
+from the standard library: the tag is an HMAC-SHA256 of the context and plaintext, and seeds a SHAKE-256 key stream. It
+needs no randomness.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ _TAG_BYTES: Final = 32
 
 
 def seal(secret: str, context: str, plain: bytes) -> bytes:
-    """Encrypt `plain`. Only `unseal` with the same secret and context returns it."""
+    """Encrypt `plain`. `unseal` needs the same secret and context to decrypt it."""
     tag = _tag(secret, context, plain)
     return tag + _xor(secret, tag, plain)
 
 
 def unseal(secret: str, context: str, sealed: bytes) -> bytes:
-    """Raises `ProtocolError` if the data was changed, or sealed with another secret or context."""
+    """Decrypt and verify. Raises `ProtocolError` if the data was modified, or the secret or context differs."""
     tag = sealed[:_TAG_BYTES]
     plain = _xor(secret, tag, sealed[_TAG_BYTES:])
     if not hmac.compare_digest(tag, _tag(secret, context, plain)):

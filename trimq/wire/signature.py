@@ -1,7 +1,7 @@
-"""Signed requests, as RocketMQ's clients make them (`AclClientRPCHook`): who asks, and that it is really them.
+"""Request signatures, which authenticate the sender, as made by RocketMQ's clients (`AclClientRPCHook`).
 
-The signature covers the values of all ext fields but itself, in the order of their names, and the body. It covers
-neither the code nor the time: what was captured can be sent again, which only an encrypted connection prevents.
+The signature covers the values of all other ext fields, sorted by name, and the body. It covers neither the code nor a
+timestamp, so a captured request can be replayed. Only an encrypted connection prevents that.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ SIGNATURE: Final = "Signature"
 
 _Getter = Callable[[Mapping[str, str]], Iterable[str]]
 _getters: dict[tuple[str, ...], _Getter] = {}
-"""By field names: clients send the same fields again and again."""
+"""Cached by field names, because clients send the same fields repeatedly."""
 _GETTERS_MAX: Final = 1_024
 _CACHED_NAMES_MAX: Final = 512
-"""Characters of all names of a cached entry. Anybody can send names, with or without a valid signature."""
+"""The maximum total length of the names in a cache entry. Unauthenticated clients can send arbitrary names."""
 
 
 def _in_order(names: tuple[str, ...]) -> _Getter:
-    """A function that returns the signed values in order."""
+    """Return a function that extracts the signed values in order."""
     getter = _getters.get(names)
     if getter is None:
         signed = sorted(name for name in names if name != SIGNATURE)
@@ -62,7 +62,7 @@ def _in_order(names: tuple[str, ...]) -> _Getter:
 
 @lru_cache(maxsize=1_024)
 def _keyed(secret: str) -> tuple[Any, Any]:
-    """The two halves of an HMAC-SHA1 with this key, begun. Any: hash objects have no common type."""
+    """Return the inner and outer HMAC-SHA1 states for this key. Any: hash objects have no common type."""
     key = secret.encode()
     key = (sha1(key, usedforsecurity=False).digest() if len(key) > _BLOCK else key).ljust(_BLOCK, b"\0")
     inner, outer = (bytes(byte ^ pad for byte in key) for pad in (0x36, 0x5C))
@@ -73,7 +73,7 @@ _BLOCK: Final = 64
 
 
 def mac(secret: str, signed: bytes) -> bytes:
-    """The HMAC-SHA1 of these bytes, as the text that requests carry."""
+    """Return the HMAC-SHA1 of these bytes in base64, as requests carry it."""
     begun, ending = _keyed(secret)
     inner, outer = begun.copy(), ending.copy()
     inner.update(signed)
@@ -82,21 +82,21 @@ def mac(secret: str, signed: bytes) -> bytes:
 
 
 def signature(secret: str, ext: Mapping[str, str], body: bytes) -> str:
-    """The value of `Signature` for these fields and this body."""
+    """Return the value of `Signature` for these fields and this body."""
     return mac(secret, signed_bytes(ext, body)).decode()
 
 
 def signed_bytes(ext: Mapping[str, str], body: bytes) -> bytes:
-    """What is signed."""
+    """Return the bytes that a signature covers."""
     return "".join(_in_order(tuple(ext))(ext)).encode(errors="replace") + body
 
 
 _PERHAPS_UNSIGNED: Final = frozenset({"_UNIQUE_KEY_QUERY", "SecurityToken"})
-"""Fields that some clients add after signing: Java up to 4.9.3 the first, Go the second."""
+"""Fields that some clients add after signing: the first by Java up to 4.9.3, the second by Go."""
 
 
 def is_signed(secret: str, ext: Mapping[str, str], body: bytes) -> bool:
-    """Whether the request was signed with this secret."""
+    """Return whether the request was signed with this secret."""
     claimed = ext.get(SIGNATURE, "").encode(errors="replace")
     if compare_digest(signature(secret, ext, body).encode(), claimed):
         return True
@@ -107,43 +107,43 @@ def is_signed(secret: str, ext: Mapping[str, str], body: bytes) -> bool:
 
 
 def unsigned(ext: Mapping[str, str]) -> dict[str, str]:
-    """The fields of a request that is passed on to somebody else: who asked is not his business."""
+    """Return the fields without the sender's credentials, for a request that is relayed to another party."""
     return {name: value for name, value in ext.items() if name not in (ACCESS_KEY, SIGNATURE, "SecurityToken")}
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """An account's name and secret, to sign with."""
+    """An account's name and secret, used to sign requests."""
 
     user: str
     secret: str = field(repr=False)
 
     def sign(self, ext: dict[str, str], body: bytes) -> None:
-        """Add the two fields that say who asks."""
+        """Add the access key and the signature to `ext`."""
         ext[ACCESS_KEY] = self.user
         ext[SIGNATURE] = signature(self.secret, ext, body)
 
 
 SECRET_MIN: Final = 7
-"""As in RocketMQ's plain_acl.yml."""
+"""The minimum length of a secret, as in RocketMQ's plain_acl.yml."""
 
 
 def check_name(name: str) -> str:
-    """Return the name if an account may have it. Raises `ValueError`."""
+    """Validate and return an account name. Raises `ValueError`."""
     if re.fullmatch(r"[A-Za-z0-9._-]{1,64}", name) is None:
-        raise ValueError(f"{name[:80]!r} is no name of an account: 1 to 64 letters, digits, . _ - are needed")
+        raise ValueError(f"invalid account name {name[:80]!r}: use 1 to 64 letters, digits, '.', '_' and '-'")
     return name
 
 
 def check_secret(secret: str) -> str:
-    """Return the secret if it is long enough. Raises `ValueError`, which does not repeat it."""
+    """Validate and return a secret. Raises `ValueError`, whose message never includes the secret."""
     if not SECRET_MIN <= len(secret) <= 256 or not secret.isprintable():
-        raise ValueError(f"a secret has {SECRET_MIN} to 256 printable characters")
+        raise ValueError(f"a secret must have {SECRET_MIN} to 256 printable characters")
     return secret
 
 
 def account(name: str, secret: str) -> Parser:
-    """A setting: a JSON object with a name and a secret under these keys; nothing: none."""
+    """Return a parser for a JSON object with an account's name and secret under these keys. Empty means None."""
 
     def read(value: str) -> Credentials | None:
         if not value:
@@ -152,17 +152,20 @@ def account(name: str, secret: str) -> Parser:
             found = json.loads(value)
             return Credentials(check_name(found[name]), check_secret(found[secret]))
         except (TypeError, json.JSONDecodeError):
-            raise ValueError("no such object") from None
+            raise ValueError("not a valid JSON object") from None
 
-    return Parser(read, f'{{"{name}":"...","{secret}":"..."}}, the secret with 7 characters or more', True, True)
+    return Parser(read, f'{{"{name}":"...","{secret}":"..."}}, with a secret of at least 7 characters', True, True)
 
 
 def credentials_of(user: str | None, secret: str | None, environment: Mapping[str, str]) -> Credentials | None:
-    """The account that was named, else that of TRIMQ_USER and TRIMQ_SECRET. Raises `BadRequest` for half of one."""
+    """Return the given credentials, or else those from TRIMQ_USER and TRIMQ_SECRET, or else None.
+
+    Raises `BadRequest` if only one of user and secret is set.
+    """
     if user is None and secret is None:
         user, secret = environment.get("TRIMQ_USER"), environment.get("TRIMQ_SECRET")
     if not user and not secret:
         return None
     if not user or not secret:
-        raise BadRequest("an account has a user and a secret: one of them is missing")
+        raise BadRequest("user and secret must be given together")
     return Credentials(user, secret)

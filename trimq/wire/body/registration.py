@@ -49,7 +49,7 @@ class RegisterBrokerBody(Body, frozen=True, kw_only=True):
 
     @classmethod
     def read(cls, data: bytes, *, compressed: bool, crc32: int = 0) -> Self:
-        """Decode either form. Raises `ProtocolError` for a malformed body, or a checksum mismatch unless `crc32` is 0."""
+        """Decode either form. Raises `ProtocolError` if the body is malformed or fails a nonzero `crc32`."""
         if crc32 and body_crc32(data) != crc32:
             raise ProtocolError("crc32 not match")
         if not compressed:

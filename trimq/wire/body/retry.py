@@ -20,7 +20,7 @@ class CustomizedRetryPolicy(Body, frozen=True, kw_only=True):
 
 
 class GroupRetryPolicy(Body, frozen=True, kw_only=True):
-    """A retry policy on the wire. The default value, which RocketMQ's tools send by default, means no delays are set."""
+    """A retry policy on the wire. The default, which RocketMQ's tools usually send, means that no delays are set."""
 
     customizedRetryPolicy: Optional[CustomizedRetryPolicy] = UNSET
     exponentialRetryPolicy: Optional[ExponentialRetryPolicy] = UNSET

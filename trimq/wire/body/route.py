@@ -105,7 +105,7 @@ class TopicRouteData(Body, frozen=True, kw_only=True):
         return sorted(names) if disguised else []
 
     def owners(self) -> dict[int, str]:
-        """Return the replica group of each logical queue. Queues that are moving, or whose group is down, are omitted."""
+        """Return the owner of each logical queue. Queues that are moving, or whose owner is down, are omitted."""
         infos = sorted((self.topicQueueMappingByBroker or {}).values(), key=lambda info: info.epoch)
         return {queue: info.bname for info in infos for queue in info.currIdMap}
 

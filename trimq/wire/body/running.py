@@ -1,10 +1,10 @@
-"""Bodies about running consumers: offset tables (220 to 223), running info (307), direct consumption (309).
+"""Bodies that describe running consumers: offset tables (220 to 223), running info (307), direct consumption (309).
 
-An offset table says what a reset sets (220, 222), or how far a consumer is (221, 223). It is keyed by a queue, and each
-receiver reads another form of it: Java a string that holds the queue's JSON, Go the bare object as key, C++ a list.
-Reading takes all three.
+An offset table holds the offsets that a reset sets (220, 222), or a consumer's progress (221, 223). It is keyed by
+queue, and each client expects a different form: Java a string key containing the queue's JSON, Go the bare object as
+the key, and C++ a list. The decoder accepts all three.
 
-Running info is a consumer's own report of its state; 309 returns the outcome of one message consumed on demand.
+Running info is a consumer's own report of its state. 309 returns the outcome of one message consumed on demand.
 """
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list or dict of its own)
@@ -48,7 +48,7 @@ class _Row(Body, frozen=True, kw_only=True):
 
 
 def reset_body(table: Mapping[MQ, int], language: str = "JAVA") -> bytes:
-    """The body of 220 and of 222's answer, in the form that clients of this language read."""
+    """Encode the body of 220, or of the response to 222, in the form that clients of this language expect."""
     if language in LIST:
         rows = [
             _Row(brokerName=mq.brokerName, queueId=mq.queueId, topic=mq.topic, offset=at) for mq, at in table.items()
@@ -61,7 +61,7 @@ def reset_body(table: Mapping[MQ, int], language: str = "JAVA") -> bytes:
 
 
 def read_reset_body(data: bytes | memoryview) -> dict[MQ, int]:
-    """Any of the forms. Raises `ProtocolError`."""
+    """Decode a reset body in any of its forms. Raises `ProtocolError`."""
     found = fastjson.parse(bytes(data))
     table = found.get("offsetTable") if isinstance(found, dict) else None
     if isinstance(table, list):
@@ -71,24 +71,24 @@ def read_reset_body(data: bytes | memoryview) -> dict[MQ, int]:
 
 
 def queue_table_body(table: Mapping[MQ, int]) -> bytes:
-    """A consumer's answer to 221."""
+    """Encode a consumer's response to 221."""
     return encode_body({"messageQueueTable": {queue_key(mq): at for mq, at in table.items()}})
 
 
 def read_queue_table(data: bytes | memoryview) -> dict[MQ, int]:
-    """Raises `ProtocolError`."""
+    """Decode a consumer's response to 221. Raises `ProtocolError`."""
     found = fastjson.parse(bytes(data))
     return _unkeyed(found.get("messageQueueTable") if isinstance(found, dict) else None)
 
 
 def consumer_table_body(tables: Mapping[str, Mapping[MQ, int]]) -> bytes:
-    """A broker's answer to 223: client id → queue → offset."""
+    """Encode a broker's response to 223: offsets by client id and queue."""
     keyed = {client: {queue_key(mq): at for mq, at in table.items()} for client, table in tables.items()}
     return encode_body({"consumerTable": keyed})
 
 
 def read_consumer_table(data: bytes | memoryview) -> dict[str, dict[MQ, int]]:
-    """Raises `ProtocolError`."""
+    """Decode a broker's response to 223. Raises `ProtocolError`."""
     found = fastjson.parse(bytes(data))
     tables = found.get("consumerTable") if isinstance(found, dict) else None
     if not isinstance(tables, dict):
@@ -107,7 +107,7 @@ def _unkeyed(table: fastjson.Value) -> dict[MQ, int]:
 
 
 class ProcessQueueInfo(Body, frozen=True, kw_only=True):
-    """One queue that a consumer reads. `droped` is spelled so on the wire."""
+    """The state of one queue that a consumer reads. `droped` is the spelling on the wire."""
 
     cachedMsgCount: I32 = 0
     cachedMsgMaxOffset: I64 = 0
@@ -126,7 +126,7 @@ class ProcessQueueInfo(Body, frozen=True, kw_only=True):
 
 
 class ConsumeStatus(Body, frozen=True, kw_only=True):
-    """How fast one topic is consumed: per second, and milliseconds a message."""
+    """The consumption statistics of one topic. Rates (TPS) are per second, and latencies (RT) in milliseconds."""
 
     consumeFailedMsgs: I64 = 0
     consumeFailedTPS: float = 0.0
@@ -147,7 +147,7 @@ class _Raw(Body, frozen=True, kw_only=True):
 
 
 class ConsumerRunningInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to 307."""
+    """The response to 307."""
 
     properties: Mapping[str, str] = {}
     subscriptions: list[SubscriptionData] = []
@@ -157,12 +157,12 @@ class ConsumerRunningInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def pops(self) -> bool:
-        """A pop consumer owns no queues and commits no offsets: `queues` has only the messages that it holds."""
+        """Whether this is a pop consumer, which owns no queues. `queues` then shows only the messages it holds."""
         return self.properties.get("PROP_CONSUME_TYPE") == "CONSUME_POP"
 
     @classmethod
     def from_json(cls, data: bytes | memoryview) -> Self:
-        """Raises `ProtocolError`."""
+        """Decode the body. Raises `ProtocolError`."""
         raw = decode_body(data, _Raw)
         queues = {decode_body(key.encode(), MQ): info for key, info in raw.mqTable.items()}
         return cls(
@@ -186,7 +186,7 @@ class ConsumerRunningInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConsumeDirectlyResult(Body, frozen=True, kw_only=True):
-    """The answer to 309."""
+    """The response to 309."""
 
     autoCommit: bool = True
     consumeResult: str | int = "CR_SUCCESS"

@@ -1,10 +1,10 @@
-"""Bodies of statistics for tools: topics, consumers, connections, producers, queue index, replication.
+"""Bodies of statistics for tools: topics, consumers, connections, producers, queue index and replication.
 
-Answers of codes 202, 203, 208, 303, 308, 315, 317, 321, 328, 907 and 1007. Names are Java's.
+These are the responses to codes 202, 203, 208, 303, 308, 315, 317, 321, 328, 907 and 1007, with Java's names.
 
-Some tables are keyed by a queue. Such a key is written as a string that holds the queue's JSON: strictly valid, and
-Java reads it up to 5.3. Later versions need the bare object that Java servers write (`fastjson.bare_keys`). Both forms
-are read.
+Some tables are keyed by queue. Such a key is encoded as a string that contains the queue's JSON, which is standard JSON
+and which Java reads up to 5.3. Later versions need the bare object that Java servers write (`fastjson.bare_keys`). The
+decoders accept both forms.
 """
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list or dict of its own)
@@ -51,7 +51,7 @@ V = TypeVar("V")
 
 
 def queue_key(queue: MQ) -> str:
-    """A queue as the key of a table."""
+    """Return a queue's key in a JSON table."""
     return queue.to_json().decode()
 
 
@@ -74,13 +74,13 @@ class _RawTopicStats(Body, frozen=True, kw_only=True):
 
 
 class TopicStatsTable(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to 202."""
+    """The response to 202."""
 
     offsetTable: dict[MQ, TopicOffset] = {}
 
     @classmethod
     def from_json(cls, data: bytes | memoryview) -> Self:
-        """Raises `ProtocolError`."""
+        """Decode the body. Raises `ProtocolError`."""
         return cls(offsetTable=_unkeyed(decode_body(data, _RawTopicStats).offsetTable))
 
     def to_json(self) -> bytes:
@@ -102,13 +102,13 @@ class OffsetWrapper(Body, frozen=True, kw_only=True):
     lastTimestamp: I64 = 0
     pullOffset: I64 = 0
     pending: Optional[I64] = UNSET
-    """trimq extension: the messages that the group has yet to process."""
+    """A trimq extension: the number of messages that the consumer group has yet to process."""
     origin: Optional[str] = UNSET
-    """trimq extension, for a retry topic: the topic whose retries `pending` counts, if it is only one."""
+    """A trimq extension for a retry topic: the topic whose retries `pending` counts, if there is only one."""
 
     @property
     def lag(self) -> int:
-        """`pending`, or the difference of the offsets from a broker that does not report it."""
+        """The lag: `pending`, or the difference of the offsets if the broker does not report it."""
         return self.pending if isinstance(self.pending, int) else max(0, self.brokerOffset - self.consumerOffset)
 
 
@@ -118,14 +118,14 @@ class _RawConsumeStats(Body, frozen=True, kw_only=True):
 
 
 class ConsumeStats(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to 208."""
+    """The response to 208."""
 
     consumeTps: float = 0.0
     offsetTable: dict[MQ, OffsetWrapper] = {}
 
     @classmethod
     def from_json(cls, data: bytes | memoryview) -> Self:
-        """Raises `ProtocolError`."""
+        """Decode the body. Raises `ProtocolError`."""
         raw = decode_body(data, _RawConsumeStats)
         return cls(consumeTps=raw.consumeTps, offsetTable=_unkeyed(raw.offsetTable))
 
@@ -141,7 +141,7 @@ class ConnectionRow(Body, frozen=True, kw_only=True):
 
 
 class ConsumerConnection(Body, frozen=True, kw_only=True):
-    """The answer to 203."""
+    """The response to 203."""
 
     connectionSet: list[ConnectionRow] = []
     consumeFromWhere: str = "CONSUME_FROM_LAST_OFFSET"
@@ -151,22 +151,22 @@ class ConsumerConnection(Body, frozen=True, kw_only=True):
 
 
 class ProducerConnection(Body, frozen=True, kw_only=True):
-    """The answer to 204."""
+    """The response to 204."""
 
     connectionSet: list[ConnectionRow] = []
 
 
 class StatsItem(Body, frozen=True, kw_only=True):
-    """A counted thing over one span."""
+    """One statistic over one time span."""
 
     avgpt: float = 0.0
-    """Average per event (bytes per message for sizes); 1 where events are counted."""
+    """The average per event, such as bytes per message. 1 for a plain event count."""
     sum: I64 = 0
     tps: float = 0.0
 
 
 class BrokerStatsData(Body, frozen=True, kw_only=True):
-    """The answer to 315."""
+    """The response to 315."""
 
     statsDay: StatsItem = StatsItem()
     statsHour: StatsItem = StatsItem()
@@ -174,7 +174,7 @@ class BrokerStatsData(Body, frozen=True, kw_only=True):
 
 
 class QueueTimeSpan(Body, frozen=True, kw_only=True):
-    """Store times of a queue's ends and of where a consumer group stands in it, in ms."""
+    """The store times, in ms, of a queue's first and last messages and at a consumer group's offset."""
 
     consumeTimeStamp: I64 = 0
     delayTime: I64 = 0
@@ -184,16 +184,16 @@ class QueueTimeSpan(Body, frozen=True, kw_only=True):
 
 
 class TimeSpans(Body, frozen=True, kw_only=True):
-    """The answer to 303."""
+    """The response to 303."""
 
     consumeTimeSpanSet: list[QueueTimeSpan] = []
 
 
 class IndexUnit(Body, frozen=True, kw_only=True):
-    """One unit of a queue's index."""
+    """One entry of a queue's index."""
 
     eval: bool = True
-    """False: the consumer group's expression leaves the message out."""
+    """Whether the message matches the consumer group's filter."""
     msg: str = ""
     physicOffset: I64
     physicSize: I32
@@ -201,7 +201,7 @@ class IndexUnit(Body, frozen=True, kw_only=True):
 
 
 class QueryConsumeQueue(Body, frozen=True, kw_only=True):
-    """The answer to 321."""
+    """The response to 321."""
 
     filterData: str = ""
     maxQueueIndex: I64
@@ -218,7 +218,7 @@ class ProducerInfo(Body, frozen=True, kw_only=True):
 
 
 class ProducerTableInfo(Body, frozen=True, kw_only=True):
-    """The answer to 328: producer group → its members."""
+    """The response to 328: the members of each producer group."""
 
     data: dict[str, list[ProducerInfo]] = {}
 
@@ -235,7 +235,7 @@ class ConnectionRuntime(Body, frozen=True, kw_only=True):
 
 
 class HARuntimeInfo(Body, frozen=True, kw_only=True):
-    """The answer to 907."""
+    """The response to 907."""
 
     haClientRuntimeInfo: dict[str, str | int | bool] = {}
     haConnectionInfo: list[ConnectionRuntime] = []
@@ -245,7 +245,7 @@ class HARuntimeInfo(Body, frozen=True, kw_only=True):
 
 
 class EpochEntry(Body, frozen=True, kw_only=True):
-    """A term (master–slave: an epoch) and the positions of its entries."""
+    """A term (an epoch, in a master-slave group) and the log positions of its entries."""
 
     endOffset: I64
     epoch: I64
@@ -253,7 +253,7 @@ class EpochEntry(Body, frozen=True, kw_only=True):
 
 
 class EpochEntryCache(Body, frozen=True, kw_only=True):
-    """The answer to 1007."""
+    """The response to 1007."""
 
     brokerId: I64 = 0
     brokerName: str = ""
@@ -267,10 +267,10 @@ class _RawConsumeStatsList(Body, frozen=True, kw_only=True):
 
 
 def read_consume_stats_list(data: bytes | memoryview) -> dict[str, list[ConsumeStats]]:
-    """The answer to 317: consumer group to its progress, by topic. Raises `ProtocolError`."""
+    """Decode the response to 317 into each consumer group's progress per topic. Raises `ProtocolError`."""
     found: dict[str, list[ConsumeStats]] = {}
     for row in decode_body(data, _RawConsumeStatsList).consumeStatsList:
-        for group, listed in row.items():  # a group comes again where it spans two pages
+        for group, listed in row.items():  # a group that spans two pages appears twice
             stats = [ConsumeStats(consumeTps=raw.consumeTps, offsetTable=_unkeyed(raw.offsetTable)) for raw in listed]
             found.setdefault(group, []).extend(stats)
     return found
@@ -296,7 +296,7 @@ class ConsumeStatsList:
 
 
 def consume_stats_list(addr: str, groups: dict[str, list[ConsumeStats]]) -> bytes:
-    """The answer to 317: per consumer group the progress in each topic, as JSON."""
+    """Encode the response to 317 from each consumer group's progress per topic."""
     found = ConsumeStatsList(addr)
     for group, listed in groups.items():
         found.add(group, *listed)

@@ -1,4 +1,4 @@
-"""Subscriptions as they travel between replica groups and into backups: by names, without ids or offsets."""
+"""Subscriptions as exchanged between replica groups and stored in backups: by name, without ids or offsets."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ from trimq.wire.body.base import Body
 __all__ = ["ConsumeMode", "StartPolicy", "SubscriptionRecord"]
 
 StartPolicy: TypeAlias = Literal["first", "last", "client"]
-"""Where a subscription starts in the queues that existed before it: at the first message, at their end when it was
-created, or at an offset that the client chooses, by a timestamp for example."""
+"""The start position of a subscription in the queues that existed before it.
+
+It is the first message, the end of the queue when the subscription was created, or an offset that the client chooses,
+for example by timestamp.
+"""
 ConsumeMode: TypeAlias = Literal["pull", "pop", "ordered"]
-"""How the group last consumed. Push consumers pull; `ordered` is an ordered pop."""
+"""The way in which the group last consumed. Push consumers use `pull`, and `ordered` is an ordered pop."""
 
 
 class SubscriptionRecord(Body, frozen=True, kw_only=True):
@@ -23,10 +26,10 @@ class SubscriptionRecord(Body, frozen=True, kw_only=True):
     group: str
     topic: str
     sinceMs: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] = 0
-    """When it was created; 0 if it was derived from offsets."""
+    """The creation time, or 0 if the subscription was derived from offsets."""
     start: StartPolicy = "first"
     mode: ConsumeMode = "pull"
     expression: str = ""
     expressionType: str = "TAG"
     retryTopics: tuple[str, ...] = ()
-    """The pop retry topics that it owns in the replica group that listed it."""
+    """The pop retry topics that the subscription owns in the replica group that listed it."""

@@ -10,32 +10,32 @@ __all__ = ["ScheduleRow", "TimedMessage", "TimerList"]
 
 
 class TimedMessage(Body, frozen=True, kw_only=True):
-    """One timed message that waits."""
+    """One pending timed message."""
 
     topic: str
     queueId: int
     dueMs: int
     msgId: str = ""
-    """Its unique id."""
+    """The unique id."""
     keys: str = ""
     tag: str = ""
     bornMs: int = 0
     bodyBytes: int = 0
     rolled: int = 0
-    """How often it was placed anew since it was sent."""
+    """The number of times that the message was rolled forward (appended again) since it was sent."""
     recallHandle: str = ""
     position: int = -1
-    """Of its record in the log; earlier versions do not say it."""
+    """The log position of its record. Earlier versions do not report it."""
 
 
 class TimerList(Body, frozen=True, kw_only=True):
     messages: list[TimedMessage] = []
     waiting: int = 0
-    """How many wait in this replica group at most: cancelled ones count until their time."""
+    """An upper bound on the pending messages in this replica group. Cancelled ones count until they are due."""
 
 
 class ScheduleRow(Body, frozen=True, kw_only=True):
-    """The answer to 9052 is a list of these."""
+    """One cron schedule in the response to 9052."""
 
     topic: str
     name: str

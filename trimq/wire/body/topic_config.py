@@ -22,11 +22,11 @@ __all__ = [
 
 CLEANUP_POLICY = "cleanup.policy"
 COMPACTION = "COMPACTION"
-"""A topic that is created with this policy keeps the newest message of each key."""
+"""A topic created with this policy keeps the latest message for each key."""
 KEEP_TIME = "reserve.time"
-"""Attribute of a topic: the age at which its messages are deleted. RocketMQ has it for tiered stores, in hours."""
+"""A topic attribute for the age at which messages are deleted. RocketMQ uses it for tiered storage, in hours."""
 KEEP_BYTES = "reserve.bytes"
-"""Ours: what each of its queues holds at most."""
+"""A trimq topic attribute for the maximum size of each queue."""
 
 LOGICAL_QUEUES_MAX = 1_024
 
@@ -34,7 +34,7 @@ LOGICAL_QUEUES_MAX = 1_024
 class TopicConfig(Body, frozen=True, kw_only=True):
     attributes: dict[str, str] = {}
     mappingDetail: Optional[MappingDetail] = UNSET
-    """Of a topic with logical queues, in the answer to 351."""
+    """Set for a topic with logical queues, in the response to 351."""
     order: bool = False
     perm: I32 = 6
     """Bits: 1 inherit, 2 write, 4 read."""
@@ -51,7 +51,7 @@ class TopicConfigTable(Body, frozen=True, kw_only=True):
     dataVersion: DataVersion = DataVersion()
     topicConfigTable: dict[str, TopicConfig] = {}
     topicQueueMappingInfoMap: Optional[dict[str, MappingInfo]] = UNSET
-    """Of the topics with logical queues."""
+    """The mappings of the topics that have logical queues."""
 
 
 class MoveQueues(Body, frozen=True, kw_only=True):
@@ -63,6 +63,6 @@ class MoveQueues(Body, frozen=True, kw_only=True):
 
 
 class CreateTopicList(Body, frozen=True, kw_only=True):
-    """The request of 18; attributes are changes (`+name` or `-name` → value), as in 17."""
+    """The request of 18. As in 17, attributes are changes, keyed by `+name` or `-name`."""
 
     topicConfigList: list[TopicConfig] = []

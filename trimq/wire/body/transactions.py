@@ -10,21 +10,21 @@ __all__ = ["OpenTransaction", "TransactionList"]
 
 
 class OpenTransaction(Body, frozen=True, kw_only=True):
-    """A half message whose producer has not said yet what becomes of it."""
+    """A half message that has not been committed or rolled back."""
 
     topic: str = ""
-    """Where it goes if it is committed."""
+    """The topic to which the message is delivered on commit."""
     msgId: str = ""
     producerGroup: str = ""
     begunMs: int = 0
     checks: int = 0
-    """How often its producer group was asked."""
+    """The number of transaction checks sent to its producer group."""
     checkedMs: int = 0
     offset: int = 0
-    """Its place in the queue of half messages."""
+    """The offset in the queue of half messages."""
 
 
 class TransactionList(Body, frozen=True, kw_only=True):
     open: int = 0
-    """How many are undecided in this replica group."""
+    """The number of open transactions in this replica group."""
     oldest: list[OpenTransaction] = []

@@ -1,1 +1,1 @@
-"""Typed headers: the ext fields of a request or response, as values with types. One module per family."""
+"""Typed views of the ext fields of requests and responses, with one module per family of requests."""

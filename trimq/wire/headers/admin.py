@@ -1,6 +1,6 @@
-"""Headers for operators' tools: topics (17, 202), consumer groups (203, 208, 314, 345), inspection of a broker.
+"""Headers for admin tools: topics (17, 202), consumer groups (203, 208, 314, 345) and broker inspection.
 
-Inspection: codes 303, 307, 308, 309, 315, 321 and 9001. The codes 21, 28, 200 and 201 have no header fields.
+The inspection codes are 303, 307, 308, 309, 315, 321 and 9001. Codes 21, 28, 200 and 201 have no header fields.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ __all__ = [
 
 
 class ConsumerRequestHeader(Header, frozen=True, kw_only=True):
-    """Codes 307 and 309: a question that the broker passes on to a consumer."""
+    """Codes 307 and 309, which the broker relays to a consumer."""
 
     consumer_group: str
     client_id: str = ""
-    """Empty: any member."""
+    """Empty means any member."""
     jstack_enable: bool = False
     """307 only."""
     msg_id: str = ""
-    """309 only: an offset message id."""
+    """An offset message id. 309 only."""
 
 
 class TimeSpanHeader(Header, frozen=True, kw_only=True):
@@ -50,7 +50,7 @@ class CorrectionOffsetHeader(Header, frozen=True, kw_only=True):
     topic: str
     compare_group: str
     filter_groups: str = ""
-    """Names, joined by commas."""
+    """Comma-separated names."""
 
 
 class CloneOffsetHeader(Header, frozen=True, kw_only=True):
@@ -59,7 +59,7 @@ class CloneOffsetHeader(Header, frozen=True, kw_only=True):
     src_group: str
     dest_group: str
     topic: str = ""
-    """Empty: every topic that the source has offsets on."""
+    """Empty means every topic for which the source group has offsets."""
     offline: bool = False
 
 
@@ -102,14 +102,14 @@ class CreateTopicHeader(Header, frozen=True, kw_only=True):
     topic_sys_flag: I32 = 0
     order: bool = False
     attributes: str = ""
-    """Changes, joined by commas: `+name=value`, `-name`."""
+    """Comma-separated changes, each `+name=value` or `-name`."""
     force: bool | None = None
     auto: bool = False
-    """trimq extension: create the topic as a first send to it would, where that is allowed; leave one that exists."""
+    """trimq extension: auto-create the topic as a first send would, if allowed. An existing topic is unchanged."""
 
     @classmethod
     def like(cls, topic: TopicConfig, read: int, write: int, perm: int) -> CreateTopicHeader:
-        """With these queues and this permission, and all else as that topic has it."""
+        """Return a header with these queue counts and this permission, and all other settings from `topic`."""
         return cls(
             topic=topic.topicName,
             read_queue_nums=read,
@@ -127,37 +127,37 @@ class PurgeTopicHeader(Header, frozen=True, kw_only=True):
 
     topic: str
     before: int | None = None
-    """Only what was stored before this time."""
+    """If set, delete only the messages stored before this time."""
 
 
 class TopicStatsHeader(Header, frozen=True, kw_only=True):
-    """Code 202; the answer is a `TopicStatsTable`."""
+    """Code 202. The response is a `TopicStatsTable`."""
 
     topic: str
 
 
 class ConsumerConnectionHeader(Header, frozen=True, kw_only=True):
-    """Code 203; the answer is a `ConsumerConnection`, or code 206 when nobody is connected."""
+    """Code 203. The response is a `ConsumerConnection`, or code 206 if no consumer is connected."""
 
     consumer_group: str
 
 
 class ConsumeStatsHeader(Header, frozen=True, kw_only=True):
-    """Code 208; the answer is a `ConsumeStats`."""
+    """Code 208. The response is a `ConsumeStats`."""
 
     quiet = frozenset({"retries", "subscribed"})
 
     consumer_group: str
     topic: str = ""
     topic_list: str = ""
-    """Topics, joined by `;`."""
+    """Topics, separated by `;`."""
     retries: bool = False
-    """trimq extension: add the retries of these topics."""
+    """trimq extension: include the retries of these topics."""
     subscribed: bool = False
-    """trimq extension: the group subscribes to these topics elsewhere, so answer even if it is unknown here."""
+    """trimq extension: the group subscribes to these topics elsewhere, so report them even if it is unknown here."""
 
     def topics(self) -> list[str]:
-        """The topics asked for; empty: all that the group has offsets for."""
+        """Return the requested topics. Empty means all for which the consumer group has offsets."""
         names = [name for name in self.topic_list.split(";") if name]
         return names or ([self.topic] if self.topic else [])
 
@@ -166,4 +166,4 @@ class GroupStatusHeader(Header, frozen=True, kw_only=True):
     """Code 9001 (trimq extension)."""
 
     group: str = ""
-    """Replica group (brokerName); empty: the one that this address serves."""
+    """The replica group (brokerName). Empty means the group that this address serves."""

@@ -1,9 +1,9 @@
-"""The base of all typed headers: declared once as a struct, read leniently, written as text.
+"""The base of all typed headers, which are declared once as a struct, decoded leniently and encoded as strings.
 
-A header is a frozen struct whose fields carry snake-case names here and Java's names on the wire. Reading takes text,
-numbers and booleans ("4", 4; "true", "1", true) because clients send all of these, treats an empty value as a missing
-one, ignores unknown fields, and checks that numbers fit the width that Java declares for them, so that nothing further
-in can overflow. Writing makes text of everything and leaves out what is None or empty.
+A header is a frozen struct whose fields have snake-case names in Python and Java's names on the wire. Decoding accepts
+strings, numbers and booleans ("4", 4; "true", "1", true), because clients send all of these. It treats an empty value
+as missing and ignores unknown fields. It also checks that each number fits the width that Java declares, so that later
+code cannot overflow. Encoding converts every value to a string, and omits None and empty values.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ class Header(msgspec.Struct, frozen=True, gc=False, kw_only=True, rename="camel"
     """The base of all typed headers."""
 
     quiet: ClassVar[frozenset[str]] = frozenset()
-    """Fields (Python names) left out while they hold False or -1, else numbers (True is 1): trimq extensions."""
+    """The Python names of extension fields that are omitted if False or -1, and otherwise sent as numbers."""
 
     @classmethod
     def from_ext(cls, ext: Mapping[str, object]) -> Self:
-        """Read from ext fields. Raises `ProtocolError` naming the field that is missing or wrong."""
+        """Decode ext fields. Raises `ProtocolError`, naming the missing or invalid field."""
         try:
             return msgspec.convert(ext, cls, strict=False)
         except DECODE_ERRORS:
@@ -38,7 +38,7 @@ class Header(msgspec.Struct, frozen=True, gc=False, kw_only=True, rename="camel"
             raise ProtocolError(f"{cls.__name__}: {error}") from None
 
     def to_ext(self) -> dict[str, str]:
-        """The fields as text, under their names on the wire; None and empty text are left out."""
+        """Return the fields as strings under their wire names. None and empty strings are omitted."""
         ext: dict[str, str] = {}
         for name, key in zip(self.__struct_fields__, self.__struct_encode_fields__, strict=True):
             value = getattr(self, name)

@@ -1,9 +1,9 @@
-"""Headers of clients in their groups: unregister (35), consumer list (38), change notice (40), and leader hints.
+"""Headers for group membership: unregister (35), consumer list (38) and change notification (40), and leader hints.
 
-Heartbeats (34) are bodies; only their answer has header fields.
+Heartbeats (34) are bodies; only their response has header fields.
 
-A leader hint is a trimq extension: three ext fields, in any answer of a replica, that name the leader of its group. A
-client follows a hint only when its term is not older than the newest it has seen for that group.
+A leader hint is a trimq extension: three ext fields that may appear in any response of a replica and identify the
+leader of its group. A client follows a hint only if its term is at least the newest that it has seen for that group.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ __all__ = [
 
 class LeaderHint(Header, frozen=True, kw_only=True):
     leader_addr: str
-    """`ip:port` for clients."""
+    """The leader's `ip:port` for clients."""
     leader_id: str = ""
     leader_term: I64
 
     @classmethod
     def find(cls, ext: Mapping[str, str]) -> Self | None:
-        """The hint in an answer's ext fields, or None when there is none that can be used."""
+        """Return the hint in a response's ext fields, or None if it is missing or invalid."""
         if "leaderAddr" not in ext:
             return None
         try:
@@ -44,16 +44,16 @@ class LeaderHint(Header, frozen=True, kw_only=True):
 
 
 class HeartbeatResponse(Header, frozen=True, kw_only=True):
-    """The answer to 34. Java 5.x reads the first two fields; others ignore them."""
+    """The response to 34. Java 5.x reads the first two fields; other clients ignore them."""
 
     heartbeat_v2: bool = msgspec.field(name="IS_SUPPORT_HEART_BEAT_V2", default=True)
     sub_change: bool = msgspec.field(name="IS_SUB_CHANGE", default=True)
     conflicts: str | None = None
-    """trimq extension, a JSON object: the client's consumer groups whose members subscribe differently, and how."""
+    """trimq extension: a JSON object that describes subscription conflicts in the client's consumer groups."""
 
 
 class UnregisterClientHeader(Header, frozen=True, kw_only=True):
-    """Code 35: one group of one client goes."""
+    """Code 35: a client leaves one group."""
 
     client_id: str = msgspec.field(name="clientID")
     producer_group: str = ""
@@ -61,7 +61,7 @@ class UnregisterClientHeader(Header, frozen=True, kw_only=True):
 
 
 class ConsumerListHeader(Header, frozen=True, kw_only=True):
-    """Code 38; the answer is a `ConsumerIdList` body, or code 1 when the group has nobody."""
+    """Code 38. The response is a `ConsumerIdList`, or code 1 if the consumer group has no members."""
 
     consumer_group: str
 
@@ -73,7 +73,7 @@ class NotifyIdsChangedHeader(Header, frozen=True, kw_only=True):
 
 
 class HelloHeader(Header, frozen=True, kw_only=True):
-    """9000, from a client that sends no body."""
+    """Code 9000, from a client that sends no body."""
 
     client: str = ""
     features: str = ""

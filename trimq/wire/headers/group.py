@@ -1,6 +1,6 @@
-"""Headers by which operators run replica groups: codes 9002 to 9008, trimq extensions (docs/protocol.md 5.5, 5.6).
+"""Headers for managing replica groups: codes 9002 to 9008, trimq extensions (docs/protocol.md 5.5, 5.6).
 
-One of them comes from a replica: with 9007 a slave joins its group.
+Operators send all of these except 9007, with which a slave joins its group.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ __all__ = [
 
 
 class JoinGroupHeader(Header, frozen=True, kw_only=True):
-    """What the slave says of itself."""
+    """Code 9007: a slave identifies itself to its master."""
 
     cluster: str
     group: str
     node: str
-    """Its node id, `n` and the brokerId."""
+    """The node id, which is `n` followed by the brokerId."""
     rank: I32
-    """Its brokerId."""
+    """The brokerId."""
     peer_addr: str
-    """Where it listens for the other replicas (haListenPort)."""
+    """The address of its replication listener (haListenPort)."""
     client_addr: str
     store_uuid: str
 
@@ -43,63 +43,63 @@ class JoinGroupResponse(Header, frozen=True, kw_only=True):
 
 
 class ChangeMembersHeader(Header, frozen=True, kw_only=True):
-    """Code 9002: one change of a group's members."""
+    """Code 9002: one membership change of a replica group."""
 
     group: str
     action: str
     """`add` (as a learner), `promote` (a learner to a voter) or `remove`."""
     node: str
-    """Node id of the replica in question."""
+    """The node id of the affected replica."""
     peer_addr: str = ""
-    """`add`: where it listens for its peers."""
+    """For `add`, the address of its peer listener."""
     client_addr: str = ""
-    """`add`: where it serves clients."""
+    """For `add`, its client address."""
     store_uuid: str = ""
-    """`add`: the uuid of its store, as 9001 of that replica tells it."""
+    """For `add`, the uuid of its store, as that replica reports it in 9001."""
     rank: I32 = -1
-    """`add`: its place among the preferred leaders, 0 first; -1: after all others."""
+    """For `add`, its rank among the preferred leaders, starting at 0. -1 ranks it after all others."""
     maintenance: bool = False
-    """`remove`: two voters or fewer may be left, although such a group stands still when one of them fails."""
+    """For `remove`, allow two or fewer voters to remain, although one failure then makes the group unavailable."""
 
 
 class TransferLeaderHeader(Header, frozen=True, kw_only=True):
-    """Code 9003: hand leadership over."""
+    """Code 9003: transfer leadership."""
 
     group: str
     node: str = ""
-    """The new leader; empty: the best replica."""
+    """The new leader. If empty, the best replica is chosen."""
 
 
 class RemoveGroupHeader(Header, frozen=True, kw_only=True):
-    """Code 9034: this broker process closes its replica of a group."""
+    """Code 9034: make this broker process close its replica of a group."""
 
     group: str
     preview: bool = False
 
 
 class CreateGroupHeader(Header, frozen=True, kw_only=True):
-    """Code 9004: this broker process takes a replica of a new group. What it needs beside is its own configuration."""
+    """Code 9004: make this broker process host a replica of a new group. Other settings come from its configuration."""
 
     group: str
-    """The new group (brokerName)."""
+    """The name of the new replica group (brokerName)."""
     node: str
-    """Its node id here (`dLegerSelfId`)."""
+    """The node id of this process's replica (`dLegerSelfId`)."""
     peers: str
-    """`dLegerPeers` of the new group: `n0-host:port;n1-host:port;...`, this node among them."""
+    """The `dLegerPeers` of the new group, including this node: `n0-host:port;n1-host:port;...`."""
     preferred: str = ""
     """`preferredLeaderId`."""
     port: I32 = 0
-    """Client port; 0: the broker finds a free one."""
+    """The client port. If 0, the broker finds a free one."""
 
 
 class SetStrategyHeader(Header, frozen=True, kw_only=True):
-    """Code 9005: move a live group to another replication strategy."""
+    """Code 9005: switch a running replica group to another replication strategy."""
 
     group: str
     strategy: str
     """`raft`, `sync` or `async`."""
     required: I32 = 0
-    """`sync`: how many replicas have to hold an entry, the master included; 0: the strategy's default."""
+    """For `sync`, the number of replicas, including the master, that must have an entry. 0 means the default."""
 
 
 class PromoteMasterHeader(Header, frozen=True, kw_only=True):
@@ -108,13 +108,13 @@ class PromoteMasterHeader(Header, frozen=True, kw_only=True):
     group: str
     node: str
     force: bool = False
-    """Also with fewer grants than prove that it holds every acknowledged entry."""
+    """Promote even without enough grants to prove that the slave has every acknowledged entry."""
 
 
 class TrustLogHeader(Header, frozen=True, kw_only=True):
-    """Code 9008, to the replica itself: let a suspect replica vote and lead with the log that it has."""
+    """Code 9008, sent to the replica itself: let a suspect replica vote and lead with its current log."""
 
     group: str
     node: str
     accept_loss: bool = False
-    """Without it the answer is a refusal that says what may be lost."""
+    """If false, the request fails with a description of the data that may be lost."""

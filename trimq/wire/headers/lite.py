@@ -14,11 +14,11 @@ __all__ = [
 ]
 
 UNSUBSCRIBED = "unsubscribed"
-"""trimq extension of the response to 200070: the lite topics that other clients have taken over, with commas."""
+"""A trimq field in the response to 200070: the comma-separated lite topics that other clients have taken over."""
 
 
 class PopLiteHeader(Header, frozen=True, kw_only=True):
-    """200070. The response is that of a pop."""
+    """Code 200070. The response is the same as for a pop."""
 
     quiet = frozenset({"expanded_max"})
 
@@ -35,7 +35,7 @@ class PopLiteHeader(Header, frozen=True, kw_only=True):
 
 
 class RelayLiteHeader(Header, frozen=True, kw_only=True):
-    """9090, beside the fields of the pop, acknowledgement or change of invisible time that it carries."""
+    """Code 9090. Sent with the fields of the relayed pop, acknowledgement or change of invisible time."""
 
     relay_code: I32
     relay_to: str
@@ -44,14 +44,14 @@ class RelayLiteHeader(Header, frozen=True, kw_only=True):
 
 
 class LiteTopicHeader(Header, frozen=True, kw_only=True):
-    """200076."""
+    """Code 200076."""
 
     parent_topic: str
     lite_topic: str
 
 
 class LiteClientHeader(Header, frozen=True, kw_only=True):
-    """200077."""
+    """Code 200077."""
 
     parent_topic: str
     group: str
@@ -60,7 +60,7 @@ class LiteClientHeader(Header, frozen=True, kw_only=True):
 
 
 class LiteGroupHeader(Header, frozen=True, kw_only=True):
-    """200078, and 200079 with only the group."""
+    """Code 200078, and code 200079, which uses only the group."""
 
     group: str
     lite_topic: str = ""

@@ -1,4 +1,4 @@
-"""Headers of offsets: a consumer's (14, 15), a queue's bounds and times (29 to 32), resets, progress (220 to 223)."""
+"""Headers for consumer offsets (14, 15), queue bounds and times (29 to 32), and resets and progress (220 to 223)."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ __all__ = [
 
 
 class ResetOffsetHeader(Header, frozen=True, kw_only=True):
-    """Code 222, tool to broker; the answer is a table of the offsets set."""
+    """Code 222, tool to broker. The response is a table of the new offsets."""
 
     topic: str
     group: str
     timestamp: I64 = -1
-    """Negative: the end of each queue."""
+    """Negative means the end of each queue."""
     is_force: bool = True
-    """False: only queues where it goes back."""
+    """If false, reset only the queues whose offset would move backwards."""
     queue_id: I32 = -1
-    """Negative: every queue."""
+    """Negative means every queue."""
     offset: I64 | None = None
-    """Instead of a time."""
+    """An explicit offset, instead of a timestamp."""
 
 
 class ResetClientHeader(Header, frozen=True, kw_only=True):
@@ -51,11 +51,11 @@ class ConsumerStatusHeader(Header, frozen=True, kw_only=True):
     topic: str
     group: str
     client_addr: str = ""
-    """223: the client id of one member; empty: all."""
+    """For 223, the client id of one member. Empty means all members."""
 
 
 class QueryOffsetHeader(Header, frozen=True, kw_only=True):
-    """Code 14. "Never committed" is answered 22, or 0 while the queue is young."""
+    """Code 14. If no offset is committed, the response is code 22, or offset 0 while the queue is young."""
 
     consumer_group: str
     topic: str
@@ -65,19 +65,19 @@ class QueryOffsetHeader(Header, frozen=True, kw_only=True):
 
 
 class OffsetResponse(Header, frozen=True, kw_only=True):
-    """The answer to 14, 29, 30 and 31."""
+    """The response to 14, 29, 30 and 31."""
 
     quiet = frozenset({"provisional", "uncommitted"})
 
     offset: I64
     provisional: bool = False
-    """trimq extension: from a replica that knows no leader; a later answer may be lower."""
+    """trimq extension: the replica knows no leader, so a later response may be lower."""
     uncommitted: bool = False
-    """trimq extension: the group has no offset in this queue, and starts here."""
+    """trimq extension: the consumer group has no committed offset in this queue, and this is its start offset."""
 
 
 class UpdateOffsetHeader(Header, frozen=True, kw_only=True):
-    """Code 15. A negative offset is a client's way of saying nothing: ignore it."""
+    """Code 15. A negative offset means that the client has nothing to commit, and is ignored."""
 
     quiet = frozenset({"set_back"})
 
@@ -86,16 +86,16 @@ class UpdateOffsetHeader(Header, frozen=True, kw_only=True):
     queue_id: I32
     commit_offset: I64
     set_back: bool = msgspec.field(name="set", default=False)
-    """trimq extension: a seek; the offset counts although it is lower than the stored one."""
+    """trimq extension: this is a seek, so the offset applies even if it is lower than the stored one."""
     queue_uid: I64 | None = None
-    """trimq extension, as in a pull: the offset is refused if the queue has another identity."""
+    """trimq extension, as in a pull: the offset is rejected if the queue's identity differs."""
     bname: str = ""
     origin: str = ""
     """trimq extension: the client's address, if another replica group forwarded the request."""
 
 
 class GetMaxOffsetHeader(Header, frozen=True, kw_only=True):
-    """Code 30; the answer is the queue's exclusive end."""
+    """Code 30. The response is the queue's end offset (exclusive)."""
 
     topic: str
     queue_id: I32
@@ -112,14 +112,14 @@ class GetMinOffsetHeader(Header, frozen=True, kw_only=True):
 
 
 class SearchOffsetHeader(Header, frozen=True, kw_only=True):
-    """Code 29: an offset by store time."""
+    """Code 29: find an offset by store time."""
 
     topic: str
     queue_id: I32
     timestamp: I64
-    """Wall clock, milliseconds."""
+    """Wall-clock time in milliseconds."""
     boundary_type: str = "LOWER"
-    """`LOWER`: the first offset stored at or after the time; `UPPER`: the last one stored at or before it."""
+    """`LOWER` finds the first offset stored at or after the time, and `UPPER` the last stored at or before it."""
     bname: str = ""
 
 
@@ -133,4 +133,4 @@ class EarliestStoreTimeHeader(Header, frozen=True, kw_only=True):
 
 class EarliestStoreTimeResponse(Header, frozen=True, kw_only=True):
     timestamp: I64
-    """Wall clock, milliseconds; -1 when the queue is empty."""
+    """Wall-clock time in milliseconds, or -1 if the queue is empty."""

@@ -1,4 +1,4 @@
-"""Headers of pop consumption: codes 200050 to 200055 and their answers."""
+"""Headers of pop consumption: codes 200050 to 200055 and their responses."""
 
 from __future__ import annotations
 
@@ -33,44 +33,44 @@ COUNT_MAX = 32
 LARGE_COUNT_MAX = 1_024
 """The largest `count_max`."""
 REJECTED_MAX = 1_000
-"""Messages that the response to a batch acknowledgement can list."""
+"""The maximum number of rejected messages that the response to a batch acknowledgement lists."""
 
 
 class PopHeader(Header, frozen=True, kw_only=True):
-    """200050."""
+    """Code 200050: pop messages."""
 
     quiet = frozenset({"count_max", "expanded_max"})
 
     consumer_group: str
     topic: str
     queue_id: I32
-    """-1: any queue."""
+    """-1 means any queue."""
     max_msg_nums: I32
     invisible_time: I64
     poll_time: I64
-    """Milliseconds that the request may be held."""
+    """The long polling time in milliseconds."""
     born_time: I64 = 0
     init_mode: I32 = INIT_MAX
-    """Where a group begins that has never read the queue."""
+    """The start position of a consumer group that has never read the queue."""
     exp_type: str = "TAG"
     exp: str = ""
     order: bool = False
     attempt_id: str = ""
     bname: str = ""
     own_queues: str = ""
-    """trimq extension, with queue -1: any of these only, `,1,3,`. The others belong to members that pull."""
+    """trimq extension: with queue -1, pop only from these queues (`,1,3,`). The rest belong to members that pull."""
     own_retries: str = ""
-    """The same for the consumer group's retry topic, which a pop otherwise leaves alone while a member pulls."""
+    """The same for the consumer group's retry topic, which a pop otherwise skips while any member pulls."""
     count_max: I32 = -1
-    """trimq extension: replaces `max_msg_nums`, which stays within the 32 that other brokers accept."""
+    """trimq extension: overrides `max_msg_nums`, which stays within the 32 that other brokers accept."""
     expanded_max: I32 = -1
-    """trimq extension: bytes of all messages together, decompressed. A larger or undecodable message comes alone."""
+    """trimq extension: the limit on total decompressed bytes. A larger or undecodable message is returned alone."""
     origin: str = ""
     """trimq extension: the client's address, if another replica group forwarded the request."""
 
 
 class PopResponse(Header, frozen=True, kw_only=True):
-    """Clients read the first four on every answer; also the answer to a peek."""
+    """The response to a pop or a peek. Clients read the first four fields of every response."""
 
     quiet = frozenset({"large_pops", "unacknowledged"})
 
@@ -82,17 +82,17 @@ class PopResponse(Header, frozen=True, kw_only=True):
     msg_offset_info: str = ""
     order_count_info: str = ""
     unacknowledged: I32 = 0
-    """trimq extension, when nothing was found: so many of the group's messages are out that a queue gives no more."""
+    """trimq extension, in an empty response: the messages in flight, if their number blocks a queue."""
     large_pops: bool = False
-    """trimq extension, with messages: the broker honoured `count_max`."""
+    """trimq extension, in a non-empty response: the broker honoured `count_max`."""
 
 
 class AckHeader(Header, frozen=True, kw_only=True):
-    """200051."""
+    """Code 200051: acknowledge a message."""
 
     consumer_group: str
     topic: str
-    """The topic in which the message lies, a retry topic perhaps."""
+    """The topic that stores the message, which may be a retry topic."""
     queue_id: I32
     extra_info: str
     offset: I64
@@ -103,27 +103,27 @@ class BatchAckResponse(Header, frozen=True, kw_only=True):
     """A trimq extension of the response to 200151."""
 
     rejected: str | None = None
-    """The messages that were not acknowledged, as `,index:offset,` with the index into `acks`. Absent: not known."""
+    """The messages that were not acknowledged, as `,index:offset,` with the index into `acks`. None if unknown."""
 
     @classmethod
     def of(cls, rejected: Sequence[Sequence[int]]) -> BatchAckResponse:
-        """From the rejected offsets of each entry of the request."""
+        """Create the response from the rejected offsets of each entry of the request."""
         if sum(map(len, rejected)) > REJECTED_MAX:
             return cls()
         return cls(rejected="," + "".join(f"{index}:{at}," for index, some in enumerate(rejected) for at in some))
 
     def read(self) -> set[tuple[int, int]] | None:
-        """The (index, offset) pairs. Raises `ProtocolError`."""
+        """Return the rejected (index, offset) pairs, or None if unknown. Raises `ProtocolError`."""
         if self.rejected is None:
             return None
         try:
             return {(int(index), int(at)) for index, at in (row.split(":") for row in self.rejected.split(",") if row)}
         except ValueError:
-            raise ProtocolError(f"rejected: {self.rejected[:80]!r} is no list of index:offset") from None
+            raise ProtocolError(f"rejected: {self.rejected[:80]!r} is not a list of index:offset") from None
 
 
 class ChangeInvisibleHeader(Header, frozen=True, kw_only=True):
-    """200053."""
+    """Code 200053: change a message's invisible time."""
 
     consumer_group: str
     topic: str
@@ -133,7 +133,7 @@ class ChangeInvisibleHeader(Header, frozen=True, kw_only=True):
     invisible_time: I64
     bname: str = ""
     suspend: bool | None = None
-    """True: when that time is over, the message comes again without having used an attempt."""
+    """If true, the redelivery after that time does not use up an attempt."""
 
 
 class ChangeInvisibleResponse(Header, frozen=True, kw_only=True):
@@ -143,7 +143,7 @@ class ChangeInvisibleResponse(Header, frozen=True, kw_only=True):
 
 
 class NotificationHeader(Header, frozen=True, kw_only=True):
-    """200054: is there something to pop?"""
+    """Code 200054: check whether there are messages to pop."""
 
     consumer_group: str
     topic: str
@@ -163,7 +163,7 @@ class NotificationResponse(Header, frozen=True, kw_only=True):
 
 
 class PeekHeader(Header, frozen=True, kw_only=True):
-    """200052: what a pop would give."""
+    """Code 200052: read the messages that a pop would return, without leasing them."""
 
     topic: str
     queue_id: I32
@@ -173,7 +173,7 @@ class PeekHeader(Header, frozen=True, kw_only=True):
 
 
 class PollingInfoHeader(Header, frozen=True, kw_only=True):
-    """200055: how many pops are held."""
+    """Code 200055: count the held pops."""
 
     consumer_group: str
     topic: str

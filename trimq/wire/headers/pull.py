@@ -1,4 +1,4 @@
-"""Headers of reading messages: pull (11, 361), query by key (12), view by position (33), and their answers."""
+"""Headers for reading messages: pull (11, 361), query by key (12), view by position (33), and their responses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = [
 
 
 class QueryMessageHeader(Header, frozen=True, kw_only=True):
-    """Code 12. The body of the answer is the stored messages; none found is code 22."""
+    """Code 12. The response body contains the stored messages. If none are found, the code is 22."""
 
     topic: str
     key: str
@@ -28,7 +28,7 @@ class QueryMessageHeader(Header, frozen=True, kw_only=True):
     begin_timestamp: I64
     end_timestamp: I64
     unique_key: bool = msgspec.field(name="_UNIQUE_KEY_QUERY", default=False)
-    """The key is a unique id, not one of KEYS; `maxNum` then counts as 32."""
+    """Whether the key is a unique id rather than one of KEYS. If so, `maxNum` is treated as 32."""
     index_type: str = ""
     last_key: str = ""
     bname: str = ""
@@ -40,32 +40,36 @@ class QueryMessageResponse(Header, frozen=True, kw_only=True):
 
 
 class ViewMessageHeader(Header, frozen=True, kw_only=True):
-    """Code 33. The body of the answer is one stored message."""
+    """Code 33. The response body is one stored message."""
 
     offset: I64
-    """Position in the log, from an offset message id."""
+    """The log position, taken from an offset message id."""
     more: str = ""
-    """A trimq extension: further positions, separated by commas. The body holds as many of their messages as the broker
-    chooses, in this order."""
+    """trimq extension: additional comma-separated positions.
+
+    The response body has their messages in the same order, but the broker may return only some of them.
+    """
     topic: str = ""
     bname: str = ""
 
 
 class ViewMessageResponse(Header, frozen=True, kw_only=True):
     stored_at: str = ""
-    """trimq extension: addresses of all replicas that have the message at this position, `ip:port;...`. Its offset id
-    may name any of them: the one that stored it, or the leader when it was looked up."""
+    """trimq extension: the addresses (`ip:port;...`) of all replicas that have the message at this position.
+
+    The offset id may name any of them: the replica that stored the message, or the leader at the time of the lookup.
+    """
 
 
 class PullFlag(IntFlag):
     """Bits of a pull's `sysFlag`."""
 
     COMMIT_OFFSET = 1
-    """`commitOffset` is meant."""
+    """Commit `commitOffset`."""
     SUSPEND = 2
-    """May be held until a message comes (long poll)."""
+    """Long polling: the request may be held until a message arrives."""
     SUBSCRIPTION = 4
-    """`subscription` and `expressionType` of this very request count, not those of the last heartbeat."""
+    """Use this request's `subscription` and `expressionType` instead of those from the last heartbeat."""
     CLASS_FILTER = 8
     """Obsolete."""
     LITE_PULL = 16
@@ -86,16 +90,16 @@ class PullHeader(Header, frozen=True, kw_only=True):
     max_msg_bytes: I32 | None = None
     request_source: I32 | None = None
     queue_uid: I64 | None = None
-    """trimq extension: the identity of the queue that the offset belongs to; 0 only asks for it."""
+    """trimq extension: the identity of the queue that the offset belongs to. 0 only requests the identity."""
     bname: str = ""
     lo: bool | None = None
-    """False: the owner of a logical queue reads one physical queue."""
+    """False if the owner of a logical queue is reading one physical queue."""
     origin: str = ""
     """trimq extension: the client's address, if another replica group forwarded the request."""
 
 
 class PullResponse(Header, frozen=True, kw_only=True):
-    """Clients read the first four fields on codes 0, 19, 20 and 21 alike."""
+    """The response to a pull. Clients read the first four fields for each of the codes 0, 19, 20 and 21."""
 
     suggest_which_broker_id: I64 = 0
     next_begin_offset: I64
@@ -104,7 +108,7 @@ class PullResponse(Header, frozen=True, kw_only=True):
     """Exclusive."""
     offset_delta: I64 | None = None
     queue_uid: I64 | None = None
-    """trimq extension, if the request had the field: the queue's identity. It changes when the topic is recreated."""
+    """trimq extension, if requested: the queue's identity, which changes when the topic is recreated."""
     topic_sys_flag: I32 | None = None
     group_sys_flag: I32 | None = None
     forbidden_type: I32 | None = None

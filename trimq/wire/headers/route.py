@@ -36,18 +36,18 @@ class GetRouteHeader(Header, frozen=True, kw_only=True):
     topic: str
     accept_standard_json_only: bool | None = None
     logical: bool | None = None
-    """trimq extension: the client reads `topicQueueMappingByBroker`."""
+    """trimq extension: the client supports `topicQueueMappingByBroker`."""
 
 
 class LogicalHeader(Header, frozen=True, kw_only=True):
-    """What any request for a logical queue may say besides."""
+    """Additional fields that any request for a logical queue may have."""
 
     lo: bool = True
-    """False: a broker asks, about one physical queue."""
+    """False if the request comes from a broker and refers to one physical queue."""
     hops: int = 0
-    """trimq extension: how many brokers have passed it on."""
+    """trimq extension: the number of brokers that have forwarded the request."""
     generation: int | None = None
-    """trimq extension: the piece that is meant, the only one that may store a send; -1 asks which one is open."""
+    """trimq extension: the target mapping item, the only one that may store a send. -1 queries the open item."""
 
 
 class RegisterBrokerHeader(Header, frozen=True, kw_only=True):
@@ -60,13 +60,13 @@ class RegisterBrokerHeader(Header, frozen=True, kw_only=True):
     broker_id: I64
     compressed: bool = False
     body_crc32: I32 = msgspec.field(name="bodyCrc32", default=0)
-    """CRC32 of the body as sent, without its sign bit; 0: not checked."""
+    """The CRC32 of the body as sent, without its sign bit. 0 disables the check."""
     heartbeat_timeout_millis: I64 | None = None
     enable_acting_master: bool | None = None
 
 
 class RegisterBrokerResponse(Header, frozen=True, kw_only=True):
-    """Both fields only for a slave: its master's addresses."""
+    """The master's addresses. Set only in the response to a slave."""
 
     ha_server_addr: str = ""
     master_addr: str = ""
@@ -82,7 +82,7 @@ class UnregisterBrokerHeader(Header, frozen=True, kw_only=True):
 
 
 class QueryDataVersionHeader(UnregisterBrokerHeader, frozen=True, kw_only=True):
-    """Code 322; the body is the broker's `DataVersion`. Counts as a sign of life."""
+    """Code 322, with the broker's `DataVersion` as the body. It also counts as a heartbeat."""
 
 
 class QueryDataVersionResponse(Header, frozen=True, kw_only=True):

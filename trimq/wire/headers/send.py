@@ -1,11 +1,11 @@
-"""Headers of sending: send (10, 310, 320), atomic send (9021), send back (36), reply push (326).
+"""Headers for sending: send (10, 310, 320), atomic send (9021), send back (36) and reply push (326).
 
-One class serves both spellings of the send header: V1 uses long names, V2 the letters a to n. Fields without a letter
-are trimq extensions and the same in both: the producer's sequence (`pid pe ps pf`), `again` for a message that is sent
-anew after an unknown outcome, `fwd`/`fwdFrom` on a request that a replica passed on.
+One class covers both spellings of the send header: V1 uses long names, and V2 the letters a to n. Fields without a
+letter are trimq extensions, spelled the same in both. They include the producer's sequence (`pid pe ps pf`), `again`
+for a resend after an unknown outcome, and `fwd` and `fwdFrom` on a request that a replica forwarded.
 
-An atomic send (a trimq extension) holds messages of several topics of one replica group, stored as one entry of its
-log. With a reply push, a broker hands a reply to the client that waits for it.
+An atomic send (a trimq extension) holds messages for several topics of one replica group, which are stored as one log
+entry. A reply push delivers a reply from the broker to the waiting client.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _U64_MAX: Final = 2**64 - 1
 
 
 def _sequence(header: SendHeader | AtomicHeader) -> Sequence | None:
-    """The producer's sequence, or None when the client numbers nothing; `ProtocolError` when it is malformed."""
+    """Return the producer's sequence, or None if the send is not numbered. Raises `ProtocolError` if malformed."""
     if not header.pid:
         return None
     try:
@@ -77,7 +77,7 @@ class SendHeader(Header, frozen=True, kw_only=True):
     default_topic: str = "TBW102"
     default_topic_queue_nums: I32 = 4
     queue_id: I32
-    """Negative: the broker picks."""
+    """If negative, the broker chooses the queue."""
     sys_flag: I32
     born_timestamp: I64
     flag: I32 = 0
@@ -98,17 +98,17 @@ class SendHeader(Header, frozen=True, kw_only=True):
     new_id: bool = False
     """trimq extension: this client gives every send a new unique id, so a send with a known id is a retry."""
     key_owner: str = ""
-    """trimq extension, of code 10: the replica group to forward the send to, since it has the queue of its key."""
+    """trimq extension, for code 10: the replica group that has the key's queue, to which the send is forwarded."""
 
     @classmethod
     def from_ext(cls, ext: Mapping[str, object]) -> Self:
-        """Read either spelling; which one it is shows in the field names."""
+        """Decode either spelling, which is detected from the field names."""
         if cls is SendHeader and "topic" not in ext and "b" in ext:
             return cast(Self, SendHeaderV2.from_ext(ext))
         return super().from_ext(ext)
 
     def to_short_ext(self) -> dict[str, str]:
-        """The fields as text under their V2 letters, for codes 310 and 320."""
+        """Return the fields as strings under their V2 letters, for codes 310 and 320."""
         ext = self.to_ext()
         return {_LETTERS.get(key, key): value for key, value in ext.items()}
 
@@ -125,41 +125,41 @@ def _short(cls: type[SendHeader]) -> type[SendHeader]:
 
 
 SendHeaderV2: Final = _short(SendHeader)
-"""The same fields read from, and by `to_ext` written to, their V2 letters."""
+"""A `SendHeader` that is decoded from and encoded to the V2 letters."""
 
 _LETTERS: Final = dict(zip(SendHeader.__struct_encode_fields__, SendHeaderV2.__struct_encode_fields__, strict=True))
 
 
 class SendResponse(Header, frozen=True, kw_only=True):
-    """The answer to a send; accompanies codes 0, 10, 11 and 12."""
+    """The response to a send, for codes 0, 10, 11 and 12."""
 
     quiet = frozenset({"dup"})
 
     msg_id: str = ""
-    """Offset message id of the stored message; of a batch all of them, joined by commas."""
+    """The offset id of the stored message. For a batch, the comma-separated ids of its messages."""
     queue_id: I32 = 0
     queue_offset: I64 = -1
-    """Of a batch: the first one's."""
+    """For a batch, the offset of the first message."""
     transaction_id: str = ""
     batch_uniq_id: str = ""
     recall_handle: str = ""
-    """Of a timed message: give it back with code 370 to cancel it."""
+    """For a timed message, the handle with which code 370 cancels it."""
     dup: bool = False
-    """trimq extension: this is the answer that the first copy got; nothing was stored now."""
+    """trimq extension: the send was a duplicate, so nothing was stored and this is the original response."""
     region: str = msgspec.field(name="MSG_REGION", default="DefaultRegion")
     trace_on: bool = msgspec.field(name="TRACE_ON", default=True)
 
 
 class SendBackHeader(Header, frozen=True, kw_only=True):
-    """Code 36: a consumer could not process a message. Old C++ clients send only the first three."""
+    """Code 36: a consumer failed to process a message. Old C++ clients send only the first three fields."""
 
     quiet = frozenset({"attempt"})
 
     offset: I64
-    """Position of the message in the log."""
+    """The message's log position."""
     group: str
     delay_level: I32
-    """Negative: to the dead letters; 0: by the number of retries; else that level."""
+    """The delay level. Negative dead-letters the message, and 0 derives the level from the number of retries."""
     origin_msg_id: str = ""
     origin_topic: str = ""
     unit_mode: bool = False
@@ -168,13 +168,13 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
     attempt: I32 = -1
     """trimq extension: the attempt that failed, from a consumer that retries in place."""
     reason: str = ""
-    """trimq extension, stored with a dead letter."""
+    """trimq extension: the failure reason, stored with a dead letter."""
     error_type: str = ""
-    """The same: the class of the handler's exception."""
+    """trimq extension: the class of the handler's exception, stored with a dead letter."""
 
 
 class AtomicHeader(Header, frozen=True, kw_only=True):
-    """The messages are the body (`trimq.wire.body.atomic`). Sequences as in a send."""
+    """Code 9021. The messages are in the body (`trimq.wire.body.atomic`), and are numbered as in a send."""
 
     quiet = frozenset({"pe", "ps", "pf", "again"})
 
@@ -184,7 +184,7 @@ class AtomicHeader(Header, frozen=True, kw_only=True):
     pid: str = ""
     pe: I32 = -1
     ps: I64 = -1
-    """Of the first message; the others follow it."""
+    """The sequence number of the first message. The others are consecutive."""
     pf: I64 = -1
     again: bool = False
 
@@ -192,7 +192,7 @@ class AtomicHeader(Header, frozen=True, kw_only=True):
 
 
 class PushReplyHeader(SendHeader, frozen=True, kw_only=True):
-    """Code 326, broker to client: the header of the reply as it was sent (324, 325), and where it came from."""
+    """Code 326, broker to client: the header with which a reply was sent (324, 325), plus its origin."""
 
     born_host: str = ""
     """`ip:port` of the replier."""

@@ -1,8 +1,8 @@
-"""Headers of transactions (37, 39, 323) and of timed messages (370, 9020).
+"""Headers for transactions (37, 39, 323) and timed messages (370, 9020).
 
-A producer ends a half message (37); a broker asks the producer for its outcome (39); an operator has a half message
-checked again after the broker gave it up (323). A timed message can be cancelled (370, RocketMQ 5.3.2), and those that
-are not due yet can be listed (9020, a trimq extension).
+A producer commits or rolls back a half message with 37, and a broker checks its outcome with 39. With 323, an operator
+resumes the checks after the broker has given up. 370 (RocketMQ 5.3.2) cancels a timed message, and 9020 (a trimq
+extension) lists those that are not yet due.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ __all__ = [
 
 
 def make_handle(topic: str, broker_name: str, due_ms: int, unique: str) -> str:
-    """RocketMQ's recall handle: what a client gives back to cancel the message (code 370)."""
+    """Return RocketMQ's recall handle, with which a client cancels a timed message (code 370)."""
     return base64.urlsafe_b64encode(f"v1 {topic} {broker_name} {due_ms} {unique}".encode()).decode()
 
 
 def read_handle(text: str) -> tuple[str, str, int, str]:
-    """(topic, brokerName, due time, unique id). Raises `ValueError`."""
+    """Parse a recall handle into (topic, brokerName, due time, unique id). Raises `ValueError`."""
     parts = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)).decode().split(" ")
     if len(parts) != 5 or parts[0] != "v1":
-        raise ValueError("it has not five parts, the first being v1")
+        raise ValueError("expected five fields, starting with v1")
     return parts[1], parts[2], int(parts[3]), parts[4]
 
 
 class RecallHeader(Header, frozen=True, kw_only=True):
-    """Code 370: do not deliver a timed message. The handle came with the answer to its send."""
+    """Code 370: cancel a timed message, using the handle from its send response."""
 
     producer_group: str = ""
     topic: str
@@ -52,31 +52,31 @@ class RecallResponse(Header, frozen=True, kw_only=True):
 
 
 class ListTimersHeader(Header, frozen=True, kw_only=True):
-    """Code 9020 (trimq extension): timed messages that wait, slot by slot of the wheel, the far ones last."""
+    """Code 9020 (trimq extension): list pending timed messages in timer wheel order, the most distant last."""
 
     topic: str = ""
-    """Only messages of this topic; empty: of all."""
+    """List only the messages of this topic. Empty means all topics."""
     max_num: I32 = 256
     after: str = ""
-    """`next` of the answer before; empty: from the beginning."""
+    """The `next` of the previous response. Empty starts at the beginning."""
     key: str = ""
-    """Only messages with this key or unique id, in one page: of any topic. Senders get only their due times."""
+    """List only messages with this key or unique id, in one page, from any topic. Senders see only due times."""
     bname: str = ""
 
 
 class ListTimersResponse(Header, frozen=True, kw_only=True):
     next: str = ""
-    """Ask again with this; empty: that was all."""
+    """The `after` for the next request. Empty on the last page."""
 
 
 class EndTransactionHeader(Header, frozen=True, kw_only=True):
-    """Code 37. Java and C++ send it oneway; ours waits for the answer, which says where the message lies."""
+    """Code 37. Java and C++ send it one-way. trimq's client awaits the response, which locates the message."""
 
     producer_group: str
     tran_state_table_offset: I64
     """Offset of the half message in its queue."""
     commit_log_offset: I64
-    """Its position in the log, taken from its offset id."""
+    """The half message's log position, taken from its offset id."""
     commit_or_rollback: I32
     """8 commit, 12 rollback, 0 unknown."""
     from_transaction_check: bool = False
@@ -99,8 +99,8 @@ class CheckTransactionHeader(Header, frozen=True, kw_only=True):
 
 
 class ResumeCheckHeader(Header, frozen=True, kw_only=True):
-    """Code 323: a half message that was given up is checked again."""
+    """Code 323: resume checking a half message that the broker has given up on."""
 
     topic: str = ""
     msg_id: str
-    """Its offset id."""
+    """The offset id of the half message."""
