@@ -144,10 +144,10 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
 
 
 def warn_without_compiled_loops() -> None:
-    """Log a warning if the compiled modules are missing, with instructions to build them."""
+    """Log a warning if the compiled loops are missing, with instructions to build them."""
     if not COMPILED or make_run is None:
         log.warning(
-            "the compiled modules are missing, so each message costs more CPU time: install a C compiler and the "
+            "the compiled loops are missing, so each message costs more CPU time: install a C compiler and the "
             "Python headers (python3-dev), then reinstall trimq with pip install --force-reinstall --no-cache-dir"
         )
 

@@ -31,7 +31,7 @@ from trimq.wire.headers.group import CreateGroupHeader, RemoveGroupHeader
 if TYPE_CHECKING:
     from broker.store.fs import FileSystem
 
-__all__ = ["DynamicGroups", "TakenGroup", "load_taken", "save_taken"]
+__all__ = ["AddedGroup", "DynamicGroups", "load_added", "save_added"]
 
 
 log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ PORT_STRIDE, PORT_TRIES = 20, 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TakenGroup:
+class AddedGroup:
     """The saved settings of a replica group that was added at run time."""
 
     group: str
@@ -80,18 +80,18 @@ class TakenGroup:
         return config
 
 
-async def load_taken(fs: FileSystem) -> list[TakenGroup]:
+async def load_added(fs: FileSystem) -> list[AddedGroup]:
     """Load the replica groups that were added at run time. Raises `OSError`, or `ValueError` for a corrupt file."""
     try:
         data = await read_whole(fs, PATH, limit=MAX_BYTES)
     except FileNotFoundError:
         return []
-    return [TakenGroup(**each) for each in json.loads(data)]
+    return [AddedGroup(**each) for each in json.loads(data)]
 
 
-async def save_taken(fs: FileSystem, taken: Sequence[TakenGroup]) -> None:
+async def save_added(fs: FileSystem, added: Sequence[AddedGroup]) -> None:
     """Save the list of added replica groups atomically. Raises `OSError`."""
-    await write_whole(fs, PATH, [json.dumps([asdict(each) for each in taken], indent=1).encode()])
+    await write_whole(fs, PATH, [json.dumps([asdict(each) for each in added], indent=1).encode()])
 
 
 class DynamicGroups:
@@ -113,11 +113,11 @@ class DynamicGroups:
     async def reopen(self) -> None:
         """Reopen the replica groups that were added before the restart. A group that fails is logged and skipped."""
         try:
-            taken = await load_taken(self._broker.replicas[0].parts.fs)
+            added = await load_added(self._broker.replicas[0].parts.fs)
         except (OSError, ValueError, TypeError) as error:
             log.error("cannot load the replica groups added at run time", extra={"error": str(error)})
             return
-        for each in [each for each in taken if each.peers]:
+        for each in [each for each in added if each.peers]:
             self._ports.add(each.port)
             try:
                 await self._open(each.config(self._base))
@@ -151,13 +151,13 @@ class DynamicGroups:
         except BadName as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid replica group name: {error}") from None
         fs = self._first_store()
-        taken = await load_taken(fs)
-        others = [each for each in taken if each.group != header.group]
-        number = max((each.number for each in taken), default=0) + 1
-        number = next((each.number for each in taken if each.group == header.group), number)
+        added = await load_added(fs)
+        others = [each for each in added if each.group != header.group]
+        number = max((each.number for each in added), default=0) + 1
+        number = next((each.number for each in added if each.group == header.group), number)
         reason = ""
         for port in [header.port] if header.port else self._free_ports():
-            new = TakenGroup(
+            new = AddedGroup(
                 group=header.group,
                 node=header.node,
                 peers=header.peers,
@@ -169,12 +169,12 @@ class DynamicGroups:
                 config = new.config(self._base)
             except ConfigError as error:
                 raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
-            await save_taken(fs, [*others, new])
+            await save_added(fs, [*others, new])
             try:
                 address = await self._open(config)
             except StartError as error:
                 reason = str(error)
-                await save_taken(fs, others)
+                await save_added(fs, others)
                 if not isinstance(error.__cause__, OSError) or error.__cause__.errno != errno.EADDRINUSE:
                     break
             else:
@@ -196,11 +196,11 @@ class DynamicGroups:
             )
         async with self._one_at_a_time:
             fs = self._first_store()
-            taken = await load_taken(fs)
+            added = await load_added(fs)
             if not header.preview:
-                left = [replace(each, group="", peers="") if each.group == header.group else each for each in taken]
-                if left != taken:
-                    await save_taken(fs, left)
+                left = [replace(each, group="", peers="") if each.group == header.group else each for each in added]
+                if left != added:
+                    await save_added(fs, left)
                 for replica in self._broker.replicas:
                     if replica.config.broker_name == header.group:
                         self._broker.stops[replica.config.store_dir].set()

@@ -186,7 +186,7 @@ async def open_replica(
             replicator = make_replicator(config, env, node, store, admission, fs, address, ha_address)
             async with trio.open_nursery() as nursery:
                 registration = Registration(
-                    config, state, replicator, client, address, ha_address, _look_up(config, env)
+                    config, state, replicator, client, address, ha_address, _name_server_fetcher(config, env)
                 )
                 wired = Wiring(
                     config, env, fs, state, store, admission, replicator, registration, address, client, hosting
@@ -223,7 +223,7 @@ def client_tls(config: BrokerConfig) -> ssl.SSLContext | None:
     return context
 
 
-def _look_up(config: BrokerConfig, env: Env) -> Callable[[], Awaitable[tuple[str, ...]]] | None:
+def _name_server_fetcher(config: BrokerConfig, env: Env) -> Callable[[], Awaitable[tuple[str, ...]]] | None:
     """Return a function that fetches the name server addresses, or None if they are not to be fetched."""
     page = config.address_page
     return partial(fetch_addresses, env.network, page) if page else None

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 REOPEN_FIRST_S = 1.0
 REOPEN_MAX_S = 30.0
 """The bounds of the backoff before a failed replica is reopened. It doubles with each failure."""
-CALM_S = 10.0
+BACKOFF_RESET_S = 10.0
 """The uptime after which the backoff is reset. A replica whose disk fails immediately does not stay open this long."""
 
 
@@ -150,7 +150,7 @@ class Supervisor:
                 )
                 await self._stop.wait()
                 return
-            if trio.current_time() - opened > CALM_S:
+            if trio.current_time() - opened > BACKOFF_RESET_S:
                 pause = REOPEN_FIRST_S
             log.error(
                 "replica failed, reopening after a backoff",

@@ -51,7 +51,7 @@ class Decider:
     def decide(
         self, account: Account, kind: str, name: str, actions: Sequence[str], address: str, group: str = ""
     ) -> Decision:
-        """Decide whether any of `actions` is allowed from `address`. `group` is the request's consumer group, if any."""
+        """Decide whether any of `actions` is allowed from `address`. `group` is the request's consumer group."""
         if account.disabled:
             return Decision(False, "the account is disabled")
         if account.admin:

@@ -476,7 +476,7 @@ class _Parser:
             if word not in _WORDS:
                 return left
             self._next += 2 if negated else 1
-            left = self._worded(left, word, token, negated)
+            left = self._keyword_comparison(left, word, token, negated)
 
     def _ordered(self, left: _Part, right: _Part, token: Token) -> _Part:
         self._check_order(token.text, left, right)
@@ -488,7 +488,7 @@ class _Parser:
             if part.boolean or (part.literal and not _is_number(part.value)):
                 raise self._error(f"{word} compares only numbers and properties: use = or <> for other values", part.at)
 
-    def _worded(self, left: _Part, word: str, token: Token, negated: bool) -> _Part:
+    def _keyword_comparison(self, left: _Part, word: str, token: Token, negated: bool) -> _Part:
         if word == "BETWEEN":
             return self._between(left, token, negated)
         if word == "IN":

@@ -35,7 +35,7 @@ GRACE_MS: Final = 5_000
 
 
 @dataclass(slots=True)
-class _Kept:
+class _Lease:
     client: GrpcClient
     group: str
     topic: str
@@ -46,7 +46,7 @@ class _Kept:
     since: float
     until: float
     """The time at which renewal stops."""
-    prolonging: bool = False
+    renewing: bool = False
     """Whether a renewal is in flight."""
 
 
@@ -54,7 +54,7 @@ class Renewal:
     """The leases that push consumers hold through this replica. `run` must be running."""
 
     def __init__(self) -> None:
-        self._kept: dict[str, _Kept] = {}
+        self._leases: dict[str, _Lease] = {}
         """Keyed by the receipt handle that the client holds."""
 
     def took(self, client: GrpcClient, group: str, found: Iterable[Popped]) -> None:
@@ -62,16 +62,18 @@ class Renewal:
         now = trio.current_time()
         for each in found:
             failures = each.record.reconsume_times + each.count
-            self._kept[receipt_of(each)] = _Kept(client, group, each.topic, each.handle, failures, now, now + LONGEST_S)
+            self._leases[receipt_of(each)] = _Lease(
+                client, group, each.topic, each.handle, failures, now, now + LONGEST_S
+            )
 
     def current(self, receipt: str) -> Handle:
         """Return the current handle of a message whose handler has finished. Raises `Refusal`."""
-        kept = self._kept.get(receipt)
-        if kept is not None:
-            kept.until = min(kept.until, trio.current_time() + EVERY_S)  # in case the client stops retrying
-            if kept.prolonging:
+        lease = self._leases.get(receipt)
+        if lease is not None:
+            lease.until = min(lease.until, trio.current_time() + EVERY_S)  # in case the client stops retrying
+            if lease.renewing:
                 raise Refusal(Code.TOO_MANY_REQUESTS, "the message's invisible time is being renewed: try again")
-            return kept.handle
+            return lease.handle
         try:
             return Handle.parse(receipt)
         except ProtocolError as error:
@@ -79,23 +81,23 @@ class Renewal:
 
     def failures(self, receipt: str) -> int | None:
         """Return the number of earlier failed deliveries, or None if no push consumer holds the message."""
-        kept = self._kept.get(receipt)
-        return kept.failures if kept is not None else None
+        lease = self._leases.get(receipt)
+        return lease.failures if lease is not None else None
 
     def settled(self, receipt: str) -> None:
         """Stop renewing a message that the client has acknowledged or returned."""
-        self._kept.pop(receipt, None)
+        self._leases.pop(receipt, None)
 
     def release(self, client: GrpcClient) -> Generator[Commands, Commands, None]:
         """Release the prefetched messages of a client that shuts down gracefully, after its handlers have finished."""
-        held = [kept for kept in self._kept.values() if kept.client is client and not kept.prolonging]
+        held = [lease for lease in self._leases.values() if lease.client is client and not lease.renewing]
         if not held:
             return
         responses = yield [hide_request(each.group, each.topic, each.handle, GRACE_MS, release=True) for each in held]
-        for kept, response in zip(held, responses, strict=True):
-            kept.until = trio.current_time()
+        for lease, response in zip(held, responses, strict=True):
+            lease.until = trio.current_time()
             if response.code == ResponseCode.SUCCESS:
-                kept.handle = hidden(kept.handle, response.ext)
+                lease.handle = hidden(lease.handle, response.ext)
 
     async def run(self, clients: GrpcClients, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Renew leases until cancelled."""
@@ -103,18 +105,18 @@ class Renewal:
         while True:
             await trio.sleep(EVERY_S)
             now = trio.current_time()
-            for receipt, kept in list(self._kept.items()):
-                if kept.client.left or kept.until <= now:
-                    del self._kept[receipt]
-                elif now - kept.since >= EVERY_S and not kept.prolonging:
-                    clients.start(kept.client, self._prolong(receipt, kept))
+            for receipt, lease in list(self._leases.items()):
+                if lease.client.left or lease.until <= now:
+                    del self._leases[receipt]
+                elif now - lease.since >= EVERY_S and not lease.renewing:
+                    clients.start(lease.client, self._renew(receipt, lease))
 
-    def _prolong(self, receipt: str, kept: _Kept) -> Steps:
-        kept.prolonging = True
-        (response,) = yield [hide_request(kept.group, kept.topic, kept.handle, KEPT_MS)]
-        kept.prolonging = False
+    def _renew(self, receipt: str, lease: _Lease) -> Steps:
+        lease.renewing = True
+        (response,) = yield [hide_request(lease.group, lease.topic, lease.handle, KEPT_MS)]
+        lease.renewing = False
         if response.code == ResponseCode.SUCCESS:
-            kept.handle = hidden(kept.handle, response.ext)
+            lease.handle = hidden(lease.handle, response.ext)
         elif response.code == ResponseCode.NO_MESSAGE:
             self.settled(receipt)
         return ()

@@ -266,7 +266,7 @@ class GrpcClients:
         if credentials is None:
             raise Refusal(
                 Code.FORBIDDEN,
-                "the request is not signed, but authentication is required: give the client an access key and secret",
+                "the request is not signed, but accounts are enabled: give the client an access key and secret",
             )
         return credentials
 

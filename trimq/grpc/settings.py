@@ -64,8 +64,8 @@ class SettingsOnly:
 
     def __init__(self) -> None:
         self.kinds = {
-            "Heartbeat": _noted(pb.HeartbeatRequest, pb.HeartbeatResponse(status=OK)),
-            "NotifyClientTermination": _noted(
+            "Heartbeat": _acknowledged(pb.HeartbeatRequest, pb.HeartbeatResponse(status=OK)),
+            "NotifyClientTermination": _acknowledged(
                 pb.NotifyClientTerminationRequest, pb.NotifyClientTerminationResponse(status=OK)
             ),
         }
@@ -81,7 +81,7 @@ class SettingsOnly:
         """Do nothing. There is no per-client state."""
 
 
-def _noted(request: type[Message], response: Message) -> CallKind:
+def _acknowledged(request: type[Message], response: Message) -> CallKind:
     def steps(*_: object) -> Steps:
         yield ()
         return response

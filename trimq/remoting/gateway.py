@@ -105,7 +105,7 @@ class Gateway:
         self._handshakes = 0
         self._refused = 0
         self._complaints = ThrottledLog(log)
-        self._partings = ThrottledLog(log)
+        self._disconnects = ThrottledLog(log)
 
     def statistics(self) -> GatewayStatistics:
         return GatewayStatistics(len(self._streams), self._refused)
@@ -198,7 +198,7 @@ class Gateway:
                         # The client is alive, or a send is in progress, which has its own limits.
                         watch.pinged = False
                     elif watch.pinged:
-                        self._partings.info("WebSocket connection closed: ping timed out", stream.peer)
+                        self._disconnects.info("WebSocket connection closed: ping timed out", stream.peer)
                         nursery.start_soon(stream.aclose)
                     else:
                         watch.pinged = True

@@ -126,10 +126,10 @@ class Call:
 
     __slots__ = (
         "_accepted",
-        "_begun",
         "_half_closed",
         "_id",
         "_message_bytes",
+        "_partial",
         "_requested",
         "_touched",
         "connection",
@@ -163,10 +163,10 @@ class Call:
         self._requested = False
         """Whether a complete message has been received."""
         self._half_closed = False
-        self._begun = bytearray()
+        self._partial = bytearray()
         """The bytes of a partially received message."""
         self._message_bytes = _PREFIX_BYTES
-        """The length that `_begun` must reach before parsing can continue."""
+        """The length that `_partial` must reach before parsing can continue."""
         self._touched = trio.current_time()
 
     def __repr__(self) -> str:
@@ -302,12 +302,12 @@ class GrpcConnection:
         self._http.initiate_connection(_SETTINGS)
         self._http.set_local_window_size(CONNECTION_WINDOW_BYTES)
         self._calls: dict[int, Call] = {}
-        self._begun_bytes = 0
+        self._partial_bytes = 0
         """The total size of partially received messages."""
         self._header_sizes: dict[int, int] = {}
         """The decoded header size of each open stream. With HPACK, a few bytes on the wire can expand to all of it."""
         self._header_bytes = 0
-        self._piece = b""
+        self._chunk = b""
         """The chunk taken from HTTP/2 but not yet sent."""
         self._gone: list[Call] = []
         """The calls whose last bytes are in that chunk."""
@@ -319,7 +319,7 @@ class GrpcConnection:
         """Whether backpressure is on: the client must read its responses before it may send more requests."""
         self._passing = False
         self._sending = False
-        self._heard = False
+        self._shutdown_acked = False
         """Whether the client has received the shutdown notice."""
         self._ended = False
         """Whether the HTTP/2 session has ended."""
@@ -331,7 +331,7 @@ class GrpcConnection:
     @property
     def queued(self) -> int:
         """The number of bytes waiting to be sent."""
-        return self._http.queued_body_size() + len(self._piece)
+        return self._http.queued_body_size() + len(self._chunk)
 
     async def run(self, head: bytes) -> None:
         """Serve the connection until either side closes it. `head` holds the bytes that were already read.
@@ -396,7 +396,7 @@ class GrpcConnection:
                 else:
                     self._forget(call, delivered=False)
             case ngh2.PingAcknowledged():
-                self._heard = self.draining
+                self._shutdown_acked = self.draining
             case ngh2.ConnectionClosed():
                 self._ended = True
                 if event.error_code:
@@ -437,7 +437,7 @@ class GrpcConnection:
         call._half_closed = end
         if not call.over and data and not call.discarding:
             if (
-                not call._begun
+                not call._partial
                 and len(data) >= _PREFIX_BYTES
                 and len(data) == _PREFIX_BYTES + int.from_bytes(data[1:5])
             ):
@@ -449,22 +449,22 @@ class GrpcConnection:
 
     def _on_part(self, call: Call, data: bytes) -> None:
         """Buffer the data of a message that spans several frames or shares one."""
-        begun = call._begun
-        self._begun_bytes += len(data)
-        begun += data
+        partial = call._partial
+        self._partial_bytes += len(data)
+        partial += data
         call._touched = trio.current_time()
-        while len(begun) >= call._message_bytes and not call.over:
-            size = _PREFIX_BYTES + int.from_bytes(begun[1:5])
+        while len(partial) >= call._message_bytes and not call.over:
+            size = _PREFIX_BYTES + int.from_bytes(partial[1:5])
             if size > _PREFIX_BYTES + call.max_bytes:
                 self._too_large(call, size - _PREFIX_BYTES)
-            elif len(begun) < size:
+            elif len(partial) < size:
                 call._message_bytes = size
             else:
                 call._message_bytes = _PREFIX_BYTES
-                message = bytes(begun[_PREFIX_BYTES:size])
-                packed = begun[0]
-                del begun[:size]
-                self._begun_bytes -= size
+                message = bytes(partial[_PREFIX_BYTES:size])
+                packed = partial[0]
+                del partial[:size]
+                self._partial_bytes -= size
                 self._on_message(call, packed, message)
 
     def _too_large(self, call: Call, size: int) -> None:
@@ -494,7 +494,7 @@ class GrpcConnection:
             self._server.introduced(self._link)
 
     def _half_close(self, call: Call) -> None:
-        if call._begun and not call.over:
+        if call._partial and not call.over:
             call.finish(CallStatus.INVALID_ARGUMENT, "the last message is truncated")
         elif not call.over:
             self._notify(self._service.on_half_closed, call)
@@ -514,19 +514,19 @@ class GrpcConnection:
 
     def _ending(self, call: Call) -> None:
         """Update the connection's state for a call that was just finished."""
-        self._drop_begun(call)
+        self._drop_partial(call)
         if not call._half_closed:
             self._early.append(call)
 
-    def _drop_begun(self, call: Call) -> None:
-        self._begun_bytes -= len(call._begun)
-        call._begun.clear()
+    def _drop_partial(self, call: Call) -> None:
+        self._partial_bytes -= len(call._partial)
+        call._partial.clear()
 
     def _forget(self, call: Call, *, delivered: bool) -> None:
         if self._calls.pop(call._id, None) is None:
             return
         call.over = True
-        self._drop_begun(call)
+        self._drop_partial(call)
         self._notify(self._service.on_over, call, delivered=delivered)
         call.data = None  # break the reference cycle
 
@@ -540,10 +540,10 @@ class GrpcConnection:
 
     def _flush(self) -> None:
         """Send as much as possible without blocking, and leave the rest to the writer."""
-        while not self._sending and (piece := self._next_chunk()):
-            sent = self._prompt.send_now(piece) if self._prompt is not None else 0
-            self._piece = piece[sent:]
-            if self._piece:
+        while not self._sending and (chunk := self._next_chunk()):
+            sent = self._prompt.send_now(chunk) if self._prompt is not None else 0
+            self._chunk = chunk[sent:]
+            if self._chunk:
                 self._wake.set()
                 break
         self._account()
@@ -554,33 +554,33 @@ class GrpcConnection:
             await self._wake.wait()
             self._wake = trio.Event()
             self._flush()
-            while piece := self._next_chunk():
+            while chunk := self._next_chunk():
                 self._sending = True
                 try:
-                    await self._link.stream.send_all(piece)
+                    await self._link.stream.send_all(chunk)
                 except BROKEN as error:
                     self._link.abort(f"connection lost: {error}")
                     return
                 finally:
                     self._sending = False
-                self._piece = b""
+                self._chunk = b""
                 self._link.last_activity = trio.current_time()
                 self._account()
 
     def _next_chunk(self) -> bytes:
         """Return the next chunk to send. Empty if there is no output, or flow control blocks it."""
-        if self._piece:
-            return self._piece
+        if self._chunk:
+            return self._chunk
         self._notify_gone()
         try:
-            self._piece = self._http.data_to_send(CHUNK_BYTES)
+            self._chunk = self._http.data_to_send(CHUNK_BYTES)
         except ngh2.NGH2Error:  # a protocol violation, which the reader reports
             return b""
         for event in self._http.events():
             self._take(event)
-        if not self._piece:
+        if not self._chunk:
             self._notify_gone()
-        return self._piece
+        return self._chunk
 
     def _notify_gone(self) -> None:
         """Complete the calls whose output has been sent. Call this only when no chunk is pending."""
@@ -594,14 +594,14 @@ class GrpcConnection:
                     self._early.append(call)
                 else:
                     self._forget(call, delivered=True)
-        if self._heard and not self._calls and not self._ended:
-            self._heard = False
+        if self._shutdown_acked and not self._calls and not self._ended:
+            self._shutdown_acked = False
             self._http.terminate_connection()
 
     def _account(self) -> None:
         """Update the server's memory accounting, and throttle or disconnect a client that does not read."""
         queued, limits = self.queued, self._server.limits
-        held = queued + self._begun_bytes + max(0, self._header_bytes - _UNCOUNTED_HEADER_BYTES)
+        held = queued + self._partial_bytes + max(0, self._header_bytes - _UNCOUNTED_HEADER_BYTES)
         change, self.held_bytes = held - self.held_bytes, held
         if change > 0:
             self._server.held(self._link, change)
@@ -626,7 +626,7 @@ class GrpcConnection:
         for call in [each for each in self._calls.values() if not each.over]:
             if call.deadline <= now:
                 call.finish(CallStatus.DEADLINE_EXCEEDED, "deadline exceeded")
-            elif (call._begun or not call._requested) and call._touched + limits.half_frame_s <= now:
+            elif (call._partial or not call._requested) and call._touched + limits.half_frame_s <= now:
                 call.finish(
                     CallStatus.INVALID_ARGUMENT,
                     f"timed out after {limits.half_frame_s:g} s waiting for the rest of a message",

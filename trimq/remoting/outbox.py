@@ -37,10 +37,10 @@ class Outbox:
         """Remove and return the next chunk to send. The outbox must not be empty."""
         parts = self._parts
         if self.size <= SLICE_BYTES:
-            piece = parts[0] if len(parts) == 1 else b"".join(parts)
+            chunk = parts[0] if len(parts) == 1 else b"".join(parts)
             parts.clear()
         elif len(parts[0]) > SLICE_BYTES:
-            piece = parts[0][:SLICE_BYTES]
+            chunk = parts[0][:SLICE_BYTES]
             parts[0] = parts[0][SLICE_BYTES:]
         else:
             chosen = [parts.popleft()]
@@ -48,9 +48,9 @@ class Outbox:
             while size + len(parts[0]) <= CHUNK_BYTES:
                 size += len(parts[0])
                 chosen.append(parts.popleft())
-            piece = b"".join(chosen)
-        self.size -= len(piece)
-        return piece
+            chunk = b"".join(chosen)
+        self.size -= len(chunk)
+        return chunk
 
     def put_back(self, rest: bytes) -> None:
         """Put the unsent remainder of the last chunk back at the front."""

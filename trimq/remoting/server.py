@@ -275,11 +275,11 @@ class Connection:
         outbox = self._outbox
         if self._send_promptly is not None and not self.closed:
             while outbox:
-                piece = outbox.take()
-                sent = self._send_promptly(piece)
+                chunk = outbox.take()
+                sent = self._send_promptly(chunk)
                 self._server.released(self, sent)
-                if sent < len(piece):
-                    outbox.put_back(piece[sent:])
+                if sent < len(chunk):
+                    outbox.put_back(chunk[sent:])
                     break
                 self.last_activity = trio.current_time()
         if outbox:
@@ -498,11 +498,11 @@ class Connection:
         low = self._server.limits.queued_low_bytes
         try:
             while outbox:
-                piece = outbox.take()
+                chunk = outbox.take()
                 try:
-                    await self.stream.send_all(piece)
+                    await self.stream.send_all(chunk)
                 finally:
-                    self._server.released(self, len(piece))
+                    self._server.released(self, len(chunk))
                 self.last_activity = trio.current_time()
                 if self._capacity is not None and outbox.size <= low:
                     self._capacity.set()
@@ -550,7 +550,7 @@ class RemotingServer:
         """If None, HTTP/2 clients are rejected."""
         self.complaints = ThrottledLog(log)
         """Rate-limited warnings about clients."""
-        self._partings = ThrottledLog(log)
+        self._disconnects = ThrottledLog(log)
         """Routine disconnects. They are rate-limited separately, so that they do not suppress warnings."""
         self._service = service
         self._connections: dict[int, Connection] = {}
@@ -736,12 +736,12 @@ class RemotingServer:
                     self.complaints.warning("connection closed: incomplete frame timed out", conn.peer, **facts)
                     conn.abort("unfinished frame")
                 elif not conn.frames_read and conn.last_activity + limits.first_frame_s <= now:
-                    self._partings.info(
+                    self._disconnects.info(
                         "connection closed: no request received", conn.peer, seconds=limits.first_frame_s
                     )
                     conn.abort("no request")
                 elif conn.last_activity + limits.idle_s <= now:
-                    self._partings.info("connection closed: idle", conn.peer, seconds=limits.idle_s)
+                    self._disconnects.info("connection closed: idle", conn.peer, seconds=limits.idle_s)
                     conn.abort("idle")
 
 

@@ -48,7 +48,7 @@ NOT_BINARY: Final = 1003
 NOT_A_FRAME: Final = 1007
 TOO_BIG: Final = 1009
 
-BYE_S: Final = 0.5
+CLOSE_TIMEOUT_S: Final = 0.5
 """The timeout for sending the close frame."""
 LINGER_S: Final = 1.0
 """The time to keep draining a rejected peer's input.
@@ -83,16 +83,16 @@ class Codec:
 
     def receive(self, data: bytes) -> bytes:
         """Decode received bytes and return their payload, which may end in a partial remoting frame."""
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         self.more = False
         try:
             self._ws.receive_data(data)
             for count, event in enumerate(self._ws.events(), 1):
                 match event:
                     case BytesMessage():
-                        piece = bytes(event.data)
-                        self._check(piece, event.message_finished)
-                        pieces.append(piece)
+                        chunk = bytes(event.data)
+                        self._check(chunk, event.message_finished)
+                        chunks.append(chunk)
                     case Ping():
                         self._reply += self._ws.send(event.response())
                     case CloseConnection():
@@ -110,7 +110,7 @@ class Codec:
             self._fail(error.code, error.reason, too_large=error.code == TOO_BIG)
         except RemoteProtocolError as error:
             self._fail(error.event_hint.code if isinstance(error.event_hint, CloseConnection) else 1002, str(error))
-        return b"".join(pieces)
+        return b"".join(chunks)
 
     def reply(self) -> bytes:
         """Remove and return the control frames that must be sent now."""
@@ -131,10 +131,10 @@ class Codec:
                         self._out_head = data[at:]
                         break
                     self._out_left = 4 + int.from_bytes(data[at : at + 4])
-                piece = data[at : at + self._out_left]
-                at += len(piece)
-                self._out_left -= len(piece)
-                out.append(self._ws.send(BytesMessage(data=piece, message_finished=not self._out_left)))
+                chunk = data[at : at + self._out_left]
+                at += len(chunk)
+                self._out_left -= len(chunk)
+                out.append(self._ws.send(BytesMessage(data=chunk, message_finished=not self._out_left)))
         except LocalProtocolError as error:
             raise ConnectionError("the WebSocket connection is closing") from error
         return b"".join(out)
@@ -153,11 +153,11 @@ class Codec:
         except LocalProtocolError:
             return b""
 
-    def _check(self, piece: bytes, finished: bool) -> None:
+    def _check(self, chunk: bytes, finished: bool) -> None:
         """Check that each message is exactly one frame. An oversized frame is rejected by its length prefix."""
         if len(self._head) < 4:
-            self._head += piece[: 4 - len(self._head)]
-        self._got += len(piece)
+            self._head += chunk[: 4 - len(self._head)]
+        self._got += len(chunk)
         size = 4 + int.from_bytes(self._head) if len(self._head) == 4 else self._max
         if size > self._max:
             raise _Violation(TOO_BIG, f"a frame of {size} bytes is over the limit of {self._max}")
@@ -242,9 +242,9 @@ class WebSocketStream:
 
     async def aclose(self) -> None:
         # During or after an incomplete send, a close frame would land in the middle of a message.
-        if not self.sending and not self._torn and (bye := self._codec.close(self._close_code)):
-            with anyio.move_on_after(BYE_S, shield=True), suppress(*BROKEN):
-                await self._stream.send_all(bye)
+        if not self.sending and not self._torn and (close_frame := self._codec.close(self._close_code)):
+            with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True), suppress(*BROKEN):
+                await self._stream.send_all(close_frame)
         await self._stream.aclose()
 
     async def _send(self, data: bytes) -> None:

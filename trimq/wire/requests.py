@@ -249,7 +249,7 @@ _CACHE_MAX: Final = 4096
 _CACHED_BYTES_MAX: Final = 1024
 
 
-class _Known:
+class _HeaderCache:
     """A cache of headers, keyed by the pairs before and after the varying ones. It is cleared when full."""
 
     def __init__(self) -> None:
@@ -264,7 +264,7 @@ class _Known:
         self.size += 1
 
 
-_known = _Known()
+_known = _HeaderCache()
 
 
 def _send_binary(frame: bytes, body_at: int) -> TypedRequest[SendHeader] | None:

@@ -54,13 +54,13 @@ class RegisterBrokerBody(Body, frozen=True, kw_only=True):
             raise ProtocolError("crc32 not match")
         if not compressed:
             return cls.from_json(data) if data.strip() else cls()
-        pieces = _Chunks(_expand(data))
-        version = decode_body(pieces.take(), DataVersion)
+        chunks = _Chunks(_expand(data))
+        version = decode_body(chunks.take(), DataVersion)
         topics: dict[str, TopicConfig] = {}
-        for _ in range(pieces.number()):
-            topic = _read_topic(pieces.take())
+        for _ in range(chunks.number()):
+            topic = _read_topic(chunks.take())
             topics[topic.topicName] = topic
-        filters = decode_body(pieces.take(), list[str])
+        filters = decode_body(chunks.take(), list[str])
         return cls(
             filterServerList=filters,
             topicConfigSerializeWrapper=TopicConfigTable(dataVersion=version, topicConfigTable=topics),
@@ -69,10 +69,10 @@ class RegisterBrokerBody(Body, frozen=True, kw_only=True):
     def compress(self, version: int) -> bytes:
         """Return the compressed form, in the layout that a receiver expects from a sender of `version`."""
         table = self.topicConfigSerializeWrapper
-        parts = [_piece(table.dataVersion.to_json()), _WORD.pack(len(table.topicConfigTable))]
+        parts = [_chunk(table.dataVersion.to_json()), _WORD.pack(len(table.topicConfigTable))]
         for topic in table.topicConfigTable.values():
-            parts.append(_piece(_write_topic(topic, with_attributes=version >= _V5)))
-        parts.append(_piece(encode_body(self.filterServerList)))
+            parts.append(_chunk(_write_topic(topic, with_attributes=version >= _V5)))
+        parts.append(_chunk(encode_body(self.filterServerList)))
         if version >= _V5:
             parts.append(_WORD.pack(0))
         return zlib.compress(b"".join(parts), zlib.Z_BEST_COMPRESSION)
@@ -119,7 +119,7 @@ def _expand(data: bytes) -> bytes:
         raise ProtocolError(f"registration: {error}") from None
 
 
-def _piece(data: bytes) -> bytes:
+def _chunk(data: bytes) -> bytes:
     return _WORD.pack(len(data)) + data
 
 
