@@ -9,7 +9,7 @@ from raft.core.types import Member
 
 __all__ = [
     "ACK_DEADLINE_S",
-    "BEHIND_ENTRIES",
+    "BACKLOG_ENTRIES",
     "FLUSH_INTERVAL_S",
     "IMPAIRED_S",
     "SWEEP_S",
@@ -83,7 +83,7 @@ UNDISPATCHED_MAX_BYTES = 8 << 20
 """Admission also pauses while more than this is committed but not dispatched."""
 ACK_DEADLINE_S = 3.0
 """Seconds after which an uncommitted entry is reported to its producers as UNKNOWN."""
-BEHIND_ENTRIES = 64
+BACKLOG_ENTRIES = 64
 """A replica with more committed but undispatched entries than this lets others campaign first.
 
 A new leader must scan them before it accepts requests, which takes a second or more per thousand entries.

@@ -13,7 +13,7 @@ Other components learn the replica's role and leader from role events; clients, 
 The core reports the leader only by id. `RoleState` adds the leader's client address, which may become known later (when
 its link comes up), and whether the leader is ready.
 
-`Proof` decides whether this replica's data may be served, since the group may have continued without it.
+`HistoryCheck` decides whether this replica's data may be served, since the group may have continued without it.
 
 Role events are published on a `RoleBoard`, which keeps only the latest. So a slow subscriber never blocks the group's
 loop, and never sees a stale event after a newer one. Recent events are also kept with their times for operators,
@@ -60,12 +60,12 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ROLES",
+    "HistoryCheck",
     "LeaderStage",
     "Leading",
     "LeadingHost",
     "LogTail",
-    "Moved",
-    "Proof",
+    "ProgressSignal",
     "RoleBoard",
     "RoleState",
     "end_of",
@@ -138,7 +138,7 @@ class LogTail:
             await trio.lowlevel.checkpoint_if_cancelled()
 
 
-class Moved:
+class ProgressSignal:
     """Wakes all tasks that wait for any progress of a replica. It costs nothing while there are no waiters."""
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class LeadingHost(Protocol):
 class Leading:
     """Takes a replica through the leader stages. One instance serves all terms."""
 
-    def __init__(self, host: LeadingHost, store: ReplicatedStore, source: EntrySource, moved: Moved) -> None:
+    def __init__(self, host: LeadingHost, store: ReplicatedStore, source: EntrySource, moved: ProgressSignal) -> None:
         self.term = 0
         """The term in which this replica is the leader, or 0 if it is not."""
         self.step = LeaderStage.FOLLOWER
@@ -326,7 +326,7 @@ class _Subscription:
         return board.present
 
 
-class Proof:
+class HistoryCheck:
     """Decides whether a Raft replica's data may be served, since the group may have continued without it.
 
     The data is verified, once per process run, when a leader's log matches everything that is committed here. If there

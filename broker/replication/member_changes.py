@@ -41,7 +41,7 @@ from broker.replication.base import (
     NotLeading,
     TransferFailed,
 )
-from broker.replication.leadership import Leading, Moved
+from broker.replication.leadership import Leading, ProgressSignal
 from broker.replication.membership import by_id
 from raft.core import RaftCore
 from raft.core.membership import Memberships
@@ -85,7 +85,7 @@ class AppendMembership(Protocol):
 class MemberChanges:
     """Performs membership changes while this replica is the leader."""
 
-    def __init__(self, leading: Leading, moved: Moved, place: AppendMembership) -> None:
+    def __init__(self, leading: Leading, moved: ProgressSignal, place: AppendMembership) -> None:
         self._leading = leading
         self._moved = moved
         self._place = place
@@ -298,7 +298,9 @@ class Balance:
 class LeadershipTransfer:
     """Performs one replica's leadership transfers."""
 
-    def __init__(self, group: str, source: EntrySource, leading: Leading, moved: Moved, rng: random.Random) -> None:
+    def __init__(
+        self, group: str, source: EntrySource, leading: Leading, moved: ProgressSignal, rng: random.Random
+    ) -> None:
         self._name = group
         self._source = source
         self._leading = leading

@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from broker.replication.base import ReplicatorError
-from broker.replication.leadership import Leading, Moved
+from broker.replication.leadership import Leading, ProgressSignal
 from broker.replication.master_slave.rules import RAFT, SYNC, GroupRules, HaConfig, detail_of, grants_needed
 from raft.core import RaftCore
 from raft.core.types import ChangeRefused, Membership, NodeId, RaftRefused, Role
@@ -53,7 +53,7 @@ class StrategyChanges:
         self,
         config: HaConfig,
         leading: Leading,
-        progress: Moved,
+        progress: ProgressSignal,
         place: Callable[[RaftCore, Membership], int],
         commit: Callable[[], int],
     ) -> None:

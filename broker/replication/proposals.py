@@ -27,11 +27,11 @@ import trio
 from broker.replication.base import Batches, EntryFate, KnownLeader, ProposedEntry, WriteOutcome
 from broker.replication.config import (
     ACK_DEADLINE_S,
-    BEHIND_ENTRIES,
+    BACKLOG_ENTRIES,
     UNCOMMITTED_MAX_BYTES,
     UNDISPATCHED_MAX_BYTES,
 )
-from broker.replication.leadership import LeaderStage, Leading, Moved, RoleState, end_of
+from broker.replication.leadership import LeaderStage, Leading, ProgressSignal, RoleState, end_of
 from broker.replication.master_slave.master import Master, put_status
 from broker.replication.master_slave.rules import GroupRules, HaConfig
 from broker.replication.master_slave.suspect_log import Trust
@@ -63,7 +63,7 @@ class Proposals:
         trust: Trust,
         rules: GroupRules,
         config: HaConfig,
-        moved: Moved,
+        moved: ProgressSignal,
         receipts: Receipts,
     ) -> None:
         self.receipts = receipts
@@ -125,8 +125,8 @@ class Proposals:
 
     @property
     def behind(self) -> bool:
-        """Whether more than `BEHIND_ENTRIES` entries are committed but not dispatched."""
-        return self.commit - self._store.dispatched > BEHIND_ENTRIES
+        """Whether more than `BACKLOG_ENTRIES` entries are committed but not dispatched."""
+        return self.commit - self._store.dispatched > BACKLOG_ENTRIES
 
     @property
     def has_capacity(self) -> bool:

@@ -26,7 +26,7 @@ from broker.replication.config import (
     GroupConfig,
 )
 from broker.replication.diverged import DivergedMessages
-from broker.replication.leadership import Leading, Moved, Proof, RoleState, end_of
+from broker.replication.leadership import HistoryCheck, Leading, ProgressSignal, RoleState, end_of
 from broker.replication.master_slave.master import Master
 from broker.replication.master_slave.rules import RAFT, GroupRules, detail_of
 from broker.replication.master_slave.suspect_log import Rewinding, Trust, advice
@@ -101,9 +101,9 @@ class GroupTurns:
         self.rules.lone_async_flush = config.lone_async_flush
         self.had_core = False
         """Whether a core has started since the store was opened."""
-        self.moved = Moved()
+        self.moved = ProgressSignal()
         self.role_state = RoleState(config.group, config.node_id)
-        self.proof = Proof()
+        self.proof = HistoryCheck()
         self.barriers = Barriers()
         self.leading = Leading(self, store, source, self.moved)
         self.hand_over = LeadershipTransfer(config.group, source, self.leading, self.moved, rng)

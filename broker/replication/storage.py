@@ -43,7 +43,7 @@ from broker.store.errors import EntryDamaged, LogMismatch, LogUnusable
 from broker.store.fs import FileSystem, read_whole, write_whole
 from raft.codec import CodecError
 from raft.core.types import (
-    NOBODY,
+    NO_NODE,
     EntryIdLike,
     EntryLike,
     HardState,
@@ -490,6 +490,6 @@ class StoreWatch:
             reason = log_fault.detail
         self._failed_since = min(self._failed_since, now)
         core = group.core
-        led = core is not None and core.leader not in (NOBODY, core.id)
+        led = core is not None and core.leader not in (NO_NODE, core.id)
         if now - self._failed_since > (IMPAIRED_LED_S if led else IMPAIRED_S):
             raise GroupFailed(f"disk error: {reason}")

@@ -25,7 +25,7 @@ from raft.core.rules import RAFT_RULES, Rules
 from raft.core.types import (
     KIND_MEMBERSHIP,
     KIND_NOOP,
-    NOBODY,
+    NO_NODE,
     ZERO,
     Campaign,
     ChangeRefused,
@@ -56,7 +56,7 @@ from raft.core.types import (
 __all__ = [
     "KIND_MEMBERSHIP",
     "KIND_NOOP",
-    "NOBODY",
+    "NO_NODE",
     "RAFT_RULES",
     "ZERO",
     "AppendBatch",

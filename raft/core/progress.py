@@ -31,11 +31,11 @@ class Progress:
         "denials",
         "first_index",
         "health",
-        "heard_ms",
         "id",
         "in_flight",
         "in_flight_bytes",
         "incarnation",
+        "last_contact_ms",
         "losses",
         "match",
         "next",
@@ -64,7 +64,7 @@ class Progress:
         """The last heartbeat round before that probe. A reply to a later round means that the probe was lost."""
         self.responded = True
         """Whether an acknowledgement has arrived since the last heartbeat reply, so replication is not stalled."""
-        self.heard_ms = now_ms
+        self.last_contact_ms = now_ms
         self.health = Health.OK
         self.incarnation = 0
         self.first_index = 1

@@ -91,7 +91,7 @@ from raft.core.read_index import ReadIndex
 from raft.core.rules import RAFT_RULES, Rules, VoteResult
 from raft.core.types import (
     KIND_MEMBERSHIP,
-    NOBODY,
+    NO_NODE,
     ZERO,
     Campaign,
     ChangeRefused,
@@ -166,7 +166,7 @@ class RaftCore:
         if self._suspect and self.health == Health.OK:
             self.health = Health.SUSPECT
         self.term = max(hard.term, self.log.last.term)
-        self.vote: NodeId = hard.vote if self.term == hard.term else NOBODY
+        self.vote: NodeId = hard.vote if self.term == hard.term else NO_NODE
         self.starts = hard.starts + 1
         self.commit = recovered.commit
         if not self.commit <= self.log.last.index:
@@ -175,7 +175,7 @@ class RaftCore:
             )
 
         self.role = Role.FOLLOWER if self._is_voter else Role.LEARNER
-        self.leader: NodeId = NOBODY
+        self.leader: NodeId = NO_NODE
         self.noop_index = 0
         """Index of this term's no-op entry. Leader only."""
         self.writes = WriteQueue()
@@ -230,7 +230,7 @@ class RaftCore:
         self._resend_ms = 0
         self.campaign = Campaign.ELECTION
         """Reason for the current campaign. Meaningful only on a candidate."""
-        self.transfer_from: NodeId = NOBODY
+        self.transfer_from: NodeId = NO_NODE
         """The leader that requested the campaign, in a leadership transfer."""
         self.gone: set[NodeId] = set()
         """Peers whose process is known to be dead (connection refused), so no response is expected from them."""
@@ -243,10 +243,10 @@ class RaftCore:
         self.reads = ReadIndex()
         self._round = 0
         self._next_heartbeat_ms = 0
-        self.transfer_to: NodeId = NOBODY
+        self.transfer_to: NodeId = NO_NODE
         self._leaving = False
         """Whether this leader's removal is committed, so that it rejects proposals and drains its pending entries."""
-        self.successor: NodeId = NOBODY
+        self.successor: NodeId = NO_NODE
         """The replica to which this leader transferred leadership after its removal."""
         self._transfer_deadline_ms = 0
         self._last_hand_over_ms: int | None = None
@@ -296,7 +296,7 @@ class RaftCore:
     @property
     def transferring(self) -> bool:
         """Whether this leader rejects proposals because it is transferring leadership or was removed."""
-        return self.transfer_to != NOBODY or self._leaving
+        return self.transfer_to != NO_NODE or self._leaving
 
     @property
     def _has_leader_contact(self) -> bool:
@@ -386,7 +386,7 @@ class RaftCore:
         if self.role == Role.LEADER:
             self._give_up_leading()
         elif self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-            self._become_follower(self.term, NOBODY)
+            self._become_follower(self.term, NO_NODE)
 
     def storage_recovered(self, now_ms: int) -> None:
         """Clear a FULL, SLOW, HUNG or STALLED fault. Only a new core on a reopened store clears FAILED."""
@@ -494,8 +494,8 @@ class RaftCore:
                 first_index=p.first_index,
                 health=p.health,
                 in_flight=len(p.in_flight),
-                silent_ms=now - p.heard_ms,
-                steady_ms=now - p.steady_from_ms if p.steady_from_ms >= 0 and now - p.heard_ms < voting else 0,
+                silent_ms=now - p.last_contact_ms,
+                steady_ms=now - p.steady_from_ms if p.steady_from_ms >= 0 and now - p.last_contact_ms < voting else 0,
                 losses=p.losses,
             )
             for p in self.peers.values()
@@ -574,7 +574,7 @@ class RaftCore:
             self._stop_leading(deposed=term > self.term)
         if term > self.term:
             self.term = term
-            self.vote = NOBODY
+            self.vote = NO_NODE
             self._verified = 0
             self._clear_at = -1
             self._persist()
@@ -659,8 +659,8 @@ class RaftCore:
                 self._campaign(pre=True)
             else:
                 if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-                    self._become_follower(self.term, NOBODY)
-                self.leader = NOBODY
+                    self._become_follower(self.term, NO_NODE)
+                self.leader = NO_NODE
                 self._reset_election_timer()
         elif self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and self._clock_ms >= self._resend_ms:
             self._request_votes()
@@ -700,7 +700,7 @@ class RaftCore:
         if self.role == Role.PRE_CANDIDATE and not pre and self.membership is not None:
             self.unheard = frozenset(self.membership.voter_ids).difference(responses)
         self.campaign = why
-        self.leader = NOBODY
+        self.leader = NO_NODE
         self._reset_election_timer()
         if pre:
             self.role = Role.PRE_CANDIDATE
@@ -750,13 +750,13 @@ class RaftCore:
                 self._start_leading()
         elif result is VoteResult.LOST:
             again_ms = self._deadline_ms
-            self._become_follower(self.term, NOBODY)
+            self._become_follower(self.term, NO_NODE)
             if self.role == Role.FOLLOWER:
                 self._deadline_ms = min(self._deadline_ms, again_ms)
 
     def _on_vote_reply(self, reply: VoteReply) -> None:
         if reply.term > self.term and not reply.granted:
-            self._become_follower(reply.term, NOBODY)
+            self._become_follower(reply.term, NO_NODE)
             return
         wanted = Role.PRE_CANDIDATE if reply.pre else Role.CANDIDATE
         if self.role != wanted or reply.nonce != self._nonce or reply.sender in self._votes:
@@ -773,7 +773,7 @@ class RaftCore:
 
     def _on_campaign_now(self, order: CampaignNow) -> None:
         """Campaign at once for a leadership transfer, skipping PreVote and overriding leader stickiness."""
-        if order.term != self.term or self.leader not in (NOBODY, order.sender):
+        if order.term != self.term or self.leader not in (NO_NODE, order.sender):
             return
         if self.role in (Role.FOLLOWER, Role.LEARNER, Role.PRE_CANDIDATE) and self._may_campaign:
             self.transfer_from = order.sender
@@ -789,12 +789,12 @@ class RaftCore:
                 VoteReply(self.term, self.id, request.sender, request.nonce, True, granted, sticky and not granted)
             )
             if granted and self.role == Role.PRE_CANDIDATE and self._yields_to(request):
-                self._become_follower(self.term, NOBODY)
+                self._become_follower(self.term, NO_NODE)
             if self.behind and not (granted or sticky) and not self._is_up_to_date(request.last):
                 self._deadline_ms = self._clock_ms  # campaign now despite the apply backlog: the sender's log is older
             return
         if request.term > self.term and not sticky:
-            self._become_follower(request.term, NOBODY)
+            self._become_follower(request.term, NO_NODE)
         granted = request.term == self.term and self._would_grant(request) and not sticky
         if granted and self.vote != request.sender:
             self.vote = request.sender
@@ -815,7 +815,7 @@ class RaftCore:
             return False
         if request.term < self.term:
             return False
-        if request.term == self.term and self.vote not in (NOBODY, request.sender):
+        if request.term == self.term and self.vote not in (NO_NODE, request.sender):
             return False
         return self._is_up_to_date(request.last) or self.rules.yields_tail(self, request)
 
@@ -924,7 +924,7 @@ class RaftCore:
         if own.term == theirs.term == self.term:
             self._ignored_term = self.term
             self._contact_ms = None
-            self.leader = NOBODY
+            self.leader = NO_NODE
             return
         self.parted, self.parted_at = difference, own
         self.health = Health.DAMAGED
@@ -1054,7 +1054,7 @@ class RaftCore:
         self._suspect = True
         if self.health in (Health.OK, Health.FULL):
             if self.role not in (Role.FOLLOWER, Role.LEARNER):
-                self._become_follower(self.term, NOBODY)
+                self._become_follower(self.term, NO_NODE)
             self.health = Health.SUSPECT
         self._persist()
 
@@ -1076,7 +1076,7 @@ class RaftCore:
             raise RaftRefused(f"{self.leader} is the leader and will bring the log of {self.id} up to date")
         # A replica that returns with the abandoned entries must not win an election with them.
         self.term += TRUST_TERMS
-        self.vote = self.leader = NOBODY
+        self.vote = self.leader = NO_NODE
         self._verified = 0
         self._trust()
 
@@ -1105,7 +1105,7 @@ class RaftCore:
 
     def _tick_leader(self) -> None:
         if not self._reaches_quorum():
-            self._become_follower(self.term, NOBODY)  # CheckQuorum: no contact with a quorum for E
+            self._become_follower(self.term, NO_NODE)  # CheckQuorum: no contact with a quorum for E
             return
         if self._leaving and self._clock_ms >= self._transfer_deadline_ms:
             self._leave()
@@ -1119,7 +1119,7 @@ class RaftCore:
 
     def _reaches_quorum(self) -> bool:
         horizon = self._clock_ms - self.config.election_ms
-        alive = {p.id for p in self.peers.values() if p.heard_ms > horizon and p.can_vote}
+        alive = {p.id for p in self.peers.values() if p.last_contact_ms > horizon and p.can_vote}
         alive.add(self.id)
         return self.rules.check_quorum(self, alive)
 
@@ -1191,15 +1191,15 @@ class RaftCore:
             self._transfer_deadline_ms = self._clock_ms + self.config.election_ms
         if self._leaving and self.commit < self.log.last.index and self._clock_ms < self._transfer_deadline_ms:
             return
-        self.successor = best.id if best is not None else NOBODY
+        self.successor = best.id if best is not None else NO_NODE
         if best is not None:
             self._send(CampaignNow(self.term, self.id, best.id))
-        self._become_follower(self.term, NOBODY)
+        self._become_follower(self.term, NO_NODE)
 
     def _is_other_term(self, term: int) -> bool:
         """Return whether to ignore a reply because it is not for the term being led. Step down on a higher term."""
         if term > self.term:
-            self._become_follower(term, NOBODY)
+            self._become_follower(term, NO_NODE)
         return term != self.term or self.role != Role.LEADER
 
     # -- leader: log replication ---------------------------------------------------------------------------------------
@@ -1309,7 +1309,7 @@ class RaftCore:
         """Record contact with a peer. Return False for a reply from an earlier incarnation, whose data may be lost."""
         if incarnation < peer.incarnation:
             return False
-        peer.heard_ms = self._clock_ms
+        peer.last_contact_ms = self._clock_ms
         if incarnation > peer.incarnation:
             if peer.incarnation or health not in (Health.OK, Health.FULL):
                 self._restarted(peer, health)
@@ -1466,8 +1466,8 @@ class RaftCore:
             raise TransferRefused(f"{peer.id} is a learner")
         if peer.health != Health.OK:
             raise TransferRefused(f"{peer.id} is {peer.health.name.lower()}")
-        if self._clock_ms - peer.heard_ms >= self.config.election_ms:
-            raise TransferRefused(f"{peer.id} has not responded for {self._clock_ms - peer.heard_ms} ms")
+        if self._clock_ms - peer.last_contact_ms >= self.config.election_ms:
+            raise TransferRefused(f"{peer.id} has not responded for {self._clock_ms - peer.last_contact_ms} ms")
         held = self.log.entry_id(peer.match)
         if held is None or self.log.last.end - held.end > self.config.transfer_lag_bytes:
             raise TransferRefused(f"{peer.id} is too far behind: it is at index {peer.match} of {self.log.last.index}")
@@ -1490,7 +1490,7 @@ class RaftCore:
         best: Progress | None = None
         for member in sorted(membership.voters, key=lambda m: (m.rank, m.id)):
             peer = self.peers.get(member.id)
-            if peer is None or peer.health != Health.OK or peer.heard_ms <= horizon:
+            if peer is None or peer.health != Health.OK or peer.last_contact_ms <= horizon:
                 continue
             if best is None or peer.match > best.match:
                 best = peer
@@ -1498,14 +1498,14 @@ class RaftCore:
 
     def _end_transfer(self, *, done: bool, reason: str) -> None:
         self._transfer_end = TransferEnd(self.transfer_to, done, reason)
-        self.transfer_to = NOBODY
+        self.transfer_to = NO_NODE
 
     def _give_up_leading(self) -> None:
         """Step down in this turn, and let the best successor campaign at once if the rules allow it."""
         best = self._best_successor() if self.rules.hands_over(self) else None
         if best is not None:
             self._send(CampaignNow(self.term, self.id, best.id))
-        self._become_follower(self.term, NOBODY)
+        self._become_follower(self.term, NO_NODE)
 
     def _try_hand_over(self, *, even_again: bool) -> None:
         """Transfer leadership because the local disk is slow. Keep leading if no other replica can take over."""
@@ -1553,12 +1553,12 @@ class RaftCore:
         peer = self.peers.get(node)
         if peer is None:
             raise ChangeRefused(f"{node} must be a learner and catch up before it becomes a voter")
-        silent = self._clock_ms - peer.heard_ms >= self.config.election_ms
+        silent = self._clock_ms - peer.last_contact_ms >= self.config.election_ms
         late = self._clock_ms - peer.catch_up_from_ms > self.config.election_ms and peer.match < peer.catch_up_to
         if silent or late or not peer.catch_up_ok or peer.health != Health.OK or peer.state != PeerState.REPLICATE:
             held = f"it is at index {peer.match} of {self.log.last.index}"
             if silent:
-                held += f" and has not responded for {self._clock_ms - peer.heard_ms} ms"
+                held += f" and has not responded for {self._clock_ms - peer.last_contact_ms} ms"
             raise ChangeRefused(f"{node} has not caught up yet: {held}", later=True)
 
     def _membership_changed(self) -> None:

@@ -28,7 +28,7 @@ from msgspec import Struct
 __all__ = [
     "KIND_MEMBERSHIP",
     "KIND_NOOP",
-    "NOBODY",
+    "NO_NODE",
     "ZERO",
     "Campaign",
     "ChangeRefused",
@@ -96,7 +96,7 @@ class ChangeRefused(RaftRefused):
 NodeId = str
 """A replica's id within its group, as in `dLegerSelfId` (`n0`). Peers are always iterated in sorted order."""
 
-NOBODY: NodeId = ""
+NO_NODE: NodeId = ""
 """The node id that means no vote or no known leader."""
 
 KIND_MEMBERSHIP = 3
@@ -239,7 +239,7 @@ class HardState:
 
     term: int = 0
     """The current term. It never decreases."""
-    vote: NodeId = NOBODY
+    vote: NodeId = NO_NODE
     """The candidate that this replica voted for in `term`. Kept until the term changes, regardless of role."""
     suspect: bool = False
     """See `Health.SUSPECT`. The flag survives restarts, and only the core clears it."""
