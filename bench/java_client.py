@@ -25,7 +25,7 @@ JavaRun = Callable[[Sequence[object], float], dict[str, float]]
 
 @contextmanager
 def open_java_client(program: str, *arguments: str) -> Iterator[JavaRun]:
-    """Start a JVM for `program`, and yield a function that performs one run. May raise NotToBeHad."""
+    """Start a JVM for `program`, and yield a function that performs one run. May raise Unavailable."""
     with (
         tempfile.TemporaryDirectory(prefix="trimq-bench-java-") as directory,
         open(f"{directory}/errors", "w+") as errors,

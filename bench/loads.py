@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 
 from bench import celery_tasks, consume, java_client
-from bench.peers.base import NotToBeHad, Open, Peer, fill_backlog
+from bench.peers.base import Open, Peer, Unavailable, fill_backlog
 from bench.thin import Refused, drive, drive_connections
 from trimq.errors import TrimqError
 from trimq.testing.local_cluster import ClusterError
@@ -198,7 +198,7 @@ def _run_client(words: Sequence[object], seconds: float) -> dict[str, float]:
     return found
 
 
-_FAILURES = (NotToBeHad, Refused, OSError, ClusterError, TrimqError, subprocess.SubprocessError, TimeoutError)
+_FAILURES = (Unavailable, Refused, OSError, ClusterError, TrimqError, subprocess.SubprocessError, TimeoutError)
 
 
 @dataclass(slots=True)

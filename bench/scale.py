@@ -47,7 +47,7 @@ _TIME = Struct(">d")
 
 
 def measure(backlog: int = BACKLOG) -> Iterator[Row]:
-    """Yield the table's rows. Takes about five minutes and 10 GB of disk. Raises NotToBeHad or Refused."""
+    """Yield the table's rows. Takes about five minutes and 10 GB of disk. Raises Unavailable or Refused."""
     with tempfile.TemporaryDirectory(prefix="trimq-bench-") as directory:
         yield _idle_standalone(Path(directory) / "standalone")
         any_hour = ";".join(f"{hour:02}" for hour in range(24))

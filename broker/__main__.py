@@ -143,11 +143,11 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
                 await trio.sleep_forever()
 
 
-def warn_without_compiled_loops() -> None:
-    """Log a warning if the compiled loops are missing, with instructions to build them."""
+def warn_if_not_compiled() -> None:
+    """Log a warning if the compiled modules are missing, with instructions to build them."""
     if not COMPILED or make_run is None:
         log.warning(
-            "the compiled loops are missing, so each message costs more CPU time: install a C compiler and the "
+            "the compiled modules are missing, so each message costs more CPU time: install a C compiler and the "
             "Python headers (python3-dev), then reinstall trimq with pip install --force-reinstall --no-cache-dir"
         )
 
@@ -195,7 +195,7 @@ def main(argv: Sequence[str] | None = None, *, surround: Surround = nullcontext)
         loaded = _load(arguments)
     except ConfigError as error:
         sys.exit(f"broker: {error}")
-    warn_without_compiled_loops()
+    warn_if_not_compiled()
     seed = arguments.seed or f"{random.SystemRandom().getrandbits(128):032x}"
     why = ""
     try:

@@ -33,7 +33,7 @@ from trimq.remoting.self_signed import SelfSignedTls
 from trimq.remoting.tls import ServerTls
 from trimq.security_keys import Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_settings, real_path
-from trimq.typed_values import ConfigError, Parser, Unclear, address, known_key, milliseconds, nearest, parts
+from trimq.typed_values import ConfigError, InvalidValue, Parser, address, known_key, milliseconds, nearest, parts
 from trimq.wire.signature import Credentials, account
 
 __all__ = [
@@ -239,9 +239,9 @@ def peers_parser() -> Parser:
         for part in parts(value):
             name, hyphen, where = part.partition("-")
             if not hyphen or not name:
-                raise Unclear(f"{part!r} has no id before its first hyphen")
+                raise InvalidValue(f"{part!r} has no id before its first hyphen")
             if name in found:
-                raise Unclear(f"duplicate id {name!r}")
+                raise InvalidValue(f"duplicate id {name!r}")
             found[name] = Peer(name, *address(where))
         return tuple(found.values())
 
@@ -268,7 +268,7 @@ def delay_levels_parser() -> Parser:
     def read(value: str) -> tuple[int, ...]:
         levels = tuple(map(milliseconds, parts(value)))
         if not 1 <= len(levels) <= 64:
-            raise Unclear(f"{len(levels)} levels")
+            raise InvalidValue(f"{len(levels)} levels")
         return levels
 
     return Parser(read, "1 to 64 delays such as 1s 5s 1m 2h, separated by spaces")

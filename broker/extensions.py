@@ -47,8 +47,10 @@ def _load(name: str) -> dict[str, Callable[..., object]]:
     """Instantiate an extension and return its hook methods. Raises `ConfigError`."""
     installed = entry_points(group=GROUP)
     if (count := len(installed.select(name=name))) != 1:
-        there = ", ".join(sorted(installed.names)) or "none"
-        raise ConfigError(f"extensions: {count or 'no'} installed packages provide {name!r} (available: {there})")
+        if count:
+            raise ConfigError(f"extensions: {count} installed packages provide {name!r}: uninstall all but one")
+        available = ", ".join(sorted(installed.names)) or "none"
+        raise ConfigError(f"extensions: no installed package provides {name!r} (available: {available})")
     try:
         extension = installed[name].load()()
     except (Exception, SystemExit) as error:

@@ -17,7 +17,7 @@ from broker import hooks
 from broker.config import BrokerConfig
 from broker.extensions import Extensions
 from broker.features.admin.accounts import AccountAdmin
-from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep
+from broker.features.admin.broker import BrokerAdmin, CleanupAdmin, Inspection, Parts
 from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
 from broker.features.admin.moves import Moves
 from broker.features.admin.progress import ProgressAdmin
@@ -55,7 +55,7 @@ from broker.features.offsets import OffsetCommits
 from broker.features.peers import Peers
 from broker.features.pending_offsets import PendingCollector
 from broker.features.pop.acks import AckProcessor
-from broker.features.pop.peek import PopQuestions
+from broker.features.pop.peek import PopQueries
 from broker.features.pop.requests import PopProcessor
 from broker.features.pop.revive import PopRevive
 from broker.features.pop.stranded import StrandedRetries
@@ -315,7 +315,7 @@ class Wiring:
         revive = add(PopRevive(replica))
         pops = add(PopProcessor(replica, revive, pools.disk, pools.remote))
         acks = add(AckProcessor(replica, revive, add(pops.waking)))
-        add(PopQuestions(replica, pops.choosing, add(pops.waits)))
+        add(PopQueries(replica, pops.choosing, add(pops.waits)))
         add(StrandedRetries(replica, revive))
         add(RedriveMarks(replica))
         lite = add(LiteProcessor(replica, revive, peers))
@@ -396,7 +396,7 @@ class Wiring:
         add(QueryProcessor(replica))
         add(Inspection(replica, statistics))
         add(BrokerAdmin(parts, LiveConfig(replica), self.admission))
-        add(Upkeep(replica))
+        add(CleanupAdmin(replica))
         add(ReplicationAdmin(replica, self.hosting))
         add(MasterSlaveAdmin(replica))
         add(InSyncRecorder(replica))

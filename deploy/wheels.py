@@ -118,7 +118,7 @@ class Builder:
             finally:
                 server.terminate()
         logged = (directory / "log").read_text()
-        if "stored at" not in printed or "billing" not in printed or ("loops are missing" in logged) == compiled:
+        if "stored at" not in printed or "billing" not in printed or ("modules are missing" in logged) == compiled:
             sys.exit(f"README's example printed {printed!r}, and trimq standalone {logged!r}")
         return f"standalone ready in {ready - started:.1f} s, README's example {ended - ready:.1f} s"
 

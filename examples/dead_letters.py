@@ -18,7 +18,7 @@ from dataclasses import replace
 import trio
 
 import trimq
-from trimq.admin.dead_letters import Buried
+from trimq.admin.dead_letters import DeadLetterMessage
 
 
 async def main() -> None:
@@ -35,7 +35,7 @@ async def main() -> None:
         # Other exceptions are retried after 10 s, 30 s, 1 min ... up to max_attempts. DeadLetter skips the retries.
         raise trimq.DeadLetter("no amount")
 
-    def correct(letter: Buried) -> Buried:
+    def correct(letter: DeadLetterMessage) -> DeadLetterMessage:
         return replace(letter, body=letter.body + b" (corrected)")
 
     async with (
@@ -46,7 +46,7 @@ async def main() -> None:
         await nursery.start(invoices.run, book)
         await mq.send("invoices", "invoice 1", keys=["invoice-1"])
         async with mq.admin.dead_letters("books") as letters:
-            found: list[Buried] = []
+            found: list[DeadLetterMessage] = []
             with trio.fail_after(20):
                 while not found:
                     found = [letter async for letter in letters.read(again=False)]

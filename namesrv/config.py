@@ -27,7 +27,7 @@ from trimq.remoting.self_signed import SelfSignedTls
 from trimq.remoting.tls import ServerTls
 from trimq.security_keys import Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_properties, read_settings, real_path
-from trimq.typed_values import ConfigError, Parser, Unclear, parts
+from trimq.typed_values import ConfigError, InvalidValue, Parser, parts
 from trimq.wire.command import decode, encode
 from trimq.wire.signature import Credentials, account
 
@@ -50,11 +50,11 @@ class Rule(NamedTuple):
 def _read(text: str) -> Rule:
     found = _RULE.fullmatch(text)
     if found is None or not all(0 < int(each.rpartition(":")[2]) < 65536 for each in found.group(1, 2)):
-        raise Unclear(f"{text!r} is not a valid rule")
+        raise InvalidValue(f"{text!r} is not a valid rule")
     try:
         return Rule(found[1], found[2], ip_network(found[3]))
     except ValueError as error:
-        raise Unclear(str(error)) from None
+        raise InvalidValue(str(error)) from None
 
 
 RULES: Final = Parser(

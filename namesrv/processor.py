@@ -483,7 +483,7 @@ class Processor:
 
     def route(self, request: NamesrvRequest) -> bytes:
         header = GetRouteHeader.from_ext(request.command.ext)
-        topic, logical = header.topic, header.logical or request.command.is_of_java_5
+        topic, logical = header.topic, header.logical or request.command.is_from_java_5
         if namespace := request.command.ext.get("ns"):
             if self.config.namespace_isolation_enable:
                 return response_to(request.command, ResponseCode.NO_PERMISSION, remark=_NAMESPACE_V2)

@@ -56,7 +56,7 @@ from raft.node import RaftNode
 from raft.peers import PeerDirectory, RaftSettings
 from raft.storage import LogStorage, StorageDamaged
 from raft.transport import PeerTransport
-from raft.witness import OldCopyEvidence, Witness
+from raft.witness import OldCopyDetector, OldCopyEvidence
 
 __all__ = ["GroupHost", "RaftGroup", "RaftSettings", "WrongStore"]
 
@@ -156,7 +156,7 @@ class RaftGroup:
         self._transport = transport
         self._members = PeerDirectory(settings, transport)
         self._bootstrap = Bootstrap(settings, storage, hard, self._members, rng, incarnation)
-        self._witness = Witness(hard)
+        self._witness = OldCopyDetector(hard)
         self._objection: OldCopyEvidence | None = None
         """Evidence of an old copy that has not been passed to the core yet."""
         self.old_copy = ""

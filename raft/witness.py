@@ -23,7 +23,7 @@ from raft.core.types import NodeId, Role
 from raft.hard_state import HardStateFile
 from raft.introduction import Introduction
 
-__all__ = ["OldCopyEvidence", "Witness"]
+__all__ = ["OldCopyDetector", "OldCopyEvidence"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class OldCopyEvidence:
     reason: str
 
 
-class Witness:
+class OldCopyDetector:
     """One replica's record of its peers' stores."""
 
     def __init__(self, hard: HardStateFile) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 import anyio
 import trio
 
-__all__ = ["BROKEN", "Addressed", "Clock", "Network", "Prompt", "Stream", "StreamHandler", "TaskStatus"]
+__all__ = ["BROKEN", "Addressed", "Clock", "Network", "NonBlockingStream", "Stream", "StreamHandler", "TaskStatus"]
 
 
 class Clock(Protocol):
@@ -47,7 +47,7 @@ class Stream(Protocol):
 
 
 @runtime_checkable
-class Prompt(Protocol):
+class NonBlockingStream(Protocol):
     """A stream that can also send from synchronous code, without blocking."""
 
     def send_now(self, data: bytes) -> int:

@@ -192,7 +192,7 @@ def group_is_down(*names: str) -> NoRoute:
 def no_name_server(*failures: str) -> NoRoute:
     """Return the error for when every name server has failed. `failures` are the individual error messages."""
     reason = "; ".join(failures) or "no address was given"
-    if all("is no address" in each for each in failures):
+    if all("is not a valid address" in each for each in failures):
         advice = ""
     elif all("TLS" in each for each in failures):
         advice = "check the CA, and that the server has a certificate for this host"

@@ -15,7 +15,7 @@ import trio
 
 from trimq.escape import escape
 
-__all__ = ["FactsFormatter", "ThrottledLog", "library_log", "setup"]
+__all__ = ["FieldsFormatter", "ThrottledLog", "library_log", "setup"]
 
 
 _STANDARD = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"message", "asctime", "taskName"}
@@ -24,7 +24,7 @@ LINES_MAX: Final = 10
 """The maximum number of lines that a `ThrottledLog` writes per period."""
 
 
-class FactsFormatter(logging.Formatter):
+class FieldsFormatter(logging.Formatter):
     """A formatter for lines such as `2031-05-01 12:00:00,123 INFO namesrv.server: listening  port=9876`."""
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ def _text(value: object) -> str:
 def setup(level: int | str = logging.INFO, *, stream: TextIO | None = None) -> None:
     """Log to `stream` (by default standard error) at `level` and above, replacing any earlier configuration."""
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(FactsFormatter())
+    handler.setFormatter(FieldsFormatter())
     logging.basicConfig(level=level, handlers=[handler], force=True)
 
 

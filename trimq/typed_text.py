@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NoReturn
 
-from trimq.typed_values import UNDECODED, ConfigError, Unclear, expand, known_key, trim
+from trimq.typed_values import UNDECODED, ConfigError, InvalidValue, expand, known_key, trim
 
 __all__ = ["LineReader", "Settings", "decode", "lines", "read_properties", "read_settings", "read_toml", "real_path"]
 
@@ -214,7 +214,7 @@ def real_path(key: str, path: str, environment: Mapping[str, str], *, given: str
     """
     try:
         found = Path(expand(path, environment)).expanduser()
-    except (Unclear, RuntimeError) as error:
+    except (InvalidValue, RuntimeError) as error:
         raise ConfigError(f"{key} = {path!r}: {error}") from None
     literal = Path(given or path).expanduser()
     if literal != found and literal.exists():

@@ -20,8 +20,8 @@ from typing import Any, Final, TypeVar
 __all__ = [
     "UNDECODED",
     "ConfigError",
+    "InvalidValue",
     "Parser",
-    "Unclear",
     "address",
     "address_list",
     "boolean",
@@ -60,7 +60,7 @@ class ConfigError(ValueError):
     """An invalid setting. The text starts with its key, followed by the value and what is allowed."""
 
 
-class Unclear(ValueError):
+class InvalidValue(ValueError):
     """An invalid or ambiguous value. The text gives the reason or a correction, beyond the allowed range."""
 
 
@@ -84,7 +84,7 @@ class Parser:
         try:
             return self.read(wanted)
         except (ValueError, KeyError) as error:
-            detail = f" ({error})" if isinstance(error, Unclear) else ""
+            detail = f" ({error})" if isinstance(error, InvalidValue) else ""
             shown = "..." if self.secret else repr(value)
             raise ConfigError(f"{key} = {shown}: expected {self.allowed}{detail}") from None
 
@@ -192,25 +192,25 @@ def _integer(value: str, units: Mapping[str, int], own: int) -> int:
         pass
     value = unicodedata.normalize("NFKC", value)
     if _GROUPED.fullmatch(value):
-        raise Unclear("write the digits without separators")
+        raise InvalidValue("write the digits without separators")
     found = _NUMBER.fullmatch(value)
     factor = units.get(found[2].lower()) if found is not None else None
     if found is None or factor is None:
         if "%" in units and re.fullmatch(r"0?\.\d+", value):
-            raise Unclear(f"write {float(value) * 100:g}")
+            raise InvalidValue(f"write {float(value) * 100:g}")
         raise ValueError(value)
     number = Fraction(found[1]) * factor / own
     if number.denominator != 1:
-        raise Unclear(f"that is {float(number):g}, which is not a whole number")
+        raise InvalidValue(f"that is {float(number):g}, which is not a whole number")
     return int(number)
 
 
 def milliseconds(value: str) -> int:
-    """Parse a duration with a unit, such as `1s`, `90 min` or `2d`, into milliseconds. Raises `Unclear`."""
+    """Parse a duration with a unit, such as `1s`, `90 min` or `2d`, into milliseconds. Raises `InvalidValue`."""
     found = _NUMBER.fullmatch(value)
     factor = _MS.get(found[2].lower()) if found is not None else None
     if found is None or factor is None or found[1].startswith("-"):
-        raise Unclear(f"{value!r} is not a duration such as 30s, 10m, 2h or 1d")
+        raise InvalidValue(f"{value!r} is not a duration such as 30s, 10m, 2h or 1d")
     return int(Fraction(found[1]) * factor)
 
 
@@ -222,7 +222,7 @@ def hours() -> Parser:
         for part in parts(value):
             hour = re.fullmatch(r"(\d{1,2})(?::(\d\d)(?::00)?)?", part)
             if hour is not None and hour[2] not in (None, "00"):
-                raise Unclear(f"{part} is not on the hour")
+                raise InvalidValue(f"{part} is not on the hour")
             found.add(int(hour[1] if hour is not None else part))
         if not found or not all(0 <= hour <= 23 for hour in found):
             raise ValueError(value)
@@ -270,26 +270,26 @@ def folder(default: str) -> Parser:
         quoted = _QUOTED.fullmatch(value)
         name = plain(value)
         if not name:
-            raise Unclear(f"omit this line to use {default}")
+            raise InvalidValue(f"omit this line to use {default}")
         if quoted is None and name != value:
-            raise Unclear("put the comment on its own line, or quote a name that contains # or //")
+            raise InvalidValue("put the comment on its own line, or quote a name that contains # or //")
         if quoted is None and (name[0] in "\"'“”„‘’" or name[-1] in "\"'“”‘’"):
-            raise Unclear("one of the quotes is missing")
+            raise InvalidValue("one of the quotes is missing")
         if re.search(r"[\x00-\x1f]", name):
-            raise Unclear("it contains control characters")
+            raise InvalidValue("it contains control characters")
         return name
 
     return Parser(read, "the path of a folder or file", literal=True)
 
 
 def expand(path: str, environment: Mapping[str, str]) -> str:
-    """Expand `$NAME`, `${NAME}` and Java's `${user.home}` in a path. Raises `Unclear` if a variable is not set."""
+    """Expand `$NAME`, `${NAME}` and Java's `${user.home}` in a path. Raises `InvalidValue` if a variable is not set."""
 
     def value(found: re.Match[str]) -> str:
         name = found[1] if found[1] is not None else found[2]
         known = environment.get("HOME" if name == "user.home" else name)
         if not known:
-            raise Unclear(f"{found[0]} is not set in this process's environment: write the path in full")
+            raise InvalidValue(f"{found[0]} is not set in this process's environment: write the path in full")
         return known
 
     return _VARIABLE.sub(value, path)
@@ -301,10 +301,10 @@ _HOST = re.compile(r"[\w.-]+|\[?[0-9A-Fa-f:.]+(?:%[\w.]+)?\]?")
 
 
 def address(value: str) -> tuple[str, int]:
-    """Split `host:port` at the last colon, so that IPv6 hosts work. Raises `Unclear`."""
+    """Split `host:port` at the last colon, so that IPv6 hosts work. Raises `InvalidValue`."""
     host, colon, port = value.rpartition(":")
     if not colon or not _HOST.fullmatch(host) or not port.isdecimal() or not 0 <= int(port) <= 65535:
-        raise Unclear(f"{value!r} is not host:port")
+        raise InvalidValue(f"{value!r} is not host:port")
     return host.strip("[]"), int(port)
 
 
@@ -322,7 +322,7 @@ def address_list() -> Parser:
         found = name_servers(value)
         for each in found:
             if "://" in each and "/" in each.partition("://")[2]:
-                raise Unclear(
+                raise InvalidValue(
                     f"{each} is an address page: set fetchNamesrvAddrByAddressServer=true and rmqAddressServerDomain"
                 )
             address(each)
@@ -338,7 +338,7 @@ def networks() -> Parser:
         try:
             return tuple(str(ipaddress.ip_network(part)) for part in parts(value))
         except ValueError as error:
-            raise Unclear(str(error)) from None
+            raise InvalidValue(str(error)) from None
 
     return Parser(read, "addresses and networks, such as 10.0.0.7;10.1.0.0/16")
 
@@ -353,7 +353,7 @@ def origins() -> Parser:
         found = tuple(parts(value))
         for part in found:
             if not _ORIGIN.fullmatch(part):
-                raise Unclear(f"{part!r} is not a valid origin")
+                raise InvalidValue(f"{part!r} is not a valid origin")
         return found
 
     return Parser(read, "http://host:port or https://host, several separated by ;, or *")
@@ -365,7 +365,7 @@ def origins() -> Parser:
 def moment(value: str, now: datetime) -> datetime:
     """Parse a time: `2026-12-18T12:00`, `2026/12/18 12:00`, `now`, `90m` (90 minutes ago) or Unix milliseconds.
 
-    A time without a zone is local. Raises `Unclear`, with a suggestion, for an invalid or ambiguous value.
+    A time without a zone is local. Raises `InvalidValue`, with a suggestion, for an invalid or ambiguous value.
     """
     wanted = unicodedata.normalize("NFKC", plain(value)).lower()
     if wanted == "now":
@@ -374,14 +374,14 @@ def moment(value: str, now: datetime) -> datetime:
         try:
             return now - timedelta(milliseconds=milliseconds(ago[1]))
         except OverflowError:
-            raise Unclear(f"{value}: that is before the year 1; write a time like 2031-05-01T12:00") from None
+            raise InvalidValue(f"{value}: that is before the year 1; write a time like 2031-05-01T12:00") from None
     if wanted.isdecimal() and len(wanted) != 8:
         if len(wanted) == 13:
             return datetime.fromtimestamp(int(wanted) / 1000, tz=UTC)
         if len(wanted) == 14:
             wanted = f"{wanted[:8]}T{wanted[8:]}"
         else:
-            raise Unclear(
+            raise InvalidValue(
                 f"{value}: a number must be milliseconds since 1970, with 13 digits; otherwise write 2031-05-01T12:00"
             )
     if day := re.match(r"(\d{4})([-/.])(\d{1,2})\2(\d{1,2})(?!\d)", wanted):
@@ -392,4 +392,4 @@ def moment(value: str, now: datetime) -> datetime:
     try:
         return datetime.fromisoformat(wanted.upper())
     except ValueError:
-        raise Unclear(f"{value}: expected a time like 2031-05-01T12:00, now, or 90m for 90 minutes ago") from None
+        raise InvalidValue(f"{value}: expected a time like 2031-05-01T12:00, now, or 90m for 90 minutes ago") from None

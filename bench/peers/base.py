@@ -21,14 +21,14 @@ from bench.thin import Dialect
 if TYPE_CHECKING:
     from bench.java_client import JavaRun
 
-__all__ = ["QUEUES", "Address", "NotToBeHad", "Open", "Peer", "Processes", "fill_backlog", "free_ports", "until"]
+__all__ = ["QUEUES", "Address", "Open", "Peer", "Processes", "Unavailable", "fill_backlog", "free_ports", "until"]
 
 Address = tuple[str, int]
 QUEUES = 8
 """Number of queues in the topics of the application loads."""
 
 
-class NotToBeHad(Exception):
+class Unavailable(Exception):
     """A broker or one of its features is unavailable on this machine."""
 
 
@@ -59,31 +59,31 @@ class Peer(ABC):
 
     def sends(self, body_bytes: int, *, batch: int = 1) -> tuple[Address, Dialect]:
         """Return the address and dialect for sending with the thin client."""
-        raise NotToBeHad("not measured with a thin client")
+        raise Unavailable("not measured with a thin client")
 
     def pulls(self, body_bytes: int, *, batch: int, messages: int) -> tuple[Address, Dialect]:
         """Store at least `messages` messages, and return the address and dialect for reading with the thin client."""
-        raise NotToBeHad("not measured with a thin client")
+        raise Unavailable("not measured with a thin client")
 
     def library(self) -> Sequence[str]:
         """Return the arguments for `bench.library`: client and address."""
-        raise NotToBeHad("not measured with its library")
+        raise Unavailable("not measured with its library")
 
     def celery_url(self) -> str:
         """Return Celery's `broker_url`."""
-        raise NotToBeHad("not measured with Celery")
+        raise Unavailable("not measured with Celery")
 
     def namesrv(self, topic: str) -> str:
         """Ensure that `topic` exists with `QUEUES` queues, and return the name server's address."""
-        raise NotToBeHad("it does not support RocketMQ's protocol")
+        raise Unavailable("it does not support RocketMQ's protocol")
 
     def backlog(self) -> Sequence[str]:
         """Fill the backlog, and return the arguments for `bench.consume`: client, address and a new consumer group."""
-        raise NotToBeHad("not measured with its library")
+        raise Unavailable("not measured with its library")
 
 
 Open = Callable[[Path], AbstractContextManager[Peer]]
-"""Starts a broker with its data in a directory, and yields it once it is ready. Raises NotToBeHad."""
+"""Starts a broker with its data in a directory, and yields it once it is ready. Raises Unavailable."""
 
 
 class Processes:
@@ -110,11 +110,11 @@ class Processes:
         return {name: process.pid for name, process in self._running.items()}
 
     def check(self) -> None:
-        """Raise NotToBeHad, with the end of its log, if a process has exited."""
+        """Raise Unavailable, with the end of its log, if a process has exited."""
         for name, process in self._running.items():
             if process.poll() is not None:
                 declared = (self.directory / f"{name}.log").read_text(errors="replace").split()
-                raise NotToBeHad(f"{name} exited: {' '.join(declared)[-400:]}")
+                raise Unavailable(f"{name} exited: {' '.join(declared)[-400:]}")
 
     def stop(self) -> None:
         for process in self._running.values():
@@ -139,7 +139,7 @@ def free_ports(count: int) -> list[int]:
             found.append(port)
             if len(found) == count:
                 return found
-    raise NotToBeHad("no free ports")
+    raise Unavailable("no free ports")
 
 
 def _free(port: int) -> bool:
@@ -152,11 +152,11 @@ def _free(port: int) -> bool:
 
 
 def until(what: str, ready: Callable[[], bool], processes: Processes, *, within_s: float = 60.0) -> None:
-    """Poll until `ready()` is true. Raise NotToBeHad on timeout, or if a process exits."""
+    """Poll until `ready()` is true. Raise Unavailable on timeout, or if a process exits."""
     end = time.monotonic() + within_s
     while time.monotonic() < end:
         processes.check()
         if ready():
             return
         time.sleep(0.1)
-    raise NotToBeHad(f"timed out after {within_s:g} s waiting for {what}")
+    raise Unavailable(f"timed out after {within_s:g} s waiting for {what}")

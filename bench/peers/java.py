@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from bench.peers.base import NotToBeHad
+from bench.peers.base import Unavailable
 
 __all__ = ["VERSIONS", "java"]
 
@@ -35,7 +35,7 @@ _FETCH_S = 900
 
 
 def java(name: str, options: Sequence[str], *words: object) -> list[str]:
-    """Return a `java` command line with the class path of `name`. Raise NotToBeHad if it cannot be downloaded."""
+    """Return a `java` command line with the class path of `name`. Raise Unavailable if it cannot be downloaded."""
     return ["java", *options, "-cp", _classpath(name), *map(str, words)]
 
 
@@ -44,7 +44,7 @@ def _classpath(name: str) -> str:
     path = directory / "classpath.txt"
     if not path.exists():
         if shutil.which("mvn") is None or shutil.which("java") is None:
-            raise NotToBeHad("java or mvn is not installed")
+            raise Unavailable("java or mvn is not installed")
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "pom.xml").write_text(_project(name))
         done = subprocess.run(
@@ -52,7 +52,7 @@ def _classpath(name: str) -> str:
             cwd=directory, capture_output=True, text=True, timeout=_FETCH_S,
         )  # fmt: skip
         if done.returncode != 0:
-            raise NotToBeHad(f"Maven cannot download {name}: {' '.join(done.stdout.split())[:300]}")
+            raise Unavailable(f"Maven cannot download {name}: {' '.join(done.stdout.split())[:300]}")
         (directory / "found.txt").replace(path)
     return path.read_text().strip()
 
@@ -74,5 +74,5 @@ if __name__ == "__main__":
     for each in VERSIONS:
         try:
             _classpath(each)
-        except (NotToBeHad, subprocess.TimeoutExpired) as why:
+        except (Unavailable, subprocess.TimeoutExpired) as why:
             print(why, file=sys.stderr)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.peers.base import NotToBeHad, Peer, Processes, free_ports, until
+from bench.peers.base import Peer, Processes, Unavailable, free_ports, until
 from bench.peers.java import VERSIONS, java
 
 __all__ = ["kafka_flush"]
@@ -56,7 +56,7 @@ class Kafka(Peer):
             tool = java("kafka", [], "kafka.tools.StorageTool", "format", "-t", _CLUSTER, "-c", path)
             done = subprocess.run(tool, capture_output=True, text=True, timeout=60)
             if done.returncode != 0:
-                raise NotToBeHad(f"Kafka cannot format its storage: {' '.join(done.stderr.split())[-300:]}")
+                raise Unavailable(f"Kafka cannot format its storage: {' '.join(done.stderr.split())[-300:]}")
             self.running.start(f"n{at}", java("kafka", _JAVA, "kafka.Kafka", path))
 
     def create(self) -> bool:
@@ -84,7 +84,7 @@ def kafka_flush(directory: Path) -> Iterator[Kafka]:
     try:
         import confluent_kafka  # noqa: F401
     except ImportError:
-        raise NotToBeHad("confluent-kafka is not installed: pip install trimq[bench]") from None
+        raise Unavailable("confluent-kafka is not installed: pip install trimq[bench]") from None
     peer = Kafka(directory)
     try:
         peer.start()

@@ -17,7 +17,7 @@ from struct import Struct
 
 import psutil
 
-from bench.peers.base import Address, NotToBeHad, Peer, Processes, free_ports, until
+from bench.peers.base import Address, Peer, Processes, Unavailable, free_ports, until
 from bench.thin import Dialect, Refused, drive
 
 __all__ = ["rabbitmq"]
@@ -149,7 +149,7 @@ class RabbitMQ(Peer):
     def __init__(self, directory: Path) -> None:
         program = next(iter(Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*/sbin/rabbitmq-server")), None)
         if program is None or shutil.which("epmd") is None:
-            raise NotToBeHad("rabbitmq-server is not installed: apt install rabbitmq-server")
+            raise Unavailable("rabbitmq-server is not installed: apt install rabbitmq-server")
         self._bin = program.parent
         self.about = f"RabbitMQ {self._bin.parent.name.partition('-')[2]} (quorum queue, persistent, confirmed)"
         self._directory = directory

@@ -12,7 +12,7 @@ from types import MappingProxyType
 import trio
 
 import trimq
-from bench.peers.base import QUEUES, Address, NotToBeHad, Peer, Processes, free_ports, until
+from bench.peers.base import QUEUES, Address, Peer, Processes, Unavailable, free_ports, until
 from bench.peers.java import VERSIONS, java
 from bench.peers.remoting import Pulls, Sends
 from bench.thin import Dialect, Refused, drive
@@ -125,9 +125,9 @@ class SyncedRocketMQ(RocketMQ):
 
 
 def check_alone() -> None:
-    """Raise NotToBeHad unless loopback is the only network interface, so that other hosts cannot connect."""
+    """Raise Unavailable unless loopback is the only network interface, so that other hosts cannot connect."""
     if [name for _, name in socket.if_nameindex()] != ["lo"]:
-        raise NotToBeHad(
+        raise Unavailable(
             "RocketMQ listens on all interfaces, and `unshare` is not available to restrict it to loopback"
         )
 

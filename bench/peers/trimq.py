@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 import trimq
-from bench.peers.base import QUEUES, Address, NotToBeHad, Open, Peer, fill_backlog
+from bench.peers.base import QUEUES, Address, Open, Peer, Unavailable, fill_backlog
 from bench.peers.grpc import GrpcSends
 from bench.peers.remoting import Pulls, Sends
 from bench.thin import Dialect, drive
@@ -48,7 +48,7 @@ class Trimq(Peer):
         end = time.monotonic() + _SETTLED_WITHIN_S
         while status.query(self.cluster)[self.cluster.groups[0]].leader != self.cluster.nodes[0]:
             if time.monotonic() > end:
-                raise NotToBeHad(f"{self.cluster.nodes[0]} did not become leader")
+                raise Unavailable(f"{self.cluster.nodes[0]} did not become leader")
             time.sleep(0.1)
         host, _, port = self.cluster.client_address(self.cluster.nodes[0], self.cluster.groups[0]).rpartition(":")
         return host, int(port)

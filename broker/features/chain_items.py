@@ -12,7 +12,7 @@ from broker.features.feature import Feature, ReplicaContext
 from broker.features.pull import PullProcessor
 from broker.queues.queue import LocalQueue
 from broker.server.request import Refused, Request
-from trimq.remoting.listening import CROWDED_BYTES
+from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.offset import GetMinOffsetHeader, SearchOffsetHeader
@@ -53,7 +53,7 @@ class ChainItems(Feature):
             if found is None:
                 found = await queue.fetch(reader, wanted, offset, count, size, counted=False)
             offset, body = found.next_offset, b"".join(found.parts)
-        if getattr(request.reply, "queued", 0) > CROWDED_BYTES:
+        if getattr(request.reply, "queued", 0) > BACKPRESSURE_BYTES:
             raise Refused(
                 ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier responses have not been read yet: retry the pull"
             )

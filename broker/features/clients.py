@@ -188,14 +188,14 @@ class ClientProcessor(Feature):
         if data.withoutSub and (known := group.members.get(request.reply)) is not None:
             newcomer.subscriptions = known.subscriptions
         problem = ""
-        if odd := group.odd(newcomer):
-            topic, texts = next(iter(odd.items()))
+        if differences := group.differences_from(newcomer):
+            topic, texts = next(iter(differences.items()))
             problem = (
                 f"client {data.clientID} subscribes to {topic} differently from the rest of consumer group "
                 f"{consumer.groupName} ({' / '.join(texts)}): give every member the same subscriptions, or move "
                 "this client to its own group (strictSubscription is on)"
             )
-        elif self._clients.doubles.others(data.clientID, request.reply):
+        elif self._clients.duplicate_ids.others(data.clientID, request.reply):
             problem = (
                 f"client id {data.clientID} is in use by another client of {consumer.groupName}: give each client "
                 "a unique id (instance name) (strictSubscription is on)"

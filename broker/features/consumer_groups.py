@@ -324,7 +324,7 @@ class GroupMembers(Feature):
 
     def check_duplicate_ids(self) -> None:
         """Log a warning for each newly duplicated client id. Called periodically."""
-        doubled = frozenset(self._clients.doubles.all())
+        doubled = frozenset(self._clients.duplicate_ids.all())
         for client_id in sorted(doubled - self._doubled):
             log.warning(
                 "several clients use the same client id, so in a consumer group they read the same queues and "

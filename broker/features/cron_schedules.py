@@ -32,7 +32,7 @@ from broker.metadata.ops import LEVEL_4, Op, ProgressDel, ProgressPut
 from broker.metadata.tables import Tables
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
-from broker.queues.produce import OCCURRENCE, SCHEDULE, Entrance, Pipeline
+from broker.queues.produce import OCCURRENCE, SCHEDULE, Pipeline, RequestKind
 from broker.replication.base import ReplicatorError
 from broker.server.request import Refused, Request
 from broker.server.routes import route
@@ -185,7 +185,7 @@ class CronSchedules(DeliveryLoop):
             raise _bad(f"topic {name} is a system topic: send to another topic")
         return info
 
-    def _validate(self, entrance: Entrance, message: PutMessage) -> None:
+    def _validate(self, entrance: RequestKind, message: PutMessage) -> None:
         try:
             self._pipeline.validate(entrance, message)
             if message.refusal is not None:

@@ -38,7 +38,7 @@ __all__ = [
     "DeliveryLoop",
     "addressed",
     "delayed",
-    "put_aside",
+    "divert",
     "real_message",
     "transit_topic",
 ]
@@ -58,7 +58,7 @@ IDLE_S = 1.0
 """The longest sleep of the loop. Due times are wall-clock times, and the wall clock may jump."""
 
 
-def put_aside(message: PutMessage, queue: int, topic: str, place: int) -> None:
+def divert(message: PutMessage, queue: int, topic: str, place: int) -> None:
     """Redirect `message` to queue `place` of another topic.
 
     Its real topic and `queue` are saved in its properties. Raises `Refused` if that exceeds their size limit.
@@ -75,7 +75,7 @@ def delayed(message: PutMessage, level: int, queue: int) -> None:
     """Turn `message` into one that waits at a delay level and then goes to `queue`. Raises `Refused`."""
     plain = properties.without(message.properties, *properties.DELAYS)
     message.properties = properties.append(plain, b"DELAY", b"%d" % level)
-    put_aside(message, queue, DELAY_TOPIC, level - 1)
+    divert(message, queue, DELAY_TOPIC, level - 1)
 
 
 def real_message(record: Record) -> PutMessage | None:
@@ -104,7 +104,7 @@ def addressed(message: PutMessage, topic: Callable[[bytes], Topic | None]) -> bo
     if topic(TRANSIT_TOPIC.encode()) is None:
         return False  # it was sent to a plain topic of this name
     message.properties = properties.without(message.properties, *properties.MARKS)
-    put_aside(message, message.queue_id % info.write_count, TRANSIT_TOPIC, 0)
+    divert(message, message.queue_id % info.write_count, TRANSIT_TOPIC, 0)
     return True
 
 

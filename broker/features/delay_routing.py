@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from broker.features.delay import delayed, put_aside, real_message
+from broker.features.delay import delayed, divert, real_message
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
 from broker.queues.copies import copy_of
@@ -109,7 +109,7 @@ def wanted_due(found: Mapping[str, str], now_ms: int) -> int | None:
 def time(message: PutMessage, due_ms: int, now_ms: int, wheel: Wheel, queue: int) -> None:
     """Turn `message` into one that waits for `due_ms` and then goes to `queue`. Raises `Refused`."""
     message.properties = properties.updated(message.properties, {b"TIMER_OUT_MS": b"%d" % due_ms})
-    put_aside(message, queue, TIMER_TOPIC, wheel.queue_for(due_ms, now_ms))
+    divert(message, queue, TIMER_TOPIC, wheel.queue_for(due_ms, now_ms))
 
 
 def due_of(record: Record) -> int:

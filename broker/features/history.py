@@ -35,7 +35,7 @@ from broker.store.errors import StoreError
 from trimq.message import names
 from trimq.message.record import iter_records
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.history import CutRow, Places, RestoredCut
+from trimq.wire.body.history import Places, RestoredSavepoint, SavepointRow
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.base import I64, Header
 from trimq.wire.paging import Page
@@ -44,7 +44,7 @@ __all__ = ["History"]
 
 SAVEPOINT: Final = "cut"
 ENDS: Final = "cut ends"
-"""The progress row kinds of a savepoint, keyed by its name: a `CutRow` as JSON, and {queue key: end} as CBOR."""
+"""The progress row kinds of a savepoint, keyed by its name: a `SavepointRow` as JSON, and {queue key: end} as CBOR."""
 SAVEPOINTS_MAX: Final = 100
 SAVEPOINT_QUEUES_MAX: Final = 50_000
 
@@ -251,7 +251,7 @@ class History(Feature):
             if self._counts(info)
             for key, end in info.ends(self._admission.view.next_offset)
         }
-        row = CutRow(
+        row = SavepointRow(
             name=header.name, token=header.token, atMs=self._admission.log_time(), groups=header.groups.split()
         )
         await self._put_savepoint(row, ends)
@@ -260,7 +260,7 @@ class History(Feature):
     @route(RequestCode.RESTORE_CUT)
     async def restore_savepoint(self, request: Request) -> bytes:
         """Restore a savepoint from a backup. For topics that are not in the backup, use their ends at its time."""
-        body = RestoredCut.from_json(request.command.body)
+        body = RestoredSavepoint.from_json(request.command.body)
         row, restored, ends = body.cut, set(body.topics), dict[int, int]()
         if not await self._has_savepoint(row.name, row.token):
             for info in [each for each in self._state.topics.all() if self._counts(each) and each.name not in restored]:
@@ -271,7 +271,7 @@ class History(Feature):
             known, stored = tables.progress.get(SAVEPOINT, row.name), tables.progress.get(ENDS, row.name)
             assert isinstance(known, bytes)
             assert isinstance(stored, bytes)
-            row, ends = CutRow.from_json(known), cbor2.loads(stored)
+            row, ends = SavepointRow.from_json(known), cbor2.loads(stored)
         infos = {info.name: info for info in tables.topics.all() if info.name in restored}
         tids = {info.tid for info in infos.values()}
         ends = {key: end for key, end in ends.items() if tid_of(key) not in tids}
@@ -292,7 +292,7 @@ class History(Feature):
         await self._peers.raise_level(ops.LEVEL_4, "savepoints")
         savepoints = self._admission.view.tables.progress.of_kind(SAVEPOINT)
         if isinstance(known := savepoints.get(name), bytes):
-            if CutRow.from_json(known).token != token:
+            if SavepointRow.from_json(known).token != token:
                 raise _refused(f"savepoint {name} already exists: delete it, or choose another name")
             return True
         if len(savepoints) >= SAVEPOINTS_MAX:
@@ -301,7 +301,7 @@ class History(Feature):
             )
         return False
 
-    async def _put_savepoint(self, row: CutRow, ends: dict[int, int]) -> None:
+    async def _put_savepoint(self, row: SavepointRow, ends: dict[int, int]) -> None:
         ends = {key: end for key, end in ends.items() if end}
         if len(ends) > SAVEPOINT_QUEUES_MAX:
             raise _refused(
@@ -325,7 +325,9 @@ class History(Feature):
         """List the savepoints."""
         await self._replicator.barrier()
         rows = self._state.progress.of_kind(SAVEPOINT).values()
-        return request.success(body=encode_body([CutRow.from_json(row) for row in rows if isinstance(row, bytes)]))
+        return request.success(
+            body=encode_body([SavepointRow.from_json(row) for row in rows if isinstance(row, bytes)])
+        )
 
     @route(RequestCode.READ_CUT, right=INSPECT)
     async def read_savepoint(self, request: Request) -> bytes:

@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import cbor2
 import trio
@@ -36,9 +35,6 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode, encode_response
 from trimq.wire.headers.client import ConsumerListHeader
 from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, UpdateOffsetHeader
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["Leaderless"]
 

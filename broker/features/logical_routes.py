@@ -144,7 +144,7 @@ class LogicalRoutes(Feature):
         it.
         """
         for name, number in moved:
-            await self._owners.at_rest(name, number)
+            await self._owners.after_handover(name, number)
         await self._replicator.barrier()
         return _serve_hot(route, request)
 
@@ -163,7 +163,7 @@ class LogicalRoutes(Feature):
         away: dict[tuple[str, str], list[MQ]] = {}
         for mq in body.mqSet:
             logical = mq.brokerName == LOGICAL_GROUP and len(body.mqSet) <= LOCKS_MAX
-            topic = await owners.at_rest(mq.topic, mq.queueId) if logical else None
+            topic = await owners.after_handover(mq.topic, mq.queueId) if logical else None
             if topic is None or mq.queueId in topic.mapping.owned:
                 here.append(mq)
             else:

@@ -99,7 +99,7 @@ class LogicalSends(Feature):
         deduplicated.
         """
         if connection in self._relays and (term := self._admission.leader_term.present) is not None:
-            term.unheard.disconnected(
+            term.response_tracker.disconnected(
                 lambda to: isinstance(to, _RelayedReply) and to.relay is connection, self._clock.wall_ms()
             )
         self._relays.discard(connection)
@@ -111,15 +111,16 @@ class LogicalSends(Feature):
             self._sends.admit(_typed(request, header), _response(request), duplicate_only=True)
             return None
         if header.pid and logical.generation is None:
+            # trimq's producers match the text before the colon, and refresh their route.
             raise Refused(
                 ResponseCode.MESSAGE_ILLEGAL,
-                f"topic {header.topic} has logical queues, which this producer is unaware of: upgrade the "
+                f"topic {header.topic} has logical queues, which this producer does not know: upgrade the "
                 "producer and the name servers, or restart the producer if it started before the topic was "
                 "created",
             )
         requested: Chain | None = None
         while True:
-            info = await self._owners.at_rest(header.topic, queue)
+            info = await self._owners.after_handover(header.topic, queue)
             chain = info.mapping.owned.get(queue)
             if chain is None and logical.generation is None:
                 return request.relay(

@@ -13,7 +13,6 @@ RocketMQ before 5.2.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.metadata.clients import Consumer
@@ -27,9 +26,6 @@ from trimq.wire.body.running import reset_body
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 from trimq.wire.headers.offset import ResetClientHeader
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["OffsetResets"]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -16,15 +15,12 @@ from trimq.wire.body.group import Hello
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
-if TYPE_CHECKING:
-    pass
-
 __all__ = ["Peers"]
 
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 2.0
-_WORD_OF_LEVEL = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5", 6: "level-6"}
+_FEATURE_OF_LEVEL = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5", 6: "level-6"}
 """The HELLO feature by which a broker declares support for each feature level."""
 
 
@@ -44,7 +40,7 @@ class Peers(Feature):
             if node == self._replicator.node_id:
                 continue
             response = await self.hello(address)
-            if response is None or _WORD_OF_LEVEL[level] not in Hello.from_json(response.body).features:
+            if response is None or _FEATURE_OF_LEVEL[level] not in Hello.from_json(response.body).features:
                 raise Refused(
                     ResponseCode.SYSTEM_ERROR,
                     f"{node} ({address or 'address unknown'}) is down or runs a version without {brings}: start "

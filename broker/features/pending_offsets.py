@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from broker.log.admission import Admission
     from broker.replication.forwarding import Forwarder
 
-__all__ = ["ASK", "COLLECT_S", "ROWS", "PendingCollector"]
+__all__ = ["COLLECT_S", "REQUEST", "ROWS", "PendingCollector"]
 
 log = logging.getLogger(__name__)
 
-ASK: Final = 3
+REQUEST: Final = 3
 ROWS: Final = 4
 COLLECT_S: Final = 0.5
 """How long a new leader waits for unresponsive replicas."""
@@ -56,7 +56,7 @@ class PendingCollector(Component):
         self._missing: set[str] = set()
         self._moved = trio.Event()
         self._entering = _Entering()
-        forwarder.channels[ASK] = self._on_request
+        forwarder.channels[REQUEST] = self._on_request
         forwarder.channels[ROWS] = self._on_response
 
     async def complete(self) -> None:
@@ -107,7 +107,7 @@ class PendingCollector(Component):
         return [node for node in ids if node != self._replicator.node_id and forwarder.reachable(node)]
 
     def _request(self, node: str, term: int) -> bool:
-        return self._forwarder.send(node, [ASK, term])
+        return self._forwarder.send(node, [REQUEST, term])
 
     def _enter(self, rows: Iterable[Row]) -> None:
         for group, topic, queue, offset in rows:

@@ -42,7 +42,7 @@ from broker.server.worker_pool import WorkerPool
 from broker.store.errors import StoreError
 from broker.store.message_store import Found
 from trimq.message.tags import TagFilter
-from trimq.remoting.listening import CROWDED_BYTES
+from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
@@ -362,7 +362,7 @@ class PullProcessor(Feature):
 
     def check(self, pull: HeldPull, may_hold: bool) -> None:
         """Read the available messages, and respond or hold the pull."""
-        if getattr(pull.reply, "queued", 0) > CROWDED_BYTES:
+        if getattr(pull.reply, "queued", 0) > BACKPRESSURE_BYTES:
             self._wait_in_line(pull, may_hold)
             return
         if self._admission.fenced and (target := self._admission.moved_to(pull.group, pull.key)) is not None:
@@ -414,7 +414,7 @@ class PullProcessor(Feature):
 
     def _resume_queued(self, reply: ReplyTo) -> None:
         line = self._lines[reply]
-        while line and (reply.closed or getattr(reply, "queued", 0) <= CROWDED_BYTES):
+        while line and (reply.closed or getattr(reply, "queued", 0) <= BACKPRESSURE_BYTES):
             pull, may_hold = line.popleft()
             self._in_lines -= 1
             if not reply.closed:

@@ -39,7 +39,7 @@ from msgspec import Struct
 from broker.accounts import PUB
 from broker.auth.rights import INSPECT, LOGIN
 from broker.features.check_schedule import Audience, CheckSchedule
-from broker.features.delay import addressed, put_aside
+from broker.features.delay import addressed, divert
 from broker.features.delay_routing import DelayRouter
 from broker.features.feature import Feature, ReplicaContext
 from broker.hooks import leader_task, retains_log
@@ -150,7 +150,7 @@ def halve(message: PutMessage, found: dict[str, str], queue: int) -> None:
         message.properties = properties.updated(message.properties, {b"PGROUP": group})
     immunity_ms = _immunity_ms(found.get(IMMUNITY, ""))
     message.transaction_id = found.get(properties.UNIQ_KEY, "")
-    put_aside(message, queue, HALF_TOPIC, 0)
+    divert(message, queue, HALF_TOPIC, 0)
     message.sys_flag &= ~TRANSACTION_MASK
     message.mark = lambda _queue, offset, position: Half(offset, position, immunity_ms)
 

@@ -104,7 +104,7 @@ class TransitForwarder(Feature):
                 found = await self._store.get_from_disk(key, offsets.start, BATCH_MAX, self._copier.batch_bytes, None)
                 for record in unpack_records(b"".join(found.parts)):
                     again, tried = record.queue_offset < tried, max(tried, record.queue_offset + 1)
-                    if (poison := await self._try_to_bring(record, items, again=again)) is not None:
+                    if (poison := await self._try_forward(record, items, again=again)) is not None:
                         # Apply this before sending the next message. After that, the owner would treat this one as
                         # already stored.
                         self._copier.quarantine(record, poison, [Trim(tid_of(key), [(0, record.queue_offset + 1)])])
@@ -121,12 +121,12 @@ class TransitForwarder(Feature):
                 logged = True
                 await trio.sleep(AGAIN_S)
 
-    async def _try_to_bring(
+    async def _try_forward(
         self, record: Record, items: dict[tuple[str, int], tuple[str, str]], *, again: bool
     ) -> Exception | None:
         """Forward a message. Return the error if the message is at fault, or raise it if a retry may succeed."""
         try:
-            await self._bring(record, items, again=again)
+            await self._forward(record, items, again=again)
         except Refused as error:
             if error.code != ResponseCode.MESSAGE_ILLEGAL:
                 raise
@@ -137,7 +137,7 @@ class TransitForwarder(Feature):
             return error
         return None
 
-    async def _bring(self, record: Record, items: dict[tuple[str, int], tuple[str, str]], *, again: bool) -> None:
+    async def _forward(self, record: Record, items: dict[tuple[str, int], tuple[str, str]], *, again: bool) -> None:
         """Forward a message. `items` caches each queue's last known owner and generation. Raises `Refused`."""
         message = real_message(record)
         assert message is not None

@@ -32,7 +32,7 @@ from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.checks import INVISIBLE_MAX_MS
 from broker.grpc.lite import LiteCalls
 from broker.grpc.messages import milliseconds, received, set_time, timestamp
-from broker.grpc.renewal import KEPT_MS, Renewal, receipt_of
+from broker.grpc.renewal import LEASE_MS, Renewal, receipt_of
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import key_of
@@ -132,7 +132,7 @@ class Receiving(Feature):
     def receive(self, exchange: Exchange, request: pb.ReceiveMessageRequest) -> Steps:
         group, topic = request.group.name, request.message_queue.topic.name
         requested = request.HasField("invisible_duration") and not request.auto_renew
-        invisible_ms = _invisible(milliseconds(request.invisible_duration)) if requested else KEPT_MS
+        invisible_ms = _invisible(milliseconds(request.invisible_duration)) if requested else LEASE_MS
         validate_name(check_group, group, Code.ILLEGAL_CONSUMER_GROUP)
         ordered = self._ordered(group)
         poll_ms = milliseconds(request.long_polling_timeout) if request.HasField("long_polling_timeout") else POLL_MS

@@ -24,9 +24,9 @@ from trimq.message.pop import Handle
 from trimq.wire.codes import ResponseCode
 from trimq.wire.pop import Popped, hidden, hide_request
 
-__all__ = ["KEPT_MS", "Renewal", "receipt_of"]
+__all__ = ["LEASE_MS", "Renewal", "receipt_of"]
 
-KEPT_MS: Final = 60_000
+LEASE_MS: Final = 60_000
 LONGEST_S: Final = 3 * 3600.0
 """The limit on renewal, so that a hung handler does not hold its message forever."""
 EVERY_S: Final = 15.0
@@ -113,7 +113,7 @@ class Renewal:
 
     def _renew(self, receipt: str, lease: _Lease) -> Steps:
         lease.renewing = True
-        (response,) = yield [hide_request(lease.group, lease.topic, lease.handle, KEPT_MS)]
+        (response,) = yield [hide_request(lease.group, lease.topic, lease.handle, LEASE_MS)]
         lease.renewing = False
         if response.code == ResponseCode.SUCCESS:
             lease.handle = hidden(lease.handle, response.ext)

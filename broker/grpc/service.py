@@ -256,4 +256,6 @@ def _login(replica: ReplicaContext, metadata: Mapping[str, str]) -> Credentials 
         made = hmac.digest(secret.text.encode(), signed, sha1).hex()
         if hmac.compare_digest(made.encode(), given.lower().encode()):
             return Credentials(user, secret.text)
-    raise Refusal(Code.UNAUTHORIZED, f"no account {user[:64]!r} with this secret, or it is disabled")
+    raise Refusal(
+        Code.UNAUTHORIZED, f"authentication failed for {user[:64]!r}: unknown account, wrong secret, or disabled"
+    )

@@ -334,7 +334,7 @@ class Term:
         view: LeaderView,
         last: StoredEntryId,
         commits: CommitBuffer,
-        unheard: ResponseTracker,
+        response_tracker: ResponseTracker,
         owner: SourceOwner,
         clock: Clock,
         *,
@@ -345,7 +345,7 @@ class Term:
         self.term = term
         self.view = view
         self.commits = commits
-        self.unheard = unheard
+        self.response_tracker = response_tracker
         self.batches = BatchQueue(
             lineage_tag=lineage_tag,
             segment_bytes=segment_bytes,
@@ -391,7 +391,7 @@ class Term:
     def _opened(self, batch: OpenBatch) -> None:
         self.view.at_entry(batch.index, batch.position)
         batch.opened_ms = self._clock.wall_ms()
-        self.unheard.at_entry(batch.position, batch.opened_ms)
+        self.response_tracker.at_entry(batch.position, batch.opened_ms)
         self._owner.wake()
 
     def _closing(self, batch: OpenBatch, capacity_bytes: int) -> None:

@@ -159,7 +159,9 @@ class Duplicates:
             newest = None if key_hash is None else term.view.find_id(key_hash)
             if key_hash is None or newest is None:
                 continue
-            suspects = term.unheard.suspects(key_hash, newest, self._state.applied_end, now_ms, relayed=head.relayed)
+            suspects = term.response_tracker.suspects(
+                key_hash, newest, self._state.applied_end, now_ms, relayed=head.relayed
+            )
             if head.new_id:
                 suspects = [Suspect(newest, math.inf)]
             first = resend and self._first_copy(resend, suspects, head, elements[number], known, unread)
@@ -183,12 +185,12 @@ class Duplicates:
         self._put_all(term, head, elements, response, keys, places)
         if response is not None:
             for position in retried:
-                term.unheard.repeated(position, response, (head.born_host, head.born_ms))
+                term.response_tracker.repeated(position, response, (head.born_host, head.born_ms))
         if same_ids:
             self._statistics.same_ids += same_ids
             self.on_same_id(0, same_ids)
         for key_hash, newest in followed:
-            term.unheard.followed(key_hash, newest)
+            term.response_tracker.followed(key_hash, newest)
 
     def _got_receipts(
         self,

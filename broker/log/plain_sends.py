@@ -158,7 +158,7 @@ class PlainSends:
                 batch.responses.append((response, frames))
                 if not run.numbered:
                     after = places[first + step - done][2] if first + step < end else batch.at
-                    term.unheard.add(places[first - done][2], after, response)
+                    term.response_tracker.add(places[first - done][2], after, response)
             done = end
         self._lookahead = min(2 * self._lookahead, _LOOKAHEAD_MAX) if done else 1
         for topic, messages, size in run.by_topic(done):

@@ -5,7 +5,7 @@ send one object many times, each time as a new message. So a stored message with
 *suspect*. The send is a retry if its client did not know the suspect's outcome:
 
 - the client lost the connection before the response or within `LOSS_MS` after it, or received "outcome unknown";
-- on a live connection, the client had waited for at least `PATIENCE_MS` and the response had not been sent.
+- on a live connection, the client had waited for at least `RETRY_AFTER_MIN_MS` and the response had not been sent.
 
 A retry replaces the first send: the stored message now belongs to the retry, and deduplicates no other send. In case of
 doubt, a message is stored twice. The leader tracks its own responses (`ResponseTracker`). For a send that another
@@ -35,7 +35,7 @@ from broker.replication.receipts import (
     BROKEN,
     LOSS_MS,
     MISSED,
-    PATIENCE_MS,
+    RETRY_AFTER_MIN_MS,
     Query,
     ReceiptLog,
     SendId,
@@ -45,7 +45,7 @@ from trimq.env import Clock
 from trimq.message.record import Record
 from trimq.remoting.server import ReplyTo
 
-__all__ = ["LOSS_MS", "PATIENCE_MS", "Resend", "ResponseTracker", "Suspect", "TermTails"]
+__all__ = ["LOSS_MS", "RETRY_AFTER_MIN_MS", "Resend", "ResponseTracker", "Suspect", "TermTails"]
 
 _KEPT_MS: Final = 10_000
 """Minimum time to track a response after its entry was opened: long enough to settle, plus `LOSS_MS`."""
@@ -113,7 +113,7 @@ class Resend:
         in_order = host == later_host and not self._receipts  # later sends overtake one that waits for receipts
         if born_ms > later_ms or in_order or not same_machine:
             return False
-        if later_ms - born_ms >= PATIENCE_MS or self._reply.closed:
+        if later_ms - born_ms >= RETRY_AFTER_MIN_MS or self._reply.closed:
             return True
         node_id = _forwarded_by(self._reply)
         return node_id is not None and self._receipt(node_id, self.send, record) == MISSED
@@ -126,16 +126,21 @@ class Resend:
         # Use the client's clock, which excludes the time that a request spent in transit.
         between_ms = self.send[1] - latest[1]
         responded_ms = None if sender is None else sender.response.responded_ms
-        if self._receipts and responded_ms is not None and responded_ms > self._now_ms and between_ms >= PATIENCE_MS:
+        if (
+            self._receipts
+            and responded_ms is not None
+            and responded_ms > self._now_ms
+            and between_ms >= RETRY_AFTER_MIN_MS
+        ):
             return True  # the response was sent while this send waited for receipts
         if sender is not None and suspect.silent_ms:
             waited_ms = suspect.silent_ms - sender.admitted_ms
-            if responded_ms is None and max(between_ms, waited_ms) >= PATIENCE_MS:
+            if responded_ms is None and max(between_ms, waited_ms) >= RETRY_AFTER_MIN_MS:
                 return True
             if _crossed(between_ms, waited_ms):
                 return True
         node_id = ANY_PEER if sender is None else _forwarded_by(sender.response.reply)
-        if node_id is None or (sender is not None and self.send[0] == latest[0] and between_ms < PATIENCE_MS):
+        if node_id is None or (sender is not None and self.send[0] == latest[0] and between_ms < RETRY_AFTER_MIN_MS):
             return False
         receipt = self._receipt(node_id, latest, record)
         if receipt == BROKEN:
@@ -153,7 +158,7 @@ class Resend:
 
 def _crossed(between_ms: int, waited_ms: float) -> bool:
     """Return whether a send was made before the late response to the previous one was sent. Both times are rounded."""
-    return PATIENCE_MS <= between_ms < waited_ms - 1
+    return RETRY_AFTER_MIN_MS <= between_ms < waited_ms - 1
 
 
 def _latest(suspect: Suspect, record: Record) -> SendId:
@@ -371,7 +376,7 @@ def _silent_until(sender: LastSend, now_ms: int) -> float:
         return math.inf if reply.closed else now_ms
     if responded_ms < 0 or response.failed or (reply.lost and abs(now_ms - responded_ms) <= LOSS_MS):
         return math.inf
-    return responded_ms if responded_ms - sender.admitted_ms >= PATIENCE_MS else 0
+    return responded_ms if responded_ms - sender.admitted_ms >= RETRY_AFTER_MIN_MS else 0
 
 
 def _position_of(entry: _Entry) -> int:

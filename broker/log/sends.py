@@ -185,7 +185,7 @@ class Sends:
             stored = [known[number] for number in range(len(elements))]
         batch.responses.append((response, self._responses.stored(response, stored, head)))
         if head.sequence is None and not head.own:
-            term.unheard.add(first, batch.at, response)
+            term.response_tracker.add(first, batch.at, response)
 
     # --- several topics
 

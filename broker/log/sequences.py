@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from broker.log.batch import Term
 from broker.log.requests import (
@@ -17,9 +16,6 @@ from broker.metadata.producers import (
     SequenceResult,
     validate,
 )
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["run_sizes", "validate_sequence"]
 

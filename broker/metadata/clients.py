@@ -36,7 +36,7 @@ __all__ = [
     "Consumer",
     "ConsumerGroup",
     "DeclaredSubscription",
-    "Doubles",
+    "DuplicateClientIds",
     "ProducerMember",
     "Wanted",
     "differences",
@@ -102,7 +102,7 @@ def _describe(wanted: tuple[str, str] | None) -> str:
     return expression if kind == "TAG" else f"{kind}: {expression}"
 
 
-class Doubles:
+class DuplicateClientIds:
     """Detects client ids that are in use on several connections at the same time.
 
     A client that reconnects leaves its old connection open for a while, but no longer sends on it. So an id counts as a
@@ -114,7 +114,7 @@ class Doubles:
         """Client id → connection → times of first and last use, oldest connection first."""
         self._ids: dict[object, dict[str, None]] = {}
 
-    def spoke(self, client_id: str, link: object, now: float) -> None:
+    def record_use(self, client_id: str, link: object, now: float) -> None:
         """Record that a connection used this client id."""
         ids = self._ids.setdefault(link, {})
         if client_id not in ids and len(ids) >= IDS_MAX:
@@ -307,7 +307,7 @@ class ConsumerGroup:
             return found
         return {topic: texts for topic, texts in found.items() if sum(text != NOT_SUBSCRIBED for text in texts) > 1}
 
-    def odd(self, newcomer: Consumer) -> dict[str, tuple[str, ...]]:
+    def differences_from(self, newcomer: Consumer) -> dict[str, tuple[str, ...]]:
         """Return the subscriptions in which a current or joining member differs from the others."""
         others = [each for each in self.members.values() if each.link is not newcomer.link]
         if not others:
@@ -328,7 +328,7 @@ class ClientTable:
         """Client id → account that used it → time of last use. Entries outlive their connections."""
         self._ids: dict[ClientLink, dict[str, None]] = {}
         """Connection → its client ids. A well-behaved client has only one."""
-        self.doubles = Doubles()
+        self.duplicate_ids = DuplicateClientIds()
         """Client ids that are in use on several connections at the same time."""
 
     # --- queries
@@ -389,7 +389,7 @@ class ClientTable:
         if member.login is not None:
             self._accounts.setdefault(client_id, {})[member.login.name] = now
         if not getattr(link, "one_of_several", False):
-            self.doubles.spoke(client_id, link, now)
+            self.duplicate_ids.record_use(client_id, link, now)
         self._by_id.setdefault(client_id, {})[link] = member.login
         self._ids.setdefault(link, {}).setdefault(client_id)
         return self._links.setdefault(link, (set(), set()))
@@ -424,7 +424,7 @@ class ClientTable:
         """Remove a closed connection. Return the consumer groups that changed, sorted."""
         consumers, producers = self._links.pop(link, (set(), set()))
         self._forget_ids(link)
-        self.doubles.closed(link)
+        self.duplicate_ids.closed(link)
         for group in sorted(producers):
             self._drop_producer(group, link)
         return [group for group in sorted(consumers) if self._drop_consumer(group, link)]
@@ -437,7 +437,7 @@ class ClientTable:
                 if now - consumer.seen > SILENCE_S:
                     self._drop_consumer(name, link)
                     changed.add(name)
-                    self.doubles.closed(link)
+                    self.duplicate_ids.closed(link)
         for name, members in list(self._producers.items()):
             for link, producer in list(members.items()):
                 if now - producer.seen > SILENCE_S:

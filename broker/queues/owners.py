@@ -83,7 +83,7 @@ class Owners:
             )
         return info
 
-    async def at_rest(self, name: str, queue: int) -> LogicalTopic:
+    async def after_handover(self, name: str, queue: int) -> LogicalTopic:
         """Like `topic`, but also wait for any handover of this queue to finish."""
         with trio.move_on_after(WAIT_S):
             while queue in (info := await self.topic(name)).mapping.leaving:

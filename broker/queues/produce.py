@@ -38,8 +38,8 @@ __all__ = [
     "SCHEDULE",
     "SEND",
     "BeforeStore",
-    "Entrance",
     "Pipeline",
+    "RequestKind",
     "is_deferred",
 ]
 
@@ -49,7 +49,7 @@ _WRITE: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Entrance:
+class RequestKind:
     """A type of request that carries messages, and how it differs from a plain send."""
 
     name: str
@@ -62,19 +62,19 @@ class Entrance:
     """Whether extensions have already accepted the message."""
 
 
-SEND: Final = Entrance("a send", defers=True, closed=())
-BATCH: Final = Entrance("a batch", closed=(names.RETRY_PREFIX.encode(),), closed_code=ResponseCode.MESSAGE_ILLEGAL)
-ATOMIC: Final = Entrance("an atomic send")
-REPLY: Final = Entrance("a reply")
-SCHEDULE: Final = Entrance("a schedule")
-OCCURRENCE: Final = Entrance("a schedule", approved=True)
+SEND: Final = RequestKind("a send", defers=True, closed=())
+BATCH: Final = RequestKind("a batch", closed=(names.RETRY_PREFIX.encode(),), closed_code=ResponseCode.MESSAGE_ILLEGAL)
+ATOMIC: Final = RequestKind("an atomic send")
+REPLY: Final = RequestKind("a reply")
+SCHEDULE: Final = RequestKind("a schedule")
+OCCURRENCE: Final = RequestKind("a schedule", approved=True)
 
 Elements = list[BatchElement] | None
 """The messages of a batch. The batch's `PutMessage` has their bytes as its body, and no properties.
 
 None for a single message, and for a batch in which the compiled module found no special properties.
 """
-Step = Callable[["Pipeline", Entrance, Topic | None, PutMessage, Elements], None]
+Step = Callable[["Pipeline", RequestKind, Topic | None, PutMessage, Elements], None]
 """A check or step. The topic is None if this message will create it. Raises `Refused`."""
 
 
@@ -106,13 +106,13 @@ class Pipeline:
         self._defer_message = defer
         self._spend_credit = spend_credit
 
-    def validate(self, entrance: Entrance, message: PutMessage, batch: Elements = None) -> None:
+    def validate(self, entrance: RequestKind, message: PutMessage, batch: Elements = None) -> None:
         """Raise `Refused` unless the message may be stored. Remove the properties that only a broker may set."""
         topic = self._admission.view.topic(message.topic)
         for check in self.CHECKS:
             check(self, entrance, topic, message, batch)
 
-    def prepare(self, entrance: Entrance, message: PutMessage, batch: Elements = None) -> None:
+    def prepare(self, entrance: RequestKind, message: PutMessage, batch: Elements = None) -> None:
         """Make a valid message ready to append. Raises `Refused` or `Overloaded`."""
         topic = self._admission.view.topic(message.topic)
         for step in self.STEPS:
@@ -149,7 +149,7 @@ class Pipeline:
 
     # --- checks
 
-    def _writable(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _writable(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         config = self._config
         if not config.permission & _WRITE:
             raise Refused(ResponseCode.NO_PERMISSION, f"broker {config.broker_name} is read-only (brokerPermission)")
@@ -164,7 +164,7 @@ class Pipeline:
             in_transit = message.relayed and message.producer_group == names.TRANSIT_TOPIC
             message.refusal = None if in_transit else read_only(topic.name, config)
 
-    def _target(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _target(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         name = message.topic.decode()
         if topic is None:
             try:
@@ -179,19 +179,19 @@ class Pipeline:
                 f"topic {name} is reserved for a consumer group and cannot be the target of {entrance.name}",
             )
         if topic is not None and message.queue_id >= topic.write_count and message.queue_id >= topic.read_count:
+            # trimq's producers match "is out of range: topic", and refresh their route.
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"queueId {message.queue_id} is out of range (topic {name} has queues 0 to "
-                f"{topic.queue_count - 1}): refresh the route",
+                f"queueId {message.queue_id} is out of range: topic {name} has queues 0 to {topic.queue_count - 1}",
             )
 
-    def _size(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _size(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if (size := len(message.properties)) > properties.MAX_BYTES:
             raise illegal(f"properties of {size} bytes exceed the limit of {properties.MAX_BYTES}")
         if (size := len(message.body)) > self._config.max_message_bytes:
             raise illegal(f"body of {size} bytes exceeds maxMessageSize ({self._config.max_message_bytes})")
 
-    def _properties(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _properties(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         marks = properties.marks_for(message.topic.decode())
         if batch is None:
             message.properties = properties.without(message.properties, *marks)
@@ -200,13 +200,13 @@ class Pipeline:
         if not entrance.defers and any(is_deferred(each.properties) for each in batch or (message,)):
             raise illegal(f"{entrance.name} cannot contain delayed or transactional messages: send them individually")
 
-    def _key(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _key(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if topic is not None and topic.compacted:
             for each in batch or (message,):
                 if not (properties.get(each.properties, b"KEYS") or b"").strip():
                     raise illegal(f"Required message key is missing: {topic.name} is compacted by key")
 
-    def _expiry(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _expiry(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         for each in batch or (message,):
             expires = properties.get(each.properties, _EXPIRES)
             if expires is None:
@@ -220,7 +220,7 @@ class Pipeline:
                     f"milliseconds (the current time is {self._admission.log_time()})",
                 )
 
-    def _extensions(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _extensions(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if self._before_store is None or entrance.approved or message.refusal or self._is_duplicate(message):
             return
         name = message.topic.decode()
@@ -244,7 +244,7 @@ class Pipeline:
 
     # --- steps
 
-    def _priority(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _priority(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         """Choose the queue by priority, unless the message has an order key or is an import."""
         if topic is None or not topic.prioritised or imports.is_import(message.producer_group):
             return
@@ -260,12 +260,12 @@ class Pipeline:
             )
         (message.queue_id,) = queues
 
-    def _credit(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _credit(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         """Apply backpressure, so that producers do not outrun compaction."""
         if topic is not None and topic.compacted:
             self._spend_credit(len(message.body) + len(message.properties) + len(batch or (message,)) * RECORD_BYTES)
 
-    def _note_expiry(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _note_expiry(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         """Mark a topic at its first message with a time to live. From then on, reads check for expiry."""
         if _EXPIRES not in (message.properties if batch is None else bytes(message.body)) or message.refusal:
             return
@@ -278,7 +278,7 @@ class Pipeline:
             )
             admission.put_ops([ProgressPut(EXPIRING, each, 1) for each in (name, names.RETRY_PREFIX)])
 
-    def _defer(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
+    def _defer(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         """Turn the message into a half or delayed message if its properties request that."""
         if entrance.defers and _may_defer(message.properties):
             self._defer_message(message, properties.parse(message.properties))

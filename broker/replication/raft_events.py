@@ -306,9 +306,9 @@ class GroupTurns:
         group = self._running.settings.group
         log.error(
             "the log has diverged from the group's history; the replica no longer serves reads or votes",
-            extra={"group": group, "node": core.id, "reason": why, "mended by": advice(group, core.id)},
+            extra={"group": group, "node": core.id, "reason": why, "remedy": advice(group, core.id)},
         )
-        at = core.parted_at
+        at = core.diverged_at
         self._nursery.start_soon(self.trust.part(StoredEntryId(at.index, at.term, at.crc, at.end)))
         self.role_state.serving(False)
 

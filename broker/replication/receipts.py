@@ -9,7 +9,7 @@ extra traffic between replicas.
     [REPORT, number, [receipt, ...]]
 
 A receipt is `MISSED`, `BROKEN`, or the number of milliseconds that the client waited. It is 0 if that was less than
-`PATIENCE_MS`, or if this replica has no record of the send.
+`RETRY_AFTER_MIN_MS`, or if this replica has no record of the send.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ __all__ = [
     "BROKEN",
     "LOSS_MS",
     "MISSED",
-    "PATIENCE_MS",
     "QUERY",
     "QUERY_TIMEOUT_S",
     "REPORT",
+    "RETRY_AFTER_MIN_MS",
     "ForwardedSend",
     "Query",
     "ReceiptLog",
@@ -59,7 +59,7 @@ MISSED: Final = -1
 BROKEN: Final = -2
 """The client's connection broke, so its latest responses may be lost."""
 
-PATIENCE_MS: Final = 500
+RETRY_AFTER_MIN_MS: Final = 500
 """No client times out sooner than this on a live connection. RocketMQ's clients wait for 3 s."""
 LOSS_MS: Final = 5_000
 """A client whose connection broke retries within this time after the response was written."""
@@ -180,7 +180,7 @@ class ReceiptLog:
         if send.client.closed:  # it closed with requests outstanding, so it may have missed earlier responses too
             self._broken.put(send.id[0], BROKEN)
         missed = response is None or send.client.closed or peek_code(response[4:]) == ResponseCode.SYSTEM_ERROR
-        if missed or waited_ms >= PATIENCE_MS:
+        if missed or waited_ms >= RETRY_AFTER_MIN_MS:
             for each in send.hashes:
                 self._missed_or_late.put((send.id, each), MISSED if missed else waited_ms)
 
@@ -200,7 +200,7 @@ class ReceiptLog:
 
     def receipt(self, send: SendId, id_hash: int) -> int:
         for pending in self._pending.get(send, ()):
-            if (pending.client.closed or _waited_ms(pending) >= PATIENCE_MS) and id_hash in pending.hashes:
+            if (pending.client.closed or _waited_ms(pending) >= RETRY_AFTER_MIN_MS) and id_hash in pending.hashes:
                 return MISSED
         recorded = self._missed_or_late.get((send, id_hash))
         if recorded == MISSED:

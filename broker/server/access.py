@@ -243,7 +243,7 @@ class Access:
             raise _refused(
                 "accounts are enabled, but none has been created: set initAuthenticationUser, or import accounts"
             )
-        raise _refused(f"no account {name[:64]!r} with this secret, or it is disabled")
+        raise _refused(f"authentication failed for {name[:64]!r}: unknown account, wrong secret, or disabled")
 
     def _require_need(self, account: Account, need: Need, command: Command, address: str) -> None:
         names, group = _names(need, command), command.ext.get("consumerGroup", "")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -18,9 +17,6 @@ from broker.log.requests import Refused
 from broker.replication.base import GroupFailed, NotLeading, Overloaded, Replicator, RoleEvent
 from broker.server.metrics import Counters
 from broker.store.errors import StoreBroken
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["LeaderTasks"]
 

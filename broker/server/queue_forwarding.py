@@ -11,7 +11,7 @@ from broker.queues.owners import Owners
 from broker.queues.resolver import QueueElsewhere
 from broker.replication.base import Replicator
 from broker.server.request import Refused, Request
-from trimq.remoting.listening import CROWDED_BYTES
+from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pop import PopHeader
@@ -40,12 +40,12 @@ class QueueForwarder:
         if not self._replicator.proposals.admitting:
             response = await self._owners.forward(command, peer, queue.topic, self._name)
         else:
-            topic = await self._owners.at_rest(queue.topic, queue.number)
+            topic = await self._owners.after_handover(queue.topic, queue.number)
             if topic.physical(queue.number) is not None:
                 return None
             response = await self._owners.forward_to_owner(command, peer, topic, queue.number)
         # The owner may have held the request for a long poll, under the broker's account.
-        unread = getattr(request.reply, "closed", False) or getattr(request.reply, "queued", 0) > CROWDED_BYTES
+        unread = getattr(request.reply, "closed", False) or getattr(request.reply, "queued", 0) > BACKPRESSURE_BYTES
         if response.body and (unread or account_changes != self._account_changes):
             if command.code == RequestCode.POP_MESSAGE:
                 await self._release(PopHeader.from_ext(command.ext), response, peer)

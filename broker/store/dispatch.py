@@ -36,7 +36,7 @@ from trimq.errors import RecordError
 from trimq.message.record import Buffer, iter_records
 from trimq.message.tags import tags_code
 
-__all__ = ["COMPILED", "Columns", "EntryDispatcher", "StateMachine", "columns_of", "walk_carefully"]
+__all__ = ["COMPILED", "Columns", "EntryDispatcher", "StateMachine", "columns_of", "walk_in_python"]
 
 
 try:
@@ -88,10 +88,10 @@ def columns_of(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns:
         found = _fast_walk(records, topic_id, key_seed, _code_of, TIMER_TOPIC)
         if found is not None:
             return Columns(*found)
-    return walk_carefully(records, topic_id)
+    return walk_in_python(records, topic_id)
 
 
-def walk_carefully(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns:
+def walk_in_python(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns:
     """The Python implementation of `columns_of`."""
     topics: list[bytes] = []
     queue_ids, queue_offsets = array("i"), array("q")

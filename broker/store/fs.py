@@ -38,11 +38,11 @@ from trimq import platform
 
 __all__ = [
     "Allocating",
+    "CallbackFile",
     "File",
     "FileSystem",
     "MovableFiles",
     "Offloading",
-    "PromptFile",
     "RealFileSystem",
     "check_path",
     "file_size",
@@ -95,7 +95,7 @@ class File(Protocol):
 
 
 @runtime_checkable
-class PromptFile(Protocol):
+class CallbackFile(Protocol):
     """An open file that can also start a write from synchronous code."""
 
     @property
@@ -429,7 +429,7 @@ class _RealFile:
         return self._writer is None or self._writer.idle
 
     def begin_write(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool = True) -> None:
-        """See `PromptFile`."""
+        """See `CallbackFile`."""
         self._writable().begin(at, parts, done, sync=sync)
 
     def write_now(self, at: int, data: bytes) -> None:

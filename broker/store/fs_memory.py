@@ -174,8 +174,8 @@ class MemoryFileSystem:
         self.power_loss_at = 0
         """The durable call (counted from 1) during which power is lost. 0 means never."""
         self.off = False
-        self.hands: trio.Nursery | None = None
-        """Runs the writes of `begin_write` (`PromptFile`) in place of threads. If None, files do not support it."""
+        self.write_nursery: trio.Nursery | None = None
+        """Runs the writes of `begin_write` (`CallbackFile`) in place of threads. If None, files do not support it."""
         self._serial = 0
         self._names: dict[str, _Inode] = {}
         self._dirs: set[str] = {""}
@@ -203,7 +203,7 @@ class MemoryFileSystem:
             inode = self._names.get(path)
         if inode is None or path in self._dirs:
             raise FileNotFoundError(errno.ENOENT, path)
-        kind = _MemoryFile if self.hands is None else _PromptMemoryFile
+        kind = _MemoryFile if self.write_nursery is None else _PromptMemoryFile
         return kind(self, path, inode, self._incarnation)
 
     async def listdir(self, path: str) -> list[str]:
@@ -534,7 +534,7 @@ class _MemoryFile:
 
 
 class _PromptMemoryFile(_MemoryFile):
-    """See `PromptFile`."""
+    """See `CallbackFile`."""
 
     idle = True
 
@@ -542,8 +542,8 @@ class _PromptMemoryFile(_MemoryFile):
         self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None], *, sync: bool = True
     ) -> None:
         self._check()
-        assert self._fs.hands is not None, "begin_write needs a nursery"
-        self._fs.hands.start_soon(self._carry_out, at, parts, done, sync)
+        assert self._fs.write_nursery is not None, "begin_write needs a nursery"
+        self._fs.write_nursery.start_soon(self._carry_out, at, parts, done, sync)
 
     async def _carry_out(
         self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None], sync: bool

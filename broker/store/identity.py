@@ -24,7 +24,7 @@ from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
 from broker.store.tier import stubs_of
 
-__all__ = ["FORMAT", "Belief", "LastIncarnation", "check_identity", "last_incarnation", "record_incarnation"]
+__all__ = ["FORMAT", "LastIncarnation", "LogTrust", "check_identity", "last_incarnation", "record_incarnation"]
 
 
 IDENTITY_PATH: Final = "identity"
@@ -81,7 +81,7 @@ def _parse(data: bytes) -> tuple[int, str, str] | None:
 BOOT_PATH: Final = "boot"
 
 
-class Belief(Enum):
+class LogTrust(Enum):
     """Whether the log is known to hold everything that this replica ever acknowledged."""
 
     WHOLE = ""
@@ -90,7 +90,7 @@ class Belief(Enum):
     ACCEPTED = "accepted"
     """Entries may be missing, and an operator has chosen to continue without them."""
     PARTED = "parted"
-    """The log has committed entries where the replica group has others. `LastIncarnation.parted_at` is one of them."""
+    """The log has committed entries that differ from the group's, such as `LastIncarnation.diverged_at`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,8 +99,8 @@ class LastIncarnation:
 
     same_boot: bool
     """Whether the machine has not rebooted since. False if unknown."""
-    belief: Belief
-    parted_at: StoredEntryId | None = None
+    belief: LogTrust
+    diverged_at: StoredEntryId | None = None
 
 
 async def last_incarnation(fs: FileSystem, boot_id: str) -> LastIncarnation:
@@ -111,14 +111,18 @@ async def last_incarnation(fs: FileSystem, boot_id: str) -> LastIncarnation:
         noted = ""
     boot, _, rest = noted.partition("\n")
     word, _, entry = rest.partition("\n")
-    belief = next((each for each in Belief if each.value == word), Belief.DOUBTED)
-    parted_at = StoredEntryId(*map(int, entry.split())) if belief is Belief.PARTED else None
-    return LastIncarnation(same_boot=bool(boot_id) and boot == boot_id, belief=belief, parted_at=parted_at)
+    belief = next((each for each in LogTrust if each.value == word), LogTrust.DOUBTED)
+    diverged_at = StoredEntryId(*map(int, entry.split())) if belief is LogTrust.PARTED else None
+    return LastIncarnation(same_boot=bool(boot_id) and boot == boot_id, belief=belief, diverged_at=diverged_at)
 
 
 async def record_incarnation(
-    fs: FileSystem, boot_id: str, belief: Belief, parted_at: StoredEntryId | None = None
+    fs: FileSystem, boot_id: str, belief: LogTrust, diverged_at: StoredEntryId | None = None
 ) -> None:
     """Durably record this boot and the log's state for the next start. Raises `OSError`."""
-    entry = f"\n{parted_at.index} {parted_at.term} {parted_at.crc} {parted_at.end}" if parted_at is not None else ""
+    entry = (
+        f"\n{diverged_at.index} {diverged_at.term} {diverged_at.crc} {diverged_at.end}"
+        if diverged_at is not None
+        else ""
+    )
     await write_whole(fs, BOOT_PATH, [f"{boot_id}\n{belief.value}{entry}".encode()])

@@ -390,12 +390,12 @@ def _pack(path: str, sealing: KeySealing, lineage: int) -> tuple[list[bytes], _S
     return [head, _U32.pack(crc32(head)), data, tail], sealed
 
 
-def sort_hashes_plainly(hashes: array[int]) -> array[int]:
+def sort_hashes_in_python(hashes: array[int]) -> array[int]:
     """Return a sorted copy."""
     return array("I", sorted(hashes))
 
 
-def sort_entries_plainly(hashes: array[int], seconds: array[int], positions: array[int]) -> bytes:
+def sort_entries_in_python(hashes: array[int], seconds: array[int], positions: array[int]) -> bytes:
     """Sort all entries by hash, time and position, and pack them.
 
     Each entry is a single integer until it is packed, which is the fastest way to sort and pack in Python. The sort is
@@ -414,4 +414,4 @@ def sort_entries_plainly(hashes: array[int], seconds: array[int], positions: arr
 try:
     from trimq.message._fast import sorted_entries, sorted_hashes
 except ImportError:  # installed without a compiler
-    sorted_entries, sorted_hashes = sort_entries_plainly, sort_hashes_plainly
+    sorted_entries, sorted_hashes = sort_entries_in_python, sort_hashes_in_python

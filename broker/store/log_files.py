@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from broker.store.errors import NoSpace
-from broker.store.fs import Allocating, File, FileSystem, PromptFile, open_to_read, write_whole
+from broker.store.fs import Allocating, CallbackFile, File, FileSystem, open_to_read, write_whole
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, SIDE_DIR, Segment, segment_path, side_path
 
 __all__ = ["STRIP_BYTES", "LogFiles", "grow_file"]
@@ -87,7 +87,7 @@ class LogFiles:
         self._usable = usable
         self._readers: dict[int, File] = {}
         self._writer: File | None = None
-        self.prompt_writers: dict[int, PromptFile] = {}
+        self.prompt_writers: dict[int, CallbackFile] = {}
         """Segment base → the writer, if it is open and supports `begin_write`."""
         self._writer_base = -1
         self._opening = trio.Lock()
@@ -120,7 +120,7 @@ class LogFiles:
                 if self._writer is None or self._writer_base != base:
                     await self.close_writer()
                     self._writer = file = await self.fs.open(segment_path(base))
-                    self.prompt_writers = {base: file} if isinstance(file, PromptFile) else {}
+                    self.prompt_writers = {base: file} if isinstance(file, CallbackFile) else {}
                     self._writer_base = base
         return self._writer
 

@@ -745,7 +745,7 @@ class MessageStore:
         while True:
             await trio.sleep(pause)
             try:
-                if tier.away or not sweep_at:
+                if tier.unavailable or not sweep_at:
                     await tier.probe()
                 while self.log.formed and self.log.fault is None:
                     removed = self.log.first_index, len(self.queues.expired or ())
@@ -756,8 +756,8 @@ class MessageStore:
                         break
                 pause = TIER_EVERY_S
             except (OSError, StoreError, LookupError) as error:
-                pause = TIER_EVERY_S if tier.away else min(2 * pause, TIER_PAUSE_MAX_S)
-                if not tier.away:
+                pause = TIER_EVERY_S if tier.unavailable else min(2 * pause, TIER_PAUSE_MAX_S)
+                if not tier.unavailable:
                     log.error("tiering failed; retrying", extra={"error": str(error)})
 
     def local_bytes(self, tier: TieredFiles) -> int:

@@ -139,7 +139,7 @@ class TieredFiles:
         self.disk = disk
         self.config = config
         self.moved: dict[str, _Stub] = {}
-        self.away = ""
+        self.unavailable = ""
         """The reason why the tier currently counts as unavailable, or "" if it is available."""
         self.damaged: set[str] = set()
         """The objects that were found missing or corrupt since startup."""
@@ -273,8 +273,8 @@ class TieredFiles:
         return data
 
     async def _fetch(self, path: str, stub: _Stub, at: int) -> bytes:
-        if self.away:
-            raise TierError(self.away)
+        if self.unavailable:
+            raise TierError(self.unavailable)
         size, names = min(stub.block_bytes, stub.size - at), [stub.name]
         async with self._requesting(READ_S):
             for name in names:
@@ -309,17 +309,17 @@ class TieredFiles:
             why = str(error) or f"no response within {seconds:g} s"
             if not reading:
                 raise TierError(f"cannot write to the tier {self._objects}: {why}") from None
-            if not self.away:
+            if not self.unavailable:
                 log.error("the tier is unavailable", extra={"tier": str(self._objects), "error": why})
-            self.away = f"the tier {self._objects} is unavailable: {why}"
-            raise TierError(self.away) from None
+            self.unavailable = f"the tier {self._objects} is unavailable: {why}"
+            raise TierError(self.unavailable) from None
 
     async def probe(self) -> None:
         """Check whether the tier responds. Raises `TierError`."""
         async with self._requesting(READ_S):
             await self._objects.get(next((stub.name for stub in self.moved.values() if stub.name), "probe"), 0, 1)
-        if self.away:
-            self.away = ""
+        if self.unavailable:
+            self.unavailable = ""
             log.warning("the tier is available again", extra={"tier": str(self._objects)})
 
     # -- moving --------------------------------------------------------------------------------------------------------

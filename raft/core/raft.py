@@ -213,7 +213,7 @@ class RaftCore:
         """Whether all locally committed entries have matched a leader's log in this incarnation and may be served."""
         self.parted = ""
         """Evidence that this log has diverged from the group's history (`_mark_diverged`), or "" if there is none."""
-        self.parted_at = ZERO
+        self.diverged_at = ZERO
         """The local entry that conflicts with the group's history."""
         self._ignored_term = -1
         """A term whose leader contradicted its own entries. Its appends and heartbeats are ignored."""
@@ -234,7 +234,7 @@ class RaftCore:
         """The leader that requested the campaign, in a leadership transfer."""
         self.gone: set[NodeId] = set()
         """Peers whose process is known to be dead (connection refused), so no response is expected from them."""
-        self.unheard: frozenset[NodeId] = frozenset()
+        self.unresponsive: frozenset[NodeId] = frozenset()
         """Voters that did not respond during this campaign's pre-vote."""
 
         # Leader state.
@@ -696,9 +696,9 @@ class RaftCore:
         responses, self._votes = self._votes, {}
         self.outvoted_by = set()
         # Do not wait again for voters that did not respond to this campaign's pre-vote.
-        self.unheard = frozenset()
+        self.unresponsive = frozenset()
         if self.role == Role.PRE_CANDIDATE and not pre and self.membership is not None:
-            self.unheard = frozenset(self.membership.voter_ids).difference(responses)
+            self.unresponsive = frozenset(self.membership.voter_ids).difference(responses)
         self.campaign = why
         self.leader = NO_NODE
         self._reset_election_timer()
@@ -859,9 +859,13 @@ class RaftCore:
         self.leader_commit = request.commit
         if self.health not in (Health.OK, Health.SUSPECT) or self._no_space:
             return  # invariant S19; a full disk accepts no entries either
-        if request.prev.index <= self.commit and self.rules.keeps_committed(self) and self._knows(request):
+        if (
+            request.prev.index <= self.commit
+            and self.rules.keeps_committed(self)
+            and self._check_committed_prefix(request)
+        ):
             return
-        if not self._agrees(request):
+        if not self._prev_matches(request):
             if not self.parted and request.term != self._ignored_term:
                 self._reject(request)
             return
@@ -876,7 +880,7 @@ class RaftCore:
         self._accept(request, verified)
         self._maybe_clear_suspicion()
 
-    def _knows(self, request: AppendRequest) -> bool:
+    def _check_committed_prefix(self, request: AppendRequest) -> bool:
         """Compare the request with the committed log (step 2 in the module docstring).
 
         Return True if the request needs no further processing, because it was answered or a divergence was found.
@@ -926,12 +930,12 @@ class RaftCore:
             self._contact_ms = None
             self.leader = NO_NODE
             return
-        self.parted, self.parted_at = difference, own
+        self.parted, self.diverged_at = difference, own
         self.health = Health.DAMAGED
         self._suspect = True
         self._persist()
 
-    def _agrees(self, request: AppendRequest) -> bool:
+    def _prev_matches(self, request: AppendRequest) -> bool:
         """Return whether the local entry at `request.prev` matches the leader's."""
         own = self.log.entry_id(request.prev.index)
         if own is None or own.term != request.prev.term:

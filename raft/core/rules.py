@@ -98,7 +98,7 @@ class CoreView(Protocol):
     campaign: Campaign
     transfer_from: NodeId
     gone: set[NodeId]
-    unheard: frozenset[NodeId]
+    unresponsive: frozenset[NodeId]
 
     @property
     def last(self) -> EntryId: ...

@@ -21,7 +21,7 @@ from tests.broker.cluster import NAMESRV, node_ip, open_cluster, until
 from tests.broker.support import World, open_local
 from tests.support.network import MemoryNetwork
 from trimq.cli import main
-from trimq.env import Network, Prompt, Stream
+from trimq.env import Network, NonBlockingStream, Stream
 from trimq.errors import TrimqError
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.tls import ServerTls, TlsNetwork, client_context
@@ -79,7 +79,7 @@ async def test_what_is_sent_promptly_arrives_in_order_whatever_goes_out_at_once(
         assert heard == b"first words"
         net.prompt_bytes = prompt_bytes
         for source, target in ((near, far), (far, near)):
-            assert isinstance(source, Prompt)
+            assert isinstance(source, NonBlockingStream)
             declared = got = b""
             for size in (1, 2, 500, 70_000):
                 piece = bytes([65 + size % 26]) * size

@@ -58,7 +58,7 @@ async def fill(namesrv: str) -> None:
                 if body == "purged":
                     await trio.to_thread.run_sync(run, "admin", "purgeTopic", "-t", "jobs", "--yes", "-n", namesrv)
                 elif body == "done":
-                    await mq.admin.create_cut("noon")
+                    await mq.admin.create_savepoint("noon")
             async with mq.pop("jobs", group="workers", start=trimq.Start.FIRST) as jobs:
                 for _ in range(2):
                     async with await anext(jobs) as message:
@@ -81,7 +81,7 @@ async def check(namesrv: str) -> None:
             async with mq.pop("jobs", group="workers") as jobs:
                 message = await anext(jobs)
                 assert (message.topic, message.body) == ("jobs", b"retried")
-            assert await mq.admin.cut_offsets("noon", "jobs") == {trimq.Queue("jobs", "new", 0): 1}
+            assert await mq.admin.savepoint_offsets("noon", "jobs") == {trimq.Queue("jobs", "new", 0): 1}
             (schedule,) = await mq.admin.schedules()
             assert (schedule.topic, schedule.name, schedule.zone) == ("ticks", "leap", "Asia/Tokyo")
 

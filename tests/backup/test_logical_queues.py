@@ -44,7 +44,7 @@ async def fill(namesrv: str) -> None:
         for body in (b"1", b"2"):
             await producer.send(trimq.Message(topic="T", body=body), queue=MOVES)
         await BrokerApi(mq.instance).commit("G", MOVES, 10_001)
-        await mq.admin.create_cut("noon")
+        await mq.admin.create_savepoint("noon")
         await mq.repeat("T", b"tick", name="leap", cron="0 9 29 2 *")
 
 
@@ -60,7 +60,7 @@ async def compare(namesrv: str, delayed: list[trimq.Queue]) -> None:
         found = sorted([(each.queue, each.offset, each.body) async for each in reader.iterate("T")])
         assert found == [(STAYS, 0, b"stays"), (MOVES, 0, b"0"), (MOVES, 1, b"1"), (MOVES, 2, b"2")]
         assert await BrokerApi(mq.instance).committed("G", MOVES) == 2
-        assert await mq.admin.cut_offsets("noon", "T") == {STAYS: 1, MOVES: 3}
+        assert await mq.admin.savepoint_offsets("noon", "T") == {STAYS: 1, MOVES: 3}
         assert [each.name for each in await mq.admin.schedules()] == ["leap"]
         waiting = Waiting(mq, LOGICAL_GROUP).read(reader, ["T"])
         assert [destination(unpack_record(raw), LOGICAL_GROUP) async for raw in waiting] == delayed

@@ -50,7 +50,7 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
             mirror = Mirror(source, target, tmp_path / "m", [topic], {})
             nursery.start_soon(mirror.run, lambda _: None)
             with trio.fail_after(HANG_S):
-                while mirror.stands.copied < copied:  # noqa: ASYNC110  (a counter, without an event)
+                while mirror.status.copied < copied:  # noqa: ASYNC110  (a counter, without an event)
                     await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
 

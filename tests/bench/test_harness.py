@@ -13,7 +13,7 @@ import pytest
 
 from bench.goals import BROKERS, GOALS, Goal, publish, table
 from bench.loads import LOADS, Figure, SideBySide, side_by_side
-from bench.peers.base import NotToBeHad
+from bench.peers.base import Unavailable
 from bench.peers.nats import _Publishes as NatsPublishes
 from bench.peers.rabbitmq import _Publishes as RabbitPublishes
 from bench.peers.remoting import Pulls, Sends, SendsWithIds
@@ -201,7 +201,7 @@ def test_every_goal_names_a_load_and_brokers() -> None:
 
 def test_a_broker_that_does_not_start_is_named(tmp_path: Path) -> None:
     def absent(home: Path) -> None:
-        raise NotToBeHad("not on this machine")
+        raise Unavailable("not on this machine")
 
     found = side_by_side({"x": absent}, [LOAD], rounds=1, seconds=0.2)
     assert found.failed == {LOAD: "not on this machine"}

@@ -227,7 +227,7 @@ async def test_the_attribute_of_an_early_version_compacts_nothing(sim: Simulatio
 async def test_every_member_has_to_know_compaction(sim: Simulation) -> None:
     async with sim.client() as mq:
         with (
-            patch.dict(peers._WORD_OF_LEVEL, {4: "unheard of"}),
+            patch.dict(peers._FEATURE_OF_LEVEL, {4: "unheard of"}),
             pytest.raises(TrimqError, match="without compaction"),
         ):
             await mq.admin.create_topic("T", compacted=True)

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from broker.features.admin.http_status import make_pages
-from broker.metadata.clients import Doubles, differences
+from broker.metadata.clients import DuplicateClientIds, differences
 from tests.broker.support import open_local, open_user
 from trimq.wire.codes import RequestCode, ResponseCode
 
@@ -133,13 +133,13 @@ def test_differences_name_what_each_wants() -> None:
 
 
 def test_an_id_is_doubled_when_the_older_connection_speaks_after_the_newer_began() -> None:
-    doubles = Doubles()
-    doubles.spoke("c", "old", 0.0)
-    doubles.spoke("c", "new", 10.0)
-    doubles.spoke("c", "new", 40.0)
-    assert doubles.all() == []
-    doubles.spoke("c", "old", 50.0)
-    assert doubles.all() == ["c"]
-    assert (doubles.others("c", "new"), doubles.others("c", "old")) == (True, False)
-    doubles.closed("new")
-    assert doubles.all() == []
+    duplicate_ids = DuplicateClientIds()
+    duplicate_ids.record_use("c", "old", 0.0)
+    duplicate_ids.record_use("c", "new", 10.0)
+    duplicate_ids.record_use("c", "new", 40.0)
+    assert duplicate_ids.all() == []
+    duplicate_ids.record_use("c", "old", 50.0)
+    assert duplicate_ids.all() == ["c"]
+    assert (duplicate_ids.others("c", "new"), duplicate_ids.others("c", "old")) == (True, False)
+    duplicate_ids.closed("new")
+    assert duplicate_ids.all() == []

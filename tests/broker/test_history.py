@@ -90,11 +90,11 @@ async def test_a_cut_under_load_divides_no_atomic_send_and_outlives_its_leader(s
         async with trio.open_nursery() as nursery:
             for first in (0, 40, 80):
                 nursery.start_soon(send, first)
-            cut = await mq.admin.create_cut("noon")
+            cut = await mq.admin.create_savepoint("noon")
         await mq.send("later", b"new")
         await sim.leader(A).kill(power=True)
-        assert await mq.admin.cuts() == [cut]
-        offsets = await mq.admin.cut_offsets("noon")
+        assert await mq.admin.savepoints() == [cut]
+        offsets = await mq.admin.savepoint_offsets("noon")
         assert 0 < sum(offsets.values()) < 240
         for _ in range(2):
             await mq.admin.replay("again", offsets)
@@ -113,13 +113,13 @@ async def test_a_cut_under_load_divides_no_atomic_send_and_outlives_its_leader(s
         with pytest.raises(BadRequest, match="name a new group"):
             await mq.admin.replay("again", offsets)
         with pytest.raises(BadRequest, match="already"):
-            await mq.admin.create_cut("noon")
+            await mq.admin.create_savepoint("noon")
         await mq.instance.call(B, Command(code=Code.DELETE_CUT, ext={"name": "noon"}))
         with pytest.raises(BadRequest, match="lacks broker-b"):
-            await mq.admin.cut_offsets("noon")
-        assert await mq.admin.delete_cut("noon")
+            await mq.admin.savepoint_offsets("noon")
+        assert await mq.admin.delete_savepoint("noon")
         with pytest.raises(BadRequest, match="no cut noon"):
-            await mq.admin.cut_offsets("noon")
+            await mq.admin.savepoint_offsets("noon")
 
 
 @simulate(seeds=1, settings=CALM(nodes=1))
@@ -133,7 +133,7 @@ async def test_what_retention_took_is_refused(sim: Simulation) -> None:
         for queue in (idle, busy):
             await mq.send(queue.topic, b"x")
             await api.commit("g", queue, 1)
-        await mq.admin.create_cut("old")
+        await mq.admin.create_savepoint("old")
         old = await moment()
         for _ in range(10):
             await mq.send("busy", sim.rng.randbytes(100_000))
@@ -155,7 +155,7 @@ async def test_what_retention_took_is_refused(sim: Simulation) -> None:
             with pytest.raises(BadRequest, match=declared):
                 await mq.admin.offsets_at(group, at)
         with pytest.raises(BadRequest, match="messages of busy@broker-a:0 that the replay needs are deleted"):
-            await mq.admin.replay("again", await mq.admin.cut_offsets("old"))
+            await mq.admin.replay("again", await mq.admin.savepoint_offsets("old"))
         assert not (await mq.admin.lag("again")).queues
 
 
@@ -164,14 +164,14 @@ def test_logical_queues_that_move() -> None:
         admin = site.mq.admin
         await site.send(range(3))
         await site.api.commit("g", Q, 2)
-        await admin.create_cut("before")
+        await admin.create_savepoint("before")
         before = await moment()
         await site.place(B)
         await site.send(range(2))
-        await admin.create_cut("after")
+        await admin.create_savepoint("after")
         after = await moment()
         await site.api.commit("g", Q, 5)
-        assert [await admin.cut_offsets(name) for name in ("before", "after")] == [{Q: 3}, {Q: 5}]
+        assert [await admin.savepoint_offsets(name) for name in ("before", "after")] == [{Q: 3}, {Q: 5}]
         await admin.replay("again", await admin.offsets_at("g", after))
         async with site.mq.subscribe("T", group="again") as consumer:
             assert [(await anext(consumer)).offset for _ in range(3)] == [2, 3, 4]

@@ -335,7 +335,7 @@ def test_what_waits_follows_its_queue(account: Credentials | None) -> None:
 
 
 def test_a_courier_that_dies_brings_nothing_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    bring = TransitForwarder._bring
+    bring = TransitForwarder._forward
 
     async def hangs(self: TransitForwarder, record: Record, pieces: Any, *, again: bool) -> None:
         await bring(self, record, pieces, again=again)
@@ -356,7 +356,7 @@ def test_a_courier_that_dies_brings_nothing_twice(monkeypatch: pytest.MonkeyPatc
         await trio.sleep(5)
         assert await site.read() == [(n, n) for n in range(3)]
 
-    monkeypatch.setattr(TransitForwarder, "_bring", hangs)
+    monkeypatch.setattr(TransitForwarder, "_forward", hangs)
     run(test)
 
 

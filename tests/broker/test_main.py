@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.__main__ import _defaults, main, warn_without_compiled_loops
+from broker.__main__ import _defaults, main, warn_if_not_compiled
 from broker.config import load_config
 
 
@@ -117,6 +117,6 @@ def test_an_installation_without_compiled_loops_is_told_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("broker.__main__.COMPILED", False)
-    warn_without_compiled_loops()
+    warn_if_not_compiled()
     (record,) = caplog.records
     assert "install a C compiler and the headers of Python" in record.message

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from broker.features.pending_offsets import ASK, CHUNK_ROWS, COLLECT_S, ROWS, PendingCollector
+from broker.features.pending_offsets import CHUNK_ROWS, COLLECT_S, REQUEST, ROWS, PendingCollector
 from broker.metadata.ops import key_of
 from broker.replication.base import NO_LEADER, KnownLeader, NotLeading, ReplicaRole, Replicas, Replicator, RoleEvent
 from broker.replication.forwarding import Forwarder
@@ -122,7 +122,7 @@ async def test_a_silent_member_costs_half_a_second_and_its_late_answer_counts(au
         assert COLLECT_S <= trio.current_time() - began < COLLECT_S + 0.1
         await leader.collector.complete()
         assert leader.stored() == 3
-        one.forwarder.on_frame("n0", [ASK, 1], memoryview(b""))
+        one.forwarder.on_frame("n0", [REQUEST, 1], memoryview(b""))
         leader.admission.leader_term.flush_offsets()
         await trio.sleep(0.05)
         assert leader.stored() == 9
@@ -135,7 +135,7 @@ async def test_members_out_of_reach_are_not_waited_for(autojump_clock: MockClock
     leader.links.pop("n1")
     await leader.collector.run_term()
     assert trio.current_time() < 0.1
-    assert leader.frames == [[ASK, 1]]
+    assert leader.frames == [[REQUEST, 1]]
     await leader.collector.complete()
     assert two.admission.leader_term.provisional.rows() == []
 
@@ -179,9 +179,9 @@ async def test_the_end_of_a_term_tells_those_who_wait(autojump_clock: MockClock)
 @pytest.mark.parametrize(
     ("fields", "body"),
     [
-        ([ASK], b""),
-        ([ASK, "1"], b""),
-        ([ASK, 1], b"x"),
+        ([REQUEST], b""),
+        ([REQUEST, "1"], b""),
+        ([REQUEST, 1], b"x"),
         ([ROWS, 1], b"\x80"),
         ([ROWS, 1, 1], b"\x80"),
         ([ROWS, 1, True], b"\xff"),

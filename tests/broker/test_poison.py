@@ -137,7 +137,7 @@ async def test_a_transaction_whose_id_fits_no_check_request_is_given_up(autojump
 
 @pytest.mark.parametrize("error", [ValueError("planted"), illegal("planted")], ids=["bug", "refused"])
 def test_a_message_in_transit_that_fails_is_quarantined_and_can_be_redriven(error, monkeypatch):
-    bring = TransitForwarder._bring
+    bring = TransitForwarder._forward
 
     async def fails(self, record, pieces, *, again):
         if record.body == b"1":
@@ -155,7 +155,7 @@ def test_a_message_in_transit_that_fails_is_quarantined_and_can_be_redriven(erro
             assert [(done.letter.topic, done.error) async for done in letters.redrive()] == [("T", None)]
         assert [number for _, number in await site.read()] == [0, 2, 1]
 
-    monkeypatch.setattr(TransitForwarder, "_bring", fails)
+    monkeypatch.setattr(TransitForwarder, "_forward", fails)
     run(test)
 
 

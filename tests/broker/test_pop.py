@@ -380,7 +380,7 @@ async def test_bad_handles_are_refused(autojump_clock: MockClock) -> None:
 
 
 async def test_memory_is_bounded_by_what_may_be_out(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.OUT_MAX", 40)
+    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 40)
     async with popping(1) as (replica, consumer):
         await send(consumer, 100, queues=1)
         taken = await consumer.pop() + await consumer.pop()
@@ -394,7 +394,7 @@ async def test_memory_is_bounded_by_what_may_be_out(autojump_clock: MockClock, m
 async def test_who_has_too_many_out_is_told_and_goes_on_with_the_next_acknowledgement(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.OUT_MAX", 32)
+    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 32)
     async with popping(1) as (_, consumer):
         await send(consumer, 40, queues=1)
         taken = await consumer.pop()
@@ -418,7 +418,7 @@ async def _acknowledge_later(consumer: PopUser, popped: Popped) -> None:
 async def test_a_large_pop_stops_at_the_limit_of_messages_in_flight(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.OUT_MAX", 80)
+    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 80)
     async with popping(queues=1) as (_, consumer):
         await send(consumer, 90, queues=1)
         assert [len(await consumer.pop(count_max=count)) for count in (40, 1024, 1024)] == [40, 40, 0]

@@ -110,8 +110,8 @@ async def grpc(site: Site, case: Case) -> str:
     return "" if response.status.code == GrpcCode.OK else response.status.message
 
 
-Entrance = Callable[[Site, Case], Awaitable[str]]
-ENTRANCES: list[Entrance] = [send, compiled, batch, atomic, reply, schedule, grpc]
+RequestKind = Callable[[Site, Case], Awaitable[str]]
+ENTRANCES: list[RequestKind] = [send, compiled, batch, atomic, reply, schedule, grpc]
 EXPIRY = {"schedule": "no time to live"}
 CASES: dict[tuple[str, str], Case] = {
     ("_writable", "broker"): Case("read only", config={"permission": 4}),
@@ -166,7 +166,7 @@ async def test_every_entrance_refuses_and_stores_nothing(name: tuple[str, str], 
 
 
 @every_entrance
-async def test_the_brokers_own_properties_are_removed(entrance: Entrance, autojump_clock) -> None:
+async def test_the_brokers_own_properties_are_removed(entrance: RequestKind, autojump_clock) -> None:
     case = Case(props={"RETRY_TOPIC": "other", "REAL_TOPIC": "other", "mine": "1"})
     async with open_site(case) as site:
         refusal = await entrance(site, case)
@@ -183,7 +183,7 @@ async def read(site: Site, queue: int) -> list:
 
 
 @every_entrance
-async def test_a_priority_chooses_the_queue(entrance: Entrance, autojump_clock) -> None:
+async def test_a_priority_chooses_the_queue(entrance: RequestKind, autojump_clock) -> None:
     case = Case(props={properties.PRIORITY: "7"}, attributes="+message.type=PRIORITY")
     async with open_site(case) as site:
         assert await entrance(site, case) == ""
@@ -191,7 +191,7 @@ async def test_a_priority_chooses_the_queue(entrance: Entrance, autojump_clock) 
 
 
 @pytest.mark.parametrize("entrance", [each for each in ENTRANCES if each is not schedule])
-async def test_readers_skip_an_expired_message(entrance: Entrance, autojump_clock) -> None:
+async def test_readers_skip_an_expired_message(entrance: RequestKind, autojump_clock) -> None:
     case = Case(props={properties.EXPIRES: f"{START_MS - 1}"})
     async with open_site(case) as site:
         assert await entrance(site, case) == ""
@@ -226,7 +226,7 @@ async def test_a_deferred_message_waits_or_is_refused(props: dict[str, str], aut
 
 
 @pytest.mark.parametrize("entrance", [batch, atomic, reply, schedule])
-async def test_only_a_single_send_may_name_a_retry_topic(entrance: Entrance, autojump_clock) -> None:
+async def test_only_a_single_send_may_name_a_retry_topic(entrance: RequestKind, autojump_clock) -> None:
     case = Case(topic="%RETRY%g")
     async with open_site(case) as site:
         await site.user.heartbeat("c", "g", {"T": "*"})

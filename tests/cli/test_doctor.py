@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import local_cluster
 from trimq.admin.consumers import Summary
-from trimq.admin.doctor import BEHIND_BYTES, of_consumers, of_group
+from trimq.admin.doctor import LAG_BYTES, of_consumers, of_group
 from trimq.admin.replica_groups import GroupReport
 from trimq.wire.body.group import ReplicaStatus
 
@@ -44,7 +44,7 @@ def of(**replicas: ReplicaStatus) -> list[str]:
 
 
 def test_what_ails_a_group_is_named() -> None:
-    leader = replica(role="leader", lastPosition=BEHIND_BYTES + 1)
+    leader = replica(role="leader", lastPosition=LAG_BYTES + 1)
     assert of(n0=leader, n1=replica(lastPosition=1)) == []
     assert of(n0=leader, n1=replica()) == ["n1 of broker-a is behind"]
     assert of(n0=leader, n1=replica(detail="disk full: ...", lastPosition=1)) == ["n1 of broker-a is not well"]

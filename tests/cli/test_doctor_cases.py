@@ -146,14 +146,14 @@ async def test_a_pop_consumer_is_named_only_while_it_hangs(autojump_clock: objec
 
 async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_works(autojump_clock: object) -> None:
     async with ward() as here, here.client("hanging", "10.0.7.3") as mq, trio.open_nursery() as nursery:
-        goes_on = trio.Event()
+        can_continue = trio.Event()
 
         async def consume() -> None:
             async with mq.subscribe("T", group="g", start=trimq.Start.FIRST) as consumer:
                 async for message in consumer:
                     async with message:
                         if message.offset == 5:
-                            await goes_on.wait()
+                            await can_continue.wait()
 
         nursery.start_soon(consume)
         await trio.sleep(20)
@@ -164,7 +164,7 @@ async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_wo
         assert "hanging holds messages of 1 queues" in found.seen
         assert "T broker-a:0" in found.seen
         assert found.next.startswith("trimq group members g hanging")
-        goes_on.set()
+        can_continue.set()
         await trio.sleep(10)
         assert await here.findings() == []
         nursery.cancel_scope.cancel()

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 import trimq
 from tests.broker.test_registration import NAMESRV
 from tests.cli.site import open_site
-from trimq.logs import FactsFormatter
+from trimq.logs import FieldsFormatter
 
 HOSTILE = "绿\x1b[2J\nforged\u202e\x9b[red]"
 ESCAPED = r"绿\x1b[2J\nforged\u202e\x9b[red]"
@@ -48,6 +48,6 @@ async def test_commands_escape_what_clients_sent(monkeypatch: pytest.MonkeyPatch
 def test_a_log_line_cannot_be_forged() -> None:
     error = ValueError(HOSTILE)
     record = logging.LogRecord("broker", logging.ERROR, "", 0, "failed: %s", (HOSTILE,), (ValueError, error, None))
-    text = FactsFormatter().format(record)
+    text = FieldsFormatter().format(record)
     assert text.splitlines()[0].endswith(ESCAPED)
     assert not RAW.search(text)

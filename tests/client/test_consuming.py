@@ -13,7 +13,7 @@ import pytest
 import trimq
 from tests.client.test_with_broker import BACKENDS, Names, run, until
 from trimq import blocking
-from trimq.client.push_consumer import Pace
+from trimq.client.push_consumer import RateLimiter
 from trimq.errors import BadRequest
 
 
@@ -295,7 +295,7 @@ def test_limits_are_above_zero(wrong: str) -> None:
 
 
 def test_the_pace_saves_nothing_up() -> None:
-    pace = Pace(10)
+    pace = RateLimiter(10)
     assert [round(pace.wait_s(0.0), 3) for _ in range(3)] == [0.0, 0.1, 0.2]
     assert [round(pace.wait_s(5.0), 3) for _ in range(2)] == [0.0, 0.1]
     assert Counter([round(pace.wait_s(5.0), 3)]) == Counter([0.2])

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 import trimq
 from tests.client.test_with_broker import BACKENDS, Names, run
 from trimq import blocking
-from trimq.admin.dead_letters import Buried
+from trimq.admin.dead_letters import DeadLetterMessage
 from trimq.cli.admin import command
 
 
@@ -38,7 +38,7 @@ async def bury(mq: trimq.Client, topic: str, group: str, count: int, *, attempts
     return sorted(seen)
 
 
-async def letters_of(mq: trimq.Client, group: str) -> list[Buried]:
+async def letters_of(mq: trimq.Client, group: str) -> list[DeadLetterMessage]:
     async with mq.admin.dead_letters(group) as letters:
         return [letter async for letter in letters.read()]
 

@@ -13,7 +13,7 @@ from trimq.client.model import Tag
 from trimq.client.options import PushOptions
 from trimq.client.queue_reader import Sink
 from trimq.client.routes import Route, Routes
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import NoRoute
 
 ROUTE_S = 0.05
@@ -56,9 +56,9 @@ def test_the_first_error_comes_out_as_it_is() -> None:
         return number * number
 
     async def body() -> None:
-        assert await side_by_side(work, (1, 0, 4), most=2) == [1, 0, 16]
+        assert await map_concurrently(work, (1, 0, 4), most=2) == [1, 0, 16]
         with pytest.raises(NoRoute, match="two"):
-            await side_by_side(work, range(1000), most=1000)
+            await map_concurrently(work, range(1000), most=1000)
         assert anyio.current_time() < 60
 
     run("trio", body)

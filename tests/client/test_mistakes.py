@@ -19,7 +19,7 @@ from trimq.client.encoding import prepare
 from trimq.client.mistakes import similar_topic
 from trimq.client.options import PushOptions
 from trimq.errors import BadRequest
-from trimq.logs import FactsFormatter
+from trimq.logs import FieldsFormatter
 from trimq.sim import SimSettings, Simulation, simulate
 from trimq.standalone import BrokerThread
 
@@ -93,7 +93,7 @@ async def test_one_client_twice_in_a_group(sim: Simulation, warned: Warned, capl
         (line,) = warned()
     assert "subscribes twice" in line
     (record,) = [each for each in caplog.records if each.getMessage() == line]
-    assert FactsFormatter().format(record).count("group=billing") == 1
+    assert FieldsFormatter().format(record).count("group=billing") == 1
 
 
 @simulated

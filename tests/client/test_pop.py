@@ -224,7 +224,7 @@ def test_arguments_that_cannot_be(namesrv: str, fresh: Names, wrong: dict[str, f
 def test_a_consumer_says_why_it_gets_nothing_more(
     backend: str, namesrv: str, fresh: Names, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.OUT_MAX", 3)
+    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 3)
     monkeypatch.setattr("trimq.client.pop_consumer.HOLD_S", 0.2)
 
     def warnings() -> list[str]:

@@ -80,7 +80,7 @@ async def test_the_policy_sets_the_delays_and_the_limit(sim, kind, delays):
         (letter,) = await letters_of(mq)
         assert (letter.topic, letter.attempts, letter.reason, letter.error_type) == ("t", 5, "'price'", "KeyError")
         if kind in ("push", "pop"):
-            assert (letter.buried_at - letter.first_failed_at).total_seconds() == pytest.approx(3.3, abs=0.4)
+            assert (letter.dead_lettered_at - letter.first_failed_at).total_seconds() == pytest.approx(3.3, abs=0.4)
 
 
 @pytest.mark.parametrize("kind", ["push", "pop"])
@@ -117,7 +117,7 @@ async def test_a_dead_letter_keeps_its_reason_and_a_redrive_reaches_the_group(si
             assert letter.reason.startswith("no amount \\ud800é")
             assert len(letter.reason.encode()) <= REASON_MAX
             assert (letter.attempts, letter.error_type) == (1, "DeadLetter")
-            assert abs(letter.first_failed_at - letter.buried_at) < timedelta(seconds=0.1)
+            assert abs(letter.first_failed_at - letter.dead_lettered_at) < timedelta(seconds=0.1)
             async with mq.admin.dead_letters("g") as letters:
                 assert [done.ok async for done in letters.redrive()] == [True]
             again = await anext(consumer)

@@ -49,7 +49,7 @@ def visit(home: Path, *command: str) -> Iterator[Visitor]:
                 yield (visitor := Visitor(browser, address))
                 flaws = visitor.flaws + browser.complaints()
                 assert not flaws, "\n".join(flaws)
-        except chromium.NotToBeHad as error:
+        except chromium.Unavailable as error:
             pytest.skip(str(error))
         finally:
             process.terminate()
@@ -427,7 +427,7 @@ def test_a_drill_runs_on_a_cluster_of_its_own_and_leaves_nothing(tmp_path):
 def test_at_apache_what_cannot_work_says_why(tmp_path):
     try:
         java_home.built()
-    except java_home.NotToBeHad as error:
+    except java_home.Unavailable as error:
         pytest.skip(str(error))
     with (
         apache("server5", tmp_path / "apache") as servers,

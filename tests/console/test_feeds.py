@@ -8,7 +8,7 @@ import trio
 import trio.lowlevel
 import trio.testing
 
-from trimq.console.feeds import Feed, Feeds, News
+from trimq.console.feeds import Feed, Feeds, Notifier
 from trimq.errors import NoRoute
 
 pytestmark = pytest.mark.trio
@@ -45,7 +45,7 @@ async def test_news_bring_a_reading_forward(nursery, autojump_clock):
     async def read(arguments):
         return trio.current_time() - began
 
-    got, news = [], News()
+    got, news = [], Notifier()
     Feeds({"a": Feed(read, 100.0, news)}, nursery).watch("a", {}, got.append)
     await trio.sleep(10)
     news.notify()

@@ -51,6 +51,8 @@ def sentences(node: ast.AST) -> list[str]:
             return []
         case ast.Constant(str(text)):
             return [text]
+        case ast.FormattedValue(ast.Call(ast.Name("plural"), [_, ast.Constant(noun)])):
+            return [f"X {noun}", f"X {noun}s"]
         case ast.FormattedValue(value):
             return sentences(value) if isinstance(value, ast.IfExp) else ["X"]
         case ast.JoinedStr(parts):

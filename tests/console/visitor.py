@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from tests.interop.chromium import Browser, NotToBeHad
+from tests.interop.chromium import Browser, Unavailable
 
 HELPERS = """
 const scope = () => document.querySelector('dialog[open]') ?? document.body;
@@ -36,13 +36,13 @@ return [...wide, ...foreign, ...barriers, ...(text.length < 20 || /undefined|NaN
 
 @cache
 def checker() -> str:
-    """Return the script of axe-core, the accessibility checker. Raises `NotToBeHad`."""
+    """Return the script of axe-core, the accessibility checker. Raises `Unavailable`."""
     home = Path(__file__).resolve().parents[2] / ".interop" / "axe"
     script = home / "node_modules/axe-core/axe.min.js"
     if not script.exists() and shutil.which("npm"):
         subprocess.run(["npm", "install", "--prefix", str(home), "axe-core@4"], check=False)
     if not script.exists():
-        raise NotToBeHad("npm did not install axe-core")
+        raise Unavailable("npm did not install axe-core")
     return script.read_text(encoding="utf-8")
 
 

@@ -44,7 +44,7 @@ FOLLOWED = 60
 CUT_OFF = 20
 
 
-class Blow(Enum):
+class Fault(Enum):
     CRASH = "process crash of the master"
     POWER = "power cut of the master"
     BLACKOUT = "power cut of all"
@@ -55,18 +55,18 @@ class Blow(Enum):
 class Cell:
     flush: FlushDiskType
     strategy: Strategy
-    blow: Blow
+    blow: Fault
 
     @property
     def promised(self) -> str:
         """The guarantee for acknowledged messages."""
         if self.strategy is Strategy.SYNC:
-            if self.blow is Blow.BLACKOUT and self.flush is FlushDiskType.ASYNC_FLUSH:
+            if self.blow is Fault.BLACKOUT and self.flush is FlushDiskType.ASYNC_FLUSH:
                 return "the last half second may be lost"
             return "none lost"
-        if self.blow is Blow.MACHINE:
+        if self.blow is Fault.MACHINE:
             return "what had not reached the slave is lost"
-        if self.blow is Blow.CRASH or self.flush is FlushDiskType.SYNC_FLUSH:
+        if self.blow is Fault.CRASH or self.flush is FlushDiskType.SYNC_FLUSH:
             return "none lost"
         return "the last half second, or what had not reached the slave, may be lost"
 
@@ -88,7 +88,7 @@ class Observed:
 def cells() -> Iterator[Cell]:
     for strategy in (Strategy.SYNC, Strategy.ASYNC):
         for flush in (FlushDiskType.SYNC_FLUSH, FlushDiskType.ASYNC_FLUSH):
-            for blow in Blow:
+            for blow in Fault:
                 yield Cell(flush, strategy, blow)
 
 
@@ -138,16 +138,16 @@ async def _load(cluster: Cluster) -> list[bytes]:
     return acked
 
 
-async def _strike_and_repair(cluster: Cluster, blow: Blow) -> list[str]:
+async def _strike_and_repair(cluster: Cluster, blow: Fault) -> list[str]:
     master, slave = cluster.nodes
-    keep = 1.0 if blow is Blow.CRASH else 0.0
+    keep = 1.0 if blow is Fault.CRASH else 0.0
     await master.kill(keep=keep)
-    if blow is Blow.BLACKOUT:
+    if blow is Fault.BLACKOUT:
         await slave.kill(keep=keep)
     cluster.world.network.heal()
-    if blow is Blow.MACHINE:
+    if blow is Fault.MACHINE:
         del cluster.world.disks["n0/broker-a"]
-    if blow is Blow.BLACKOUT:
+    if blow is Fault.BLACKOUT:
         await slave.start()
     await master.start()
     await trio.sleep(6)
@@ -172,7 +172,7 @@ async def run_cell_by_processes(cell: Cell, cluster: LocalCluster) -> Observed:
         await trio.sleep(1)
         acked += await slaves.send(client, queue, [b"%d" % n for n in range(FOLLOWED, FOLLOWED + CUT_OFF)])
         cluster.kill("n0")
-        if cell.blow is Blow.MACHINE:
+        if cell.blow is Fault.MACHINE:
             shutil.rmtree(cluster.store_path("n0", group))
         cluster.start("n1")
         await slaves.formed(remoting, cluster, "n1")
@@ -216,7 +216,7 @@ def main() -> None:
     for number, cell in enumerate(cells()):
         if folder is None:
             results[cell] = trio.run(run_cell, cell, clock=trio.testing.MockClock(autojump_threshold=0))
-        elif cell.blow in (Blow.CRASH, Blow.MACHINE):
+        elif cell.blow in (Fault.CRASH, Fault.MACHINE):
             flush = "sync" if cell.flush is FlushDiskType.SYNC_FLUSH else "async"
             place = folder / str(number)
             with local_cluster(place, groups=1, nodes=2, strategy=cell.strategy.value, flush=flush) as cluster:

@@ -22,7 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import trimq
 from tests.support.processes import local_cluster
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.testing.local_cluster import LocalCluster
 from trimq.testing.status import wait_ready_blocking
 
@@ -42,7 +42,7 @@ async def fill(namesrv: str, topics: int) -> dict[str, float]:
                 first.setdefault(topic, time.time())
             await reader.commit(dict.fromkeys(queues, 0))
 
-        await side_by_side(one, [f"t{number}" for number in range(topics)], most=32)
+        await map_concurrently(one, [f"t{number}" for number in range(topics)], most=32)
     return first
 
 

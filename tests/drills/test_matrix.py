@@ -6,7 +6,7 @@ import pytest
 from trio.testing import MockClock
 
 from broker.config import FlushDiskType, Strategy
-from tests.drills.matrix import FOLLOWED, Blow, Cell, cells, run_cell
+from tests.drills.matrix import FOLLOWED, Cell, Fault, cells, run_cell
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow, pytest.mark.computes]
 
@@ -21,5 +21,5 @@ async def test_a_cell_keeps_its_promise(autojump_clock: MockClock, cell: Cell) -
 
 
 async def test_the_matrix_can_see_a_loss(autojump_clock: MockClock) -> None:
-    seen = await run_cell(Cell(FlushDiskType.SYNC_FLUSH, Strategy.ASYNC, Blow.MACHINE))
+    seen = await run_cell(Cell(FlushDiskType.SYNC_FLUSH, Strategy.ASYNC, Fault.MACHINE))
     assert seen.lost > 0

@@ -25,7 +25,7 @@ from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import AnyioNetwork
 from trimq.testing import status
 from trimq.testing.drill import Fault
-from trimq.testing.drill.runner import repair, strike
+from trimq.testing.drill.runner import inject, repair
 from trimq.testing.local_cluster import LocalCluster
 
 ROUNDS = int(os.environ.get("TRIMQ_DRILL_ROUNDS", "3"))
@@ -180,7 +180,7 @@ class Drill:
         async with open_remoting_client(AnyioNetwork()) as remoting:
             leader = await leader_of(remoting, self.cluster)
             began = trio.current_time()
-            blow = await strike(self.cluster, Fault.KILL, leader, number)
+            blow = await inject(self.cluster, Fault.KILL, leader, number)
             with trio.fail_after(120):
                 while True:
                     found = (await status.observe(remoting, self.cluster))[self.cluster.groups[0]].leader

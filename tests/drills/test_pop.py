@@ -23,7 +23,7 @@ from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import AnyioNetwork
 from trimq.testing import status
 from trimq.testing.drill import Fault
-from trimq.testing.drill.runner import repair, strike
+from trimq.testing.drill.runner import inject, repair
 from trimq.testing.local_cluster import LocalCluster
 
 ROUNDS = int(os.environ.get("TRIMQ_DRILL_ROUNDS", "2"))
@@ -122,7 +122,7 @@ class Drill:
     async def _kill_leader(self, number: int) -> None:
         async with open_remoting_client(AnyioNetwork()) as remoting:
             leader = await leader_of(remoting, self.cluster)
-            blow = await strike(self.cluster, Fault.KILL, leader, number)
+            blow = await inject(self.cluster, Fault.KILL, leader, number)
             await repair(self.cluster, Fault.KILL, blow, self._rng)
             with trio.fail_after(120):
                 await status.wait_ready(remoting, self.cluster, all_replicas=True)

@@ -35,7 +35,7 @@ from broker.replication.membership import (
     member_of,
 )
 from broker.server.access import Access
-from broker.store.dispatch import columns_of, walk_carefully
+from broker.store.dispatch import columns_of, walk_in_python
 from broker.store.entry import HEADER_BYTES, START, EntryKind, parse_entries, seal_entry
 from broker.store.errors import EntryDamaged, StoreRefused
 from broker.store.segment import SegmentHeader
@@ -324,7 +324,7 @@ def _records(data: bytes) -> object:
     unpack_records(data, check_body=False)
     properties_of(data)
     found = columns_of(data, len)
-    assert (found) == (walk_carefully(data, len))
+    assert (found) == (walk_in_python(data, len))
     return found
 
 

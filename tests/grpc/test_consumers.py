@@ -59,7 +59,7 @@ async def test_a_handler_that_hangs_does_not_keep_its_message_for_ever(autojump_
         async with consumer_of(world, replica, "other@2") as other:
             while not (await other.receive())[1]:
                 pass
-        assert 300 <= trio.current_time() - begun <= 300 + renewal.KEPT_MS / 1000 + renewal.EVERY_S
+        assert 300 <= trio.current_time() - begun <= 300 + renewal.LEASE_MS / 1000 + renewal.EVERY_S
 
 
 async def test_polls_and_streams_end_in_peace_when_the_server_stops(autojump_clock):

@@ -165,7 +165,7 @@ def _free_port(taken: set[int]) -> int:
 
 @contextmanager
 def apache(module: str, home: Path) -> Iterator[Apache]:
-    """Start the servers of a release and wait until they are ready. Raises `NotToBeHad`."""
+    """Start the servers of a release and wait until they are ready. Raises `Unavailable`."""
     built()
     taken: set[int] = set()
     servers = Apache(module, home, _free_port(taken), {name: _free_port(taken) for name in ("broker-a", "broker-b")})

@@ -20,7 +20,7 @@ import pytest
 import trio
 
 import trimq
-from bench.peers.base import NotToBeHad, Processes, until
+from bench.peers.base import Processes, Unavailable, until
 from bench.peers.java import java
 from bench.peers.rocketmq import check_alone
 from tests.interop.apache import OPENED
@@ -39,7 +39,7 @@ def run_isolated(module: str, home: Path) -> Any:
         java("rocketmq", ())  # Maven needs the real network
         java("rocketmq-proxy", ())
         subprocess.run([*_ISOLATED, "true"], check=True)
-    except (NotToBeHad, OSError, subprocess.CalledProcessError) as reason:
+    except (Unavailable, OSError, subprocess.CalledProcessError) as reason:
         pytest.skip(str(reason))
     subprocess.run([*_ISOLATED, sys.executable, "-m", module, home], cwd=Path(__file__).parents[2], check=True)
     return json.loads((home / "result.json").read_text())

@@ -1,7 +1,7 @@
 """Headless Chromium, driven through the W3C WebDriver protocol, which is JSON over HTTP.
 
 Debian's `chromium` and `chromium-driver` packages are installed if they are missing and installing is allowed. If they
-are unavailable, `NotToBeHad` is raised.
+are unavailable, `Unavailable` is raised.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-__all__ = ["Browser", "NotToBeHad", "debian_packages", "open_browser"]
+__all__ = ["Browser", "Unavailable", "debian_packages", "open_browser"]
 
 START_S = 30.0
 SCRIPT_S = 240.0
 
 
-class NotToBeHad(Exception):
+class Unavailable(Exception):
     """A package is unavailable from this machine's registries. The message names it and gives their error."""
 
 
 def debian_packages(*names: str, program: str) -> None:
-    """Install Debian packages unless `program` exists. Raises `NotToBeHad`."""
+    """Install Debian packages unless `program` exists. Raises `Unavailable`."""
     if shutil.which(program):
         return
     if not shutil.which("apt-get") or os.geteuid() != 0:
-        raise NotToBeHad(f"{program} is not installed, and this is no Debian where we may install {', '.join(names)}")
+        raise Unavailable(f"{program} is not installed, and this is no Debian where we may install {', '.join(names)}")
     command = ["apt-get", "install", "-y", "-qq", "--no-install-recommends", *names]
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     subprocess.run(["apt-get", "update", "-qq"], check=False, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     done = subprocess.run(command, check=False, capture_output=True, text=True, env=environment)
     if done.returncode or not shutil.which(program):
-        raise NotToBeHad(f"apt-get install {' '.join(names)}: {done.stderr.strip()[-300:]}")
+        raise Unavailable(f"apt-get install {' '.join(names)}: {done.stderr.strip()[-300:]}")
 
 
 class Browser:

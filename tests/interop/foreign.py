@@ -33,7 +33,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.interop.chromium import NotToBeHad
+from tests.interop.chromium import Unavailable
 from tests.interop.environments import HOME, python_with
 
 __all__ = ["CLIENTS", "GRPC", "Foreign", "Program", "java_program"]
@@ -54,7 +54,7 @@ class Foreign:
     name: str
     version: str
     command: Callable[[], list[str]]
-    """Installs the client if needed, and returns the command that precedes `send` or `push`. Raises `NotToBeHad`."""
+    """Installs the client if needed, and returns the command that precedes `send` or `push`. Raises `Unavailable`."""
     note: str = ""
     """Known quirks of how it sends."""
     tls: bool = False
@@ -153,22 +153,22 @@ class Program:
 def _go(module: str) -> list[str]:
     driver = HOME / module / "driver"
     if not shutil.which("go"):
-        raise NotToBeHad("there is no Go on this machine")
+        raise Unavailable("there is no Go on this machine")
     done = subprocess.run(
         ["go", "build", "-mod=readonly", "-o", str(driver), "."], cwd=HERE / module, capture_output=True, text=True
     )
     if done.returncode:
-        raise NotToBeHad(f"go build: {done.stderr.strip()[-300:]}")
+        raise Unavailable(f"go build: {done.stderr.strip()[-300:]}")
     return [str(driver)]
 
 
 def _rust() -> list[str]:
     if not shutil.which("cargo") or not shutil.which("protoc"):
-        raise NotToBeHad("there is no Cargo with protoc on this machine")
+        raise Unavailable("there is no Cargo with protoc on this machine")
     build = ["cargo", "build", "--quiet", "--target-dir", str(HOME / "rust")]
     done = subprocess.run(build, cwd=HERE / "rust", capture_output=True, text=True)
     if done.returncode:
-        raise NotToBeHad(f"cargo build: {done.stderr.strip()[-300:]}")
+        raise Unavailable(f"cargo build: {done.stderr.strip()[-300:]}")
     return [str(HOME / "rust" / "debug" / "driver")]
 
 
@@ -177,13 +177,13 @@ def _node(driver: str) -> list[str]:
     node = shutil.which("node")
     if not (home / "node_modules" / "ali-ons").exists():
         if not node or not shutil.which("npm"):
-            raise NotToBeHad("there is no Node.js with npm on this machine")
+            raise Unavailable("there is no Node.js with npm on this machine")
         home.mkdir(parents=True, exist_ok=True)
         for name in ("package.json", "package-lock.json"):
             shutil.copy(HERE / "node" / name, home)
         done = subprocess.run(["npm", "ci", "--no-audit", "--no-fund"], cwd=home, capture_output=True, text=True)
         if done.returncode:
-            raise NotToBeHad(f"npm ci: {done.stderr.strip()[-300:]}")
+            raise Unavailable(f"npm ci: {done.stderr.strip()[-300:]}")
     assert node is not None
     shutil.copy(HERE / "node" / driver, home)
     return [node, str(home / driver)]
@@ -195,7 +195,7 @@ def java_program(project: str, main: str) -> list[str]:
     source = home / f"{main.rpartition('.')[2]}.java"
     jars = HOME / f"{project}-{zlib.crc32((home / 'pom.xml').read_bytes()):08x}"
     if not shutil.which("java") or not shutil.which("mvn"):
-        raise NotToBeHad("there is no Java with Maven on this machine")
+        raise Unavailable("there is no Java with Maven on this machine")
     if not jars.exists():
         done = subprocess.run(
             ["mvn", "-q", "-B", "dependency:copy-dependencies", f"-DoutputDirectory={jars}"],
@@ -204,7 +204,7 @@ def java_program(project: str, main: str) -> list[str]:
             text=True,
         )
         if done.returncode:
-            raise NotToBeHad(f"mvn: {done.stdout.strip()[-300:]}")
+            raise Unavailable(f"mvn: {done.stdout.strip()[-300:]}")
     compiled = jars / f"{main.replace('.', '/')}.class"
     if not compiled.exists() or compiled.stat().st_mtime < source.stat().st_mtime:
         subprocess.run(["javac", "-proc:none", "-cp", f"{jars}/*", "-d", jars, source], check=True)
@@ -217,7 +217,7 @@ def _python(requirement: str, driver: str = "cpp_client.py") -> Callable[[], lis
         try:
             return [str(python_with(requirement)), str(HERE / driver)]
         except subprocess.CalledProcessError as error:
-            raise NotToBeHad(f"pip install {requirement}: {error}") from error
+            raise Unavailable(f"pip install {requirement}: {error}") from error
 
     return command
 

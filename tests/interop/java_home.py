@@ -28,16 +28,16 @@ VERSIONS = {"client4": "4.9.8", "client5": "5.3.3", "client55": "5.5.0", "server
 """Must match the modules' pom.xml, which a test checks. Maven Central has no 4.9.8 broker, so that server is 4.9.7."""
 
 
-class NotToBeHad(Exception):
+class Unavailable(Exception):
     """Java, Maven or a package is unavailable on this machine. The message says which and why."""
 
 
 @lru_cache(maxsize=1)
 def built() -> None:
-    """Compile the driver against every version, unless it is up to date. Raises `NotToBeHad`."""
+    """Compile the driver against every version, unless it is up to date. Raises `Unavailable`."""
     for program in ("java", "mvn"):
         if shutil.which(program) is None:
-            raise NotToBeHad(f"no {program} on this machine")
+            raise Unavailable(f"no {program} on this machine")
     digest = _digest()
     if STAMP.exists() and STAMP.read_text() == digest and all((_home(m) / "classpath.txt").exists() for m in VERSIONS):
         return
@@ -48,7 +48,7 @@ def built() -> None:
         text = done.stdout + done.stderr
         if "COMPILATION ERROR" in text:
             raise AssertionError(text)
-        raise NotToBeHad(f"Maven cannot have them: {' '.join(text.split())[:600]}")
+        raise Unavailable(f"Maven cannot have them: {' '.join(text.split())[:600]}")
     STAMP.parent.mkdir(parents=True, exist_ok=True)
     STAMP.write_text(digest)
 

@@ -22,7 +22,7 @@ import trimq
 from tests.interop import chromium, java_home
 from tests.interop.bench import Killer, bodies, cluster_for_clients, create_topic, stored
 from tests.interop.foreign import CLIENTS, Foreign
-from tests.interop.java_home import NotToBeHad
+from tests.interop.java_home import Unavailable
 from tests.interop.table import FAILED, PASSED, Row, record
 from tests.interop.test_foreign import KILLS, MESSAGES, send_and_push
 from tests.interop.test_java import Bench, long, measured
@@ -94,7 +94,7 @@ def guarded(home: Path, monkeypatch: pytest.MonkeyPatch, how: str = ACCOUNT, **m
 def built() -> None:
     try:
         java_home.built()
-    except NotToBeHad as reason:
+    except Unavailable as reason:
         pytest.skip(str(reason))
 
 
@@ -195,7 +195,7 @@ def test_java_logs_in(module: str, how: str, tmp_path: Path, monkeypatch: pytest
 def test_other_clients_log_in(client: Foreign, how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         command = client.command()
-    except chromium.NotToBeHad as reason:
+    except chromium.Unavailable as reason:
         pytest.skip(str(reason))
     with guarded(tmp_path, monkeypatch, how) as cluster:
         send_and_push(client, command, cluster, tmp_path, how)

@@ -20,7 +20,7 @@ import trio
 import trimq
 from tests.interop.apache import Apache, apache
 from tests.interop.bench import Found, bodies, compare, stored
-from tests.interop.java_home import VERSIONS, NotToBeHad
+from tests.interop.java_home import VERSIONS, Unavailable
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from trimq import Message, Received, Sql, Start, Tag
 from trimq.client.model import EVERYTHING
@@ -418,7 +418,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str]
 def test_our_client_at_apache(module: str, feature: str, servers: Callable[[str], Apache]) -> None:
     try:
         running = servers(module)
-    except NotToBeHad as reason:
+    except Unavailable as reason:
         record(Row(client=CLIENT, version=VERSIONS[module], feature=feature, result=NOT_TO_BE_HAD, note=str(reason)))
         pytest.skip(str(reason))
     running.wait_ready()

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.interop.bench import Killer, cluster_for_clients, create_topic, send, stored
-from tests.interop.chromium import Browser, NotToBeHad, open_browser
+from tests.interop.chromium import Browser, Unavailable, open_browser
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from tests.support.ports import free_port
 from trimq.testing.local_cluster import LocalCluster
@@ -55,7 +55,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Browser, L
                 cluster_for_clients(directory / "cluster", webSocketAllowedOrigins=origin) as cluster,
             ):
                 yield browser, cluster, origin
-        except NotToBeHad as error:
+        except Unavailable as error:
             record(Row(client=CLIENT, version="-", feature="all", result=NOT_TO_BE_HAD, note=str(error)))
             pytest.skip(str(error))
 

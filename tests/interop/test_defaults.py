@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.bench import bodies, cluster_for_clients, create_topic, send, stored
-from tests.interop.chromium import NotToBeHad
+from tests.interop.chromium import Unavailable
 from tests.interop.foreign import GRPC, Foreign, Program, java_program
 from tests.interop.table import FAILED, PASSED, Row, record
 from trimq import blocking
@@ -49,7 +49,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Program]]:
         def start(client: Foreign, *arguments: object) -> Program:
             try:
                 return stack.enter_context(closing(Program(client.command(), tmp_path, *arguments)))
-            except NotToBeHad as error:
+            except Unavailable as error:
                 pytest.skip(str(error))
 
         yield start

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.bench import Killer, cluster_for_clients, create_topic, stored
-from tests.interop.chromium import NotToBeHad
+from tests.interop.chromium import Unavailable
 from tests.interop.foreign import CLIENTS, GRPC, Foreign, Program
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from trimq.testing.local_cluster import LocalCluster
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 def test_ten_thousand_messages_and_three_leader_kills(client: Foreign, tmp_path: Path) -> None:
     try:
         command = client.command()
-    except NotToBeHad as error:
+    except Unavailable as error:
         record(Row(client=client.name, version=client.version, feature="all", result=NOT_TO_BE_HAD, note=str(error)))
         pytest.skip(str(error))
     with cluster_for_clients(tmp_path / "cluster") as cluster:

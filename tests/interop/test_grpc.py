@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.interop.bench import Killer, bodies, cluster_for_clients, create_topic, stored
-from tests.interop.chromium import NotToBeHad
+from tests.interop.chromium import Unavailable
 from tests.interop.foreign import GRPC, Foreign, Program
 from tests.interop.table import FAILED, PASSED, Row, record
 from tests.interop.test_accounts import ACCOUNT, guarded
@@ -125,7 +125,7 @@ def test_each_kind_of_message_and_of_consumer_through_leader_kills(
 ) -> None:
     try:
         command = client.command()
-    except NotToBeHad as error:
+    except Unavailable as error:
         pytest.skip(str(error))
     impatient = {"transactionTimeOut": "1000", "transactionCheckInterval": "2000"}
     if client.name == SIGNS:

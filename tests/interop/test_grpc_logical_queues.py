@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.interop.bench import Killer, bodies, cluster_for_clients, stored
-from tests.interop.chromium import NotToBeHad
+from tests.interop.chromium import Unavailable
 from tests.interop.foreign import GRPC, Foreign, Program
 from tests.interop.test_grpc import SILENT_S, _in_order
 from trimq.cli import main
@@ -35,7 +35,7 @@ def admin(namesrv: str, line: str) -> None:
 def test_fifo_order_is_kept_through_moves_and_leader_kills(client: Foreign, tmp_path: Path) -> None:
     try:
         command = client.command()
-    except NotToBeHad as error:
+    except Unavailable as error:
         pytest.skip(str(error))
     with cluster_for_clients(tmp_path / "cluster", groups=3) as cluster, ExitStack() as stack:
         namesrv, killer = cluster.namesrv_address, Killer(cluster)

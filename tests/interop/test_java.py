@@ -17,7 +17,7 @@ import pytest
 
 from tests.interop import bench, java_home
 from tests.interop.bench import Found, Killer, Stored, bodies, cluster_for_clients, compare, create_topic, stored
-from tests.interop.java_home import Driver, NotToBeHad, Program
+from tests.interop.java_home import Driver, Program, Unavailable
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from trimq.testing.local_cluster import LocalCluster
 
@@ -399,7 +399,7 @@ def _row(
 ) -> None:
     try:
         at = benches(module, groups)
-    except NotToBeHad as reason:
+    except Unavailable as reason:
         version = java_home.VERSIONS[module]
         record(Row(client=CLIENT, version=version, feature=feature, result=NOT_TO_BE_HAD, note=str(reason)))
         pytest.skip(str(reason))

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.bench import Killer, cluster_for_clients
-from tests.interop.chromium import NotToBeHad
+from tests.interop.chromium import Unavailable
 from tests.interop.foreign import GRPC, Program
 from tests.interop.test_grpc_logical_queues import admin
 
@@ -39,7 +39,7 @@ def out_of_order(bodies: list[str]) -> int:
 def test_nothing_is_lost_or_reordered_through_leader_kills(tmp_path: Path) -> None:
     try:
         command = next(each for each in GRPC if "Java" in each.name).command()
-    except NotToBeHad as error:
+    except Unavailable as error:
         pytest.skip(str(error))
     with cluster_for_clients(tmp_path / "cluster", groups=2) as cluster, ExitStack() as stack:
         namesrv, killer, stride = cluster.namesrv_address, Killer(cluster), max(1, COUNT // NAMED)

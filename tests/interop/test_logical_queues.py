@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     try:
         java_home.built()
-    except java_home.NotToBeHad as reason:
+    except java_home.Unavailable as reason:
         pytest.skip(str(reason))
     with cluster_for_clients(tmp_path / "cluster", groups=2, preferredLeaderId="") as made:
         yield made
@@ -102,7 +102,7 @@ def test_javas_transactions_end_in_the_group_that_has_them(
 def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, tmp_path: Path) -> None:
     try:
         command = next(client for client in CLIENTS if "(Go)" in client.name).command()
-    except chromium.NotToBeHad as reason:
+    except chromium.Unavailable as reason:
         pytest.skip(str(reason))
     namesrv = cluster.namesrv_address
     with closing(Program(command, tmp_path, "send", namesrv, TOPIC, COUNT)) as producer:

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.bench import Killer, cluster_for_clients, create_topic, stored
-from tests.interop.chromium import NotToBeHad, debian_packages
+from tests.interop.chromium import Unavailable, debian_packages
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from tests.support.ports import free_port
 
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 
 
 def library() -> tuple[Path, str]:
-    """Return the client's path and version. Raises `NotToBeHad`."""
+    """Return the client's path and version. Raises `Unavailable`."""
     places = [os.environ.get("TRIMQ_LUA_RESTY_ROCKETMQ"), "/usr/local/share/lua/5.1", "/usr/share/lua/5.1"]
     for place in (Path(each) for each in places if each):
         if (place / "lib" / "resty" / "rocketmq").is_dir():
@@ -41,7 +41,7 @@ def library() -> tuple[Path, str]:
             return place, rockspec.split('version = "')[1].split('"')[0]
         if (place / "resty" / "rocketmq").is_dir():
             return place, "installed"
-    raise NotToBeHad(
+    raise Unavailable(
         "in none of Debian's, npm's and PyPI's registries; LuaRocks is not reached: a checkout's path goes into"
         " TRIMQ_LUA_RESTY_ROCKETMQ"
     )
@@ -120,7 +120,7 @@ class Load:
 def test_a_web_server_logs_ten_thousand_requests_while_leaders_are_killed(tmp_path: Path) -> None:
     try:
         client, version = library()
-    except NotToBeHad as error:
+    except Unavailable as error:
         record(Row(client=CLIENT, version="-", feature="all", result=NOT_TO_BE_HAD, note=str(error)))
         pytest.skip(str(error))
     with cluster_for_clients(tmp_path / "cluster") as cluster:

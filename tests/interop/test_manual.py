@@ -225,7 +225,7 @@ class Test { public static void main(String[] arguments) throws Exception {
 def test_java_starts_a_broker_for_its_test(machine: Machine) -> None:
     try:
         java_home.built()
-    except java_home.NotToBeHad as why:
+    except java_home.Unavailable as why:
         pytest.skip(str(why))
     (machine.home / "Test.java").write_text(AROUND_JAVA % JAVA.text)
     assert "SEND_OK" in machine.run(" ".join(java_home.command("client55", "Test.java", [], home=machine.home)))

@@ -16,7 +16,7 @@ import trio
 import trimq
 from tests.interop import java_home
 from tests.interop.bench import Killer, cluster_for_clients, create_topic
-from tests.interop.java_home import STAMP, Driver, NotToBeHad, Program
+from tests.interop.java_home import STAMP, Driver, Program, Unavailable
 from tests.interop.mqadmin import COMMANDS, REFUSED, TOOL_ONLY, Command
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from trimq.testing.local_cluster import LocalCluster
@@ -40,7 +40,7 @@ def test_every_command_gives_a_right_or_a_clear_answer(
     monkeypatch.setenv("TRIMQ_SECRET", SECRET)
     try:
         java_home.built()
-    except NotToBeHad as reason:
+    except Unavailable as reason:
         record(_row(version, NOT_TO_BE_HAD, note=str(reason)))
         pytest.skip(str(reason))
     with (

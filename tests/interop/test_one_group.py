@@ -16,7 +16,7 @@ import trio
 
 import trimq
 from tests.interop.bench import Killer, cluster_for_clients, create_topic, stored
-from tests.interop.chromium import NotToBeHad
+from tests.interop.chromium import Unavailable
 from tests.interop.foreign import CLIENTS, Program
 from tests.interop.table import FAILED, PASSED, Row, record
 from trimq.remoting.websocket import PORT_OFFSET
@@ -82,7 +82,7 @@ def test_four_kinds_of_clients_share_one_group(tmp_path: Path) -> None:
             "remoting": kinds["rocketmq-client-go (Go)"].command(),
             "gRPC": kinds["rocketmq-client-java (Java, gRPC)"].command(),
         }
-    except NotToBeHad as error:
+    except Unavailable as error:
         pytest.skip(str(error))
     with cluster_for_clients(tmp_path / "cluster") as cluster:
         namesrv, topic = cluster.namesrv_address, "shared"

@@ -19,7 +19,7 @@ import trimq
 from tests.cli.test_truth import ours, walk
 from tests.interop import java_home
 from tests.interop.bench import cluster_for_clients
-from tests.interop.java_home import NotToBeHad, Program
+from tests.interop.java_home import Program, Unavailable
 from tests.interop.test_mqadmin import _invoke
 from trimq.cli import main
 
@@ -58,7 +58,7 @@ async def fill(namesrv: str) -> None:
 def test_both_tools_tell_the_truth(tmp_path: Path, module: str) -> None:
     try:
         java_home.built()
-    except NotToBeHad as reason:
+    except Unavailable as reason:
         pytest.skip(str(reason))
     with (
         cluster_for_clients(tmp_path / "cluster") as cluster,
@@ -95,7 +95,7 @@ def test_both_tools_tell_the_truth(tmp_path: Path, module: str) -> None:
 def test_mqadmin_says_the_same_at_every_step(tmp_path: Path, module: str) -> None:
     try:
         java_home.built()
-    except NotToBeHad as reason:
+    except Unavailable as reason:
         pytest.skip(str(reason))
     requested: set[str] = set()
     with java_home.driver(module, "", tmp_path) as java:

@@ -17,7 +17,7 @@ from tests.backup.test_backup import run, waiting
 from tests.broker.support import User
 from tests.cli.test_truth import says
 from tests.interop.apache import Apache, apache
-from tests.interop.java_home import NotToBeHad
+from tests.interop.java_home import Unavailable
 from tests.support.processes import local_cluster
 from trimq.errors import TrimqError
 from trimq.remoting.system import SystemClock
@@ -32,7 +32,7 @@ def servers(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Apache]:
     try:
         with apache(request.param, home) as found:
             yield found
-    except NotToBeHad as reason:
+    except Unavailable as reason:
         pytest.skip(str(reason))
     finally:
         shutil.rmtree(home, ignore_errors=True)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from broker.log.resends import LOSS_MS, PATIENCE_MS
+from broker.log.resends import LOSS_MS, RETRY_AFTER_MIN_MS
 from broker.replication.base import NO_LEADER
 from tests.support.admission_bench import OK, UNKNOWN, Client, Replica, apply_entry
 from trimq.message.batch import BatchElement
@@ -54,7 +54,7 @@ def test_a_repeat_after_a_timeout_on_a_living_connection_is_stored_once(replica:
     client = Client()
     replica.put(client, uniq=b"ID")
     replica.take()
-    wait(replica, PATIENCE_MS / 1000)
+    wait(replica, RETRY_AFTER_MIN_MS / 1000)
     replica.put(client, uniq=b"ID", queue_id=1)
     replica.flush()
     assert [response.ext.get("dup") for response in client.take()] == [None, "1"]

@@ -87,9 +87,9 @@ def test_reserved_names_are_known() -> None:
     )
 )
 def test_the_compiled_functions_equal_the_plain_ones(raw: bytes) -> None:
-    assert get(raw, b"A") == properties.get_plainly(raw, b"A")
-    assert without(raw, b"A", b"B") == properties.without_plainly(raw, b"A", b"B")
+    assert get(raw, b"A") == properties.get_in_python(raw, b"A")
+    assert without(raw, b"A", b"B") == properties.without_in_python(raw, b"A", b"B")
     values = {b"A": b"1", b"C": b"2"}
-    assert properties.updated(raw, values) == properties.updated_plainly(raw, values)
+    assert properties.updated(raw, values) == properties.updated_in_python(raw, values)
     for form in (raw, memoryview(raw), raw.decode(errors="surrogateescape")):
-        assert list(parse(form).items()) == list(properties.parse_plainly(form).items())
+        assert list(parse(form).items()) == list(properties.parse_in_python(form).items())

@@ -20,7 +20,7 @@ from trimq.message.record import (
     record_size,
     unpack_record,
     unpack_records,
-    unpack_records_plainly,
+    unpack_records_in_python,
     with_store_host,
 )
 from trimq.message.sysflag import BORN_HOST_V6, STORE_HOST_V6, with_hosts
@@ -217,4 +217,4 @@ def test_compiled_unpacking_equals_the_plain_one(records: list[dict[str, Any]], 
     whole = b"".join(pack_record(**fields | ordinary) for fields in records)
     at %= len(whole)
     for data in (whole, whole[:at], whole[:at] + bytes([whole[at] ^ flip]) + whole[at + 1 :]):
-        assert outcome(unpack_records, data) == outcome(unpack_records_plainly, data)
+        assert outcome(unpack_records, data) == outcome(unpack_records_in_python, data)

@@ -116,11 +116,11 @@ class Disk:
         self.on_disk: dict[int, EntryLike] = {}
         self.suspect = False
         self.delay = 0.01
-        self.hands: trio.Nursery | None = None
+        self.write_nursery: trio.Nursery | None = None
         """The nursery that runs `begin_write`. If None, every write goes through the writer's task."""
 
     def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None], *, sync: bool) -> bool:
-        if self.hands is None:
+        if self.write_nursery is None:
             return False
 
         async def carry_out() -> None:
@@ -132,7 +132,7 @@ class Disk:
                 else:
                     done(None)
 
-        self.hands.start_soon(carry_out)
+        self.write_nursery.start_soon(carry_out)
         return True
 
     async def write(self, entries: Sequence[EntryLike], *, sync: bool = True) -> None:
@@ -186,7 +186,7 @@ class TestWriter:
         writer = LogWriter(as_storage(disk), await hard_state(), nothing, nothing)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(writer.run)
-            disk.hands = nursery if begun else None
+            disk.write_nursery = nursery if begun else None
             writer.put([AppendBatch(1, entries=things(1, 1))])
             await trio.sleep(0.005)
             assert not writer.idle
@@ -204,7 +204,7 @@ class TestWriter:
         writer = LogWriter(as_storage(disk), await hard_state(), nothing, nothing)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(writer.run)
-            disk.hands = nursery if begun else None
+            disk.write_nursery = nursery if begun else None
             half = WRITE_MAX_BYTES // 2
             writer.put([AppendBatch(seq, entries=things(seq, seq, size=half)) for seq in range(1, 6)])
             await trio.sleep(0.2)
@@ -220,7 +220,7 @@ class TestWriter:
         writer = LogWriter(as_storage(disk), hard, nothing, nothing)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(writer.run)
-            disk.hands = nursery if begun else None
+            disk.write_nursery = nursery if begun else None
             writer.put(
                 [
                     AppendBatch(1, entries=things(5, 5)),
@@ -274,7 +274,7 @@ class TestWriter:
         reported: list[StorageFault | None] = []
         writer = LogWriter(as_storage(disk), await hard_state(), lambda: reported.append(writer.fault), nothing)
         async with trio.open_nursery() as nursery:
-            disk.hands = nursery
+            disk.write_nursery = nursery
             writer.put([AppendBatch(1, entries=things(1, 1)), AppendBatch(2, hard_state=HardState(term=2))])
             await writer.run()
             writer.put([AppendBatch(3, entries=things(2, 2))])
@@ -286,8 +286,8 @@ class TestWriter:
     async def test_it_ends_behind_a_write_that_has_begun_and_begins_no_other(self, autojump_clock: MockClock) -> None:
         disk = Disk()
         writer = LogWriter(as_storage(disk), await hard_state(), nothing, nothing)
-        async with trio.open_nursery() as hands:
-            disk.hands = hands
+        async with trio.open_nursery() as write_nursery:
+            disk.write_nursery = write_nursery
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(writer.run)
                 writer.put([AppendBatch(1, entries=things(1, 1))])
@@ -304,7 +304,7 @@ class TestWriter:
         turns: list[int] = []
         writer = LogWriter(as_storage(disk), await hard_state(), lambda: turns.append(writer.done_seq), nothing)
         async with trio.open_nursery() as nursery:
-            disk.hands = nursery
+            disk.write_nursery = nursery
             writer.put([AppendBatch(1)])
             assert (writer.done_seq, turns) == (1, [1])
             writer.put([AppendBatch(2, entries=things(1, 1))])

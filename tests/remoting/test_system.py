@@ -19,7 +19,7 @@ import trio.lowlevel
 import trio.testing
 
 from trimq.env import Stream
-from trimq.logs import FactsFormatter
+from trimq.logs import FieldsFormatter
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits, serve_remoting
 from trimq.remoting.system import AnyioNetwork, SystemClock, TrioNetwork, TrioStream, connection_limit
@@ -157,9 +157,9 @@ def test_descriptors_are_left_for_files_and_peers() -> None:
 def test_a_log_line_ends_with_its_facts() -> None:
     record = logging.LogRecord("x.y", logging.INFO, "", 0, "leader elected", (), None)
     record.term, record.note = 7, "two words"
-    assert FactsFormatter().format(record).endswith("INFO x.y: leader elected  term=7 note='two words'")
+    assert FieldsFormatter().format(record).endswith("INFO x.y: leader elected  term=7 note='two words'")
     record.note = "line\nbreak"
-    assert "\n" not in FactsFormatter().format(record)
+    assert "\n" not in FieldsFormatter().format(record)
 
 
 @pytest.mark.trio

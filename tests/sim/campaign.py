@@ -79,10 +79,10 @@ MUST_BE_REACHED = (
 RARE = (
     "recovered: torn",
     "damaged",
-    "damage mended",
+    "damage repaired",
     "disk full",
-    "hard state mended",
-    "index mended",
+    "hard state repaired",
+    "index repaired",
     "index built at the start",
     "install needed",
     "installed",

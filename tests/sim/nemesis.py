@@ -194,7 +194,7 @@ class Nemesis:
         await self._down(node, power=True)
         for disk in node.disks.values():
             disk.wipe()
-            disk.rotted = False
+            disk.corrupted = False
         self.world.oracle.wiped(node.name)
         await node.start()
 
@@ -300,7 +300,7 @@ class Nemesis:
 
         async def repair() -> None:
             await trio.sleep(seconds)
-            self.world.net.mend(links)
+            self.world.net.heal_links(links)
 
         self._reached["cut"] += 1
         self.world.nursery.start_soon(repair)
@@ -351,7 +351,7 @@ class Nemesis:
                 for source, target in links:
                     self.world.net.cut(source, target)
                 await trio.sleep(rng.uniform(0.05, 0.7))
-                self.world.net.mend(links)
+                self.world.net.heal_links(links)
                 await trio.sleep(rng.uniform(0.05, 0.7))
 
         self._reached["cut"] += 1
@@ -413,7 +413,7 @@ class Nemesis:
         """Flip bits on one node's disk. The node detects this when it reads them, at the latest on restart."""
         node = self.world.nodes[self.world.plan.rotten]
         disk = node.disks[self.rng.choice(self.world.groups)]
-        self._note(node.name, disk.rot(self.rng))
+        self._note(node.name, disk.corrupt(self.rng))
 
     async def _old_copy(self) -> None:
         """Restore an old copy of a node's disks, then kill the witness, which has the entries acknowledged since.
@@ -478,13 +478,13 @@ class Nemesis:
             for group in world.groups:
                 await self._next_term(group, ends.get(group, 0))
             for group, disk in node.disks.items():
-                grafted = None if disk.rotted else await graft(copy_of(disk))
+                grafted = None if disk.corrupted else await graft(copy_of(disk))
                 if grafted is not None and not node.up:  # healing restarts any node that is down
                     bring_back(disk, grafted)
-                    world.oracle.unauthenticated.add((world.lineage(group), node.name))
+                    world.oracle.diverged.add((world.lineage(group), node.name))
             await node.start()
             for group in world.groups:
-                if (world.lineage(group), node.name) in world.oracle.unauthenticated:
+                if (world.lineage(group), node.name) in world.oracle.diverged:
                     await self._give_up(node, group)
                     self._reached["other history given up"] += 1
             self._replacing = False

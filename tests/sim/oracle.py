@@ -79,7 +79,7 @@ class Oracle:
         """The newest index that each (lineage, node) acknowledged with a corrupted disk."""
         self._gone: dict[tuple[int, str], int] = {}
         """The same for a disk that was wiped or rolled back, whose acknowledgement may still be in flight."""
-        self.unauthenticated: set[tuple[int, str]] = set()
+        self.diverged: set[tuple[int, str]] = set()
         """Each (lineage, node) whose log was deliberately made to diverge."""
 
     # -- one turn of one core -----------------------------------------------------------------------------------------
@@ -99,9 +99,7 @@ class Oracle:
         """Check the output of one turn."""
         incarnation = self._incarnation(core, lineage)
         if ready.parted:
-            self._require(
-                (lineage, core.id) in self.unauthenticated, f"S4: {core.id} parts from the group: {ready.parted}"
-            )
+            self._require((lineage, core.id) in self.diverged, f"S4: {core.id} parts from the group: {ready.parted}")
         commit = incarnation.commit
         self._monotone(core, incarnation)
         if ready.role is not None and core.role is Role.LEADER:
@@ -174,7 +172,7 @@ class Oracle:
         before = core.entry_id(message.last.index - 1)
         if (
             disk is not None
-            and not disk.rotted
+            and not disk.corrupted
             and before is not None
             and core.entry_id(message.last.index) == message.last
         ):
@@ -201,7 +199,7 @@ class Oracle:
             self._require(
                 incarnation.hard_term >= reply.term, f"S3: {core.id} acknowledges in {reply.term}, its disk says less"
             )
-        if disk.rotted:  # its contents prove nothing
+        if disk.corrupted:  # its contents prove nothing
             self._unproved[lineage, core.id] = max(self._unproved.get((lineage, core.id), 0), reply.match)
             return
         if reply.match <= incarnation.acked:
@@ -294,7 +292,7 @@ class Oracle:
             return
         disks = {node: self.disk_of(node, lineage) for node in members.voter_ids}
         holding = sum(
-            (d is not None and (d.rotted or d.holds(before.end, entry.end, entry.crc)))
+            (d is not None and (d.corrupted or d.holds(before.end, entry.end, entry.crc)))
             or entry.index <= self._gone.get((lineage, node), 0)
             for node, d in disks.items()
         )

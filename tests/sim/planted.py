@@ -46,7 +46,7 @@ from broker.store.recovery import LogCondition
 from raft.core import AppendRequest, InvariantBroken, RaftCore
 from raft.group import RaftGroup
 from raft.hard_state import SLOT_BYTES, HardStateFile, StateCondition, StoredState, _encode
-from raft.witness import Witness
+from raft.witness import OldCopyDetector
 from tests.raft.core import planted as core_bugs
 from tests.raft.core.checker import Violation
 from tests.raft.core.fuzz import run_seed
@@ -192,7 +192,7 @@ def _failed_write_is_done() -> AbstractContextManager[None]:
 class _ProvesNothing(RaftCore):
     """Acknowledges anything below the commit index without comparing it."""
 
-    def _knows(self, request: AppendRequest) -> bool:
+    def _check_committed_prefix(self, request: AppendRequest) -> bool:
         if request.prev.index < self.commit:
             self._accept(request, self.commit)
             return True
@@ -201,7 +201,7 @@ class _ProvesNothing(RaftCore):
 
 def _old_copies_are_believed() -> AbstractContextManager[None]:
     """Peers do not object to a store that was rolled back to an old copy."""
-    return replaced(Witness, "objection", lambda _: staticmethod(lambda *_given: None))
+    return replaced(OldCopyDetector, "objection", lambda _: staticmethod(lambda *_given: None))
 
 
 # -- dispatch and applied state ---------------------------------------------------------------------------------------

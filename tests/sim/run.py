@@ -40,7 +40,7 @@ HEALED_S = 45.0
 """Time after healing within which all replicas must converge and have a ready leader."""
 LIMIT_S = 600.0
 """Upper bound on startup, healing and the final read together, for any plan."""
-PROGRESS_BAR_S = 5.0
+PROGRESS_DEADLINE_S = 5.0
 """Time within which the healed cluster must acknowledge a new message."""
 HEALED_TRIES = 5
 POLL_INTERVAL_S = 0.5
@@ -155,10 +155,12 @@ class _Run:
     async def _check(self, world: World, workload: Workload, mix: Mix, owed: Owed) -> None:
         violations = self.result.violations
         if not await self._equal(world):
-            violations.append(f"I10: not equal and ready {HEALED_S:.0f} s after healing: {_marks(world)}")
+            violations.append(
+                f"progress: replicas are not equal and ready {HEALED_S:.0f} s after healing: {_marks(world)}"
+            )
             return
-        if not await workload.send_fresh(PROGRESS_BAR_S):
-            violations.append(f"I10: a fresh message is not acknowledged within {PROGRESS_BAR_S:.0f} s")
+        if not await workload.send_fresh(PROGRESS_DEADLINE_S):
+            violations.append(f"progress: a fresh message is not acknowledged within {PROGRESS_DEADLINE_S:.0f} s")
             return
         delivered = await workload.all_delivered()
         popped = await workload.all_popped()
@@ -166,7 +168,7 @@ class _Run:
         if not self.plan.retention_s and "owed" not in self.plan.without:  # retention could delete the messages
             violations += await owed.check()
         if not await self._equal(world):
-            violations.append(f"I6: replicas do not converge: {_marks(world)}")
+            violations.append(f"convergence: replicas do not converge: {_marks(world)}")
             return
         self._compare_states(world)
         await workload.read_everything()
@@ -235,21 +237,25 @@ class _Run:
                     for entry in entries:
                         known = seen.setdefault(entry.index, (entry.crc, bytes(entry.data)))
                         if known != (entry.crc, bytes(entry.data)):
-                            self.result.violations.append(f"I6: {group} entry {entry.index} differs on {node.name}")
+                            self.result.violations.append(
+                                f"convergence: {group} entry {entry.index} differs on {node.name}"
+                            )
                             return False
                     index = entries[-1].index + 1
             except EntryDamaged as error:
-                if not node.disks[group].rotted:
+                if not node.disks[group].corrupted:
                     raise
                 self.oracle.reached["rot found at the end"] += 1
                 self.trace("rot found", node.name, group, error)
                 await trio.sleep(1.0)
                 if not await self._equal(world):
-                    self.result.violations.append(f"I10: rot is not mended {HEALED_S:.0f} s later: {_marks(world)}")
+                    self.result.violations.append(
+                        f"progress: corruption is not repaired after {HEALED_S:.0f} s: {_marks(world)}"
+                    )
                     return False
             else:
                 return True
-        self.result.violations.append(f"I10: {node.name} cannot read its log of {group}, again and again")
+        self.result.violations.append(f"progress: {node.name} repeatedly fails to read its log of {group}")
         return False
 
 
@@ -286,26 +292,27 @@ REACHED_BY_LOG: Mapping[str, str] = {
     "installed from a peer": "installed",
     "the log was installed from a peer": "installation finished at the start",
     "disk is full; nothing is acknowledged until there is space": "disk full",
-    "the log cannot be written any more": "disk failed",
-    "damaged entries replaced from peers": "damage mended",
-    "a copy of the hard state was damaged; mended from the other one": "hard state mended",
-    "index not whole; it is built again": "index built at the start",
-    "index file is built again": "index mended",
-    "snapshot damaged; an older one is used": "older snapshot used",
-    "log damaged; asking peers": "damaged",
-    "handing over to the preferred leader": "rebalanced",
+    "cannot write the log; no further writes will be attempted": "disk failed",
+    "damaged entries replaced from peers": "damage repaired",
+    "one copy of the hard state was corrupt; repaired from the other": "hard state repaired",
+    "index is damaged or incomplete; rebuilding it": "index built at the start",
+    "rebuilding an index file": "index repaired",
+    "snapshot is damaged; trying an older one": "older snapshot used",
+    "log damaged; repairing it from peers": "damaged",
+    "transferring leadership to the preferred leader": "rebalanced",
     "leader is ready": "leader ready",
 }
 """The coverage state that each log message indicates."""
-OUR_MISTAKES = (
-    "group failed; it is stopped, the process goes on",
-    "a replica failed by our own mistake",
+BUG_MESSAGES = (
+    "group failed and was stopped; the process keeps running",
+    "replica failed with an internal error",
     "dispatch stopped",
     "request failed",
-    "a background task failed and is restarted",
-    "a queue is not compacted this time",
+    "a background task failed and will be restarted",
+    "cannot compact a queue, will retry",
 )
 """Log messages that indicate a bug, unless a disk error caused them."""
+QUARANTINED = "dead-lettered a message that cannot be processed"
 
 
 class _IntoTrace(logging.Handler):
@@ -323,12 +330,12 @@ class _IntoTrace(logging.Handler):
             self._oracle.reached[state] += 1
         if record.name == "broker.store.commit_log" and message == "log recovered":
             self._oracle.reached[f"recovered: {getattr(record, 'verdict', '')}"] += 1
-        if message == "a message cannot be processed and is now a dead letter":
+        if message == QUARANTINED:
             self._oracle.note(f"bug: {message}: {getattr(record, 'error', '')}")
         if record.exc_info and record.exc_info[1] is not None:
             cause = _cause(record.exc_info[1])
             self._trace("error", _text(cause))
-            if message in OUR_MISTAKES and not isinstance(cause, OSError | StoreError | GroupFailed | SafetyViolation):
+            if message in BUG_MESSAGES and not isinstance(cause, OSError | StoreError | GroupFailed | SafetyViolation):
                 kind = "invariant" if isinstance(cause, InvariantBroken) else "bug"
                 self._oracle.note(f"{kind}: {message}: {_text(cause)}")
 

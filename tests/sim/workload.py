@@ -41,7 +41,7 @@ FILLER = bytes(4096) + bytes(at % 251 + 1 for at in range(4096))
 """Starts with whole sectors of zeros, so that corruption can look like a torn write."""
 ONCE, FRESH = 1_000, 10_000
 """Numbers of the special producers that are not part of the load."""
-DELIVERY_BAR_S = 60.0
+DELIVERY_DEADLINE_S = 60.0
 """Time after healing within which every acknowledged message must reach a consumer."""
 
 
@@ -281,13 +281,13 @@ class Workload:
 
     # -- final checks ---------------------------------------------------------------------------------------------
 
-    async def send_fresh(self, bar_s: float) -> bool:
-        """Send one new message to each group, and return whether each was acknowledged within `bar_s` seconds."""
+    async def send_fresh(self, deadline_s: float) -> bool:
+        """Send one new message to each group, and return whether each was acknowledged within `deadline_s` seconds."""
         for number, group in enumerate(self.world.groups):
             own = [queue for queue in self.queues if queue.group == group]
             async with self._clients[1].producer(f"sim-fresh-{group}") as producer:
                 sender = _Sender(self, FRESH + number, producer, own)
-                with trio.move_on_after(bar_s) as scope:
+                with trio.move_on_after(deadline_s) as scope:
                     acknowledged = await sender.send_one()
                 if scope.cancelled_caught or not acknowledged:
                     return False
@@ -299,7 +299,7 @@ class Workload:
             return False
         history = self.history
         wanted = [value for value, (_, outcome) in history.sends.items() if outcome is SendOutcome.OK]
-        await self.world.until(lambda: all(value in history.deliveries for value in wanted), DELIVERY_BAR_S)
+        await self.world.until(lambda: all(value in history.deliveries for value in wanted), DELIVERY_DEADLINE_S)
         return True
 
     async def all_popped(self) -> bool:
@@ -308,7 +308,7 @@ class Workload:
             return False
         history = self.history
         wanted = [value for value, (_, outcome) in history.sends.items() if outcome is SendOutcome.OK]
-        await self.world.until(lambda: all(value in history.popped for value in wanted), DELIVERY_BAR_S)
+        await self.world.until(lambda: all(value in history.popped for value in wanted), DELIVERY_DEADLINE_S)
         return True
 
     async def read_everything(self) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import astuple
 
 from broker.metadata.id_window import IdTable, IdWindow, PlainIdTable, id_key
 from broker.store import dispatch as columns
-from broker.store.dispatch import COMPILED, Columns, columns_of, walk_carefully
+from broker.store.dispatch import COMPILED, Columns, columns_of, walk_in_python
 from broker.store.key_index import TIMER_TOPIC, key_seed
 from trimq.errors import RecordError
 from trimq.message.record import MIN_RECORD_BYTES, pack_record
@@ -86,7 +86,7 @@ needs_compiled = pytest.mark.skipif(not COMPILED, reason="trimq was installed he
 def test_the_compiled_walk_gives_what_the_careful_one_gives_or_nothing(data: bytes) -> None:
     found = fast(data)
     if found is not None:
-        assert astuple(found) == astuple(walk_carefully(data, TOPICS.__getitem__))
+        assert astuple(found) == astuple(walk_in_python(data, TOPICS.__getitem__))
 
 
 @needs_compiled
@@ -98,7 +98,7 @@ def test_it_follows_no_length_that_is_wrong(data: bytes, draw: st.DataObject) ->
     cut = bytes(raw[: draw.draw(st.integers(0, len(raw)))])
     found = fast(cut)
     if found is not None:
-        assert astuple(found) == astuple(walk_carefully(cut, TOPICS.__getitem__))
+        assert astuple(found) == astuple(walk_in_python(cut, TOPICS.__getitem__))
 
 
 @needs_compiled
@@ -107,14 +107,14 @@ def test_ordinary_records_are_walked_by_the_compiled_one() -> None:
     assert fast(b"".join(rows)) is not None
     timed = record(topic=TIMER_TOPIC, properties=b"TAGS\x01a\x02TIMER_OUT_MS\x011700000000000\x02")
     mixed = rows[0] + timed + rows[1]
-    assert fast(mixed) == walk_carefully(mixed, TOPICS.__getitem__)
+    assert fast(mixed) == walk_in_python(mixed, TOPICS.__getitem__)
     assert fast(record(born_host=V6)) is None
 
 
 @needs_compiled
 @given(records(st.sampled_from(sorted(TOPICS))), st.data())
 def test_the_compiled_loop_enters_the_same_ids(data: bytes, draw: st.DataObject) -> None:
-    found = walk_carefully(data, TOPICS.__getitem__)
+    found = walk_in_python(data, TOPICS.__getitem__)
     count = len(found.topics)
     covered = bytes(draw.draw(st.lists(st.integers(0, 1), min_size=count, max_size=count)))
     window, careful = IdWindow(), PlainIdTable()
@@ -175,7 +175,7 @@ def test_no_records_at_all() -> None:
 
 @pytest.mark.parametrize("wrong", [{"position": -1}, {"queue_offset": -1}, {"queue_id": -1}, {"queue_id": 65_536}])
 def test_a_record_at_a_place_that_no_log_has_is_refused_by_both_walks(wrong: dict[str, int]) -> None:
-    for walk in (columns_of, walk_carefully):
+    for walk in (columns_of, walk_in_python):
         with pytest.raises(RecordError, match="no log has"):
             walk(record() + record(**wrong), TOPICS.__getitem__)
 

@@ -423,9 +423,9 @@ async def _in_scope(call: Callable[[], Awaitable[None]], *, task_status: trio.Ta
 @asynccontextmanager
 async def _prompt_log(kind: str, root: Path) -> AsyncIterator[tuple[CommitLog, MemoryFileSystem]]:
     """Yield a log that supports `begin_append`, and its disk if that is in memory."""
-    async with trio.open_nursery() as hands:
+    async with trio.open_nursery() as write_nursery:
         disk = memory()
-        disk.hands = hands
+        disk.write_nursery = write_nursery
         async with open_commit_log(disk if kind == "memory" else RealFileSystem(root)) as log:
             yield log, disk
 
@@ -461,7 +461,7 @@ async def test_a_begun_append_gives_the_same_log(kind: str, tmp_path: Path, monk
             assert log.last == log.durable == more[at - 1].id
         assert [log.entry_id(e.index) for e in more] == [e.id for e in more]
         assert data(await whole(log)) == data([*entries, *more])
-        disk.hands = None
+        disk.write_nursery = None
     async with open_commit_log(disk if kind == "memory" else RealFileSystem(tmp_path)) as log:
         assert log.result is LogCondition.NORMAL
         assert data(await whole(log)) == data([*entries, *more])

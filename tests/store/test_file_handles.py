@@ -14,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 
-from broker.store.fs import PromptFile, RealFileSystem
+from broker.store.fs import CallbackFile, RealFileSystem
 from tests.store.support import DISK_THREADS, use_disk_thread
 
 
@@ -118,7 +118,7 @@ async def test_a_closed_file_has_written_all_that_was_begun_and_leaves_nothing(
     ended: list[OSError | None] = []
     for _ in range(3):
         file = await fs.open("a", create=True)
-        assert isinstance(file, PromptFile)
+        assert isinstance(file, CallbackFile)
         for at in range(4):
             file.begin_write(at << 20, [b"%d" % at * (1 << 20)], ended.append)
         with trio.CancelScope() as scope:
@@ -150,7 +150,7 @@ async def test_on_a_full_disk_nothing_is_reported_written(
     use_disk_thread(thread, monkeypatch)
     (tmp_path / "a").symlink_to("/dev/full")
     file = await RealFileSystem(tmp_path).open("a")
-    assert isinstance(file, PromptFile)
+    assert isinstance(file, CallbackFile)
     for _ in range(2):  # a write may be retried after ENOSPC if no sync depended on it
         with pytest.raises(OSError, match="No space left"):
             await file.write(0, [b"abc"], sync=False)

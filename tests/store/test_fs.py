@@ -15,9 +15,9 @@ import pytest
 import trio
 
 from broker.store.fs import (
+    CallbackFile,
     File,
     FileSystem,
-    PromptFile,
     RealFileSystem,
     check_path,
     file_size,
@@ -190,19 +190,19 @@ async def test_a_store_is_opened_once(tmp_path: Path) -> None:
         pass
 
 
-class _BothFile(File, PromptFile, Protocol):
+class _BothFile(File, CallbackFile, Protocol):
     """A file that supports both awaited and prompt writes."""
 
 
 @asynccontextmanager
 async def _prompt_file(kind: str, root: Path) -> AsyncIterator[tuple[_BothFile, MemoryFileSystem]]:
     """Yield an open file, and its disk if that is in memory."""
-    async with trio.open_nursery() as hands:
+    async with trio.open_nursery() as write_nursery:
         memory = MemoryFileSystem(random.Random(1))
-        memory.hands = hands
+        memory.write_nursery = write_nursery
         fs: FileSystem = memory if kind == "memory" else RealFileSystem(root)
         file = await fs.open("a", create=True)
-        assert isinstance(file, PromptFile)
+        assert isinstance(file, CallbackFile)
         yield cast("_BothFile", file), memory
         await file.aclose()
 

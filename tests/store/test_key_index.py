@@ -145,5 +145,5 @@ async def test_keys_are_sorted_alike_with_and_without_a_compiler(count, distinct
     positions = array("Q", [rng.getrandbits(64) for _ in range(count)])
     wanted = b"".join(struct.pack(">IIQ", *each) for each in sorted(zip(hashes, seconds, positions, strict=True)))
     assert key_index.sorted_entries(hashes, seconds, positions) == wanted
-    assert key_index.sort_entries_plainly(hashes, seconds, positions) == wanted
-    assert list(key_index.sorted_hashes(hashes)) == list(key_index.sort_hashes_plainly(hashes)) == sorted(hashes)
+    assert key_index.sort_entries_in_python(hashes, seconds, positions) == wanted
+    assert list(key_index.sorted_hashes(hashes)) == list(key_index.sort_hashes_in_python(hashes)) == sorted(hashes)

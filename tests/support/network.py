@@ -87,7 +87,7 @@ class MemoryStream:
 
 
 class PromptStream(MemoryStream):
-    """A stream that can also send without awaiting (`trimq.env.Prompt`)."""
+    """A stream that can also send without awaiting (`trimq.env.NonBlockingStream`)."""
 
     def send_now(self, data: bytes) -> int:
         """Send at most `prompt_bytes`, even if the buffer has more space, and return the number sent."""

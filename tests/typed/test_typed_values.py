@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from trimq import typed_values as values
-from trimq.typed_values import ConfigError, Parser, Unclear, moment
+from trimq.typed_values import ConfigError, InvalidValue, Parser, moment
 
 NOW = datetime(2026, 12, 18, 12, 0)
 NOON = datetime(2026, 12, 17, 12, 0)
@@ -54,7 +54,7 @@ def test_times(text: str, time: datetime) -> None:
     ],
 )
 def test_a_time_that_would_be_a_guess_is_refused_with_an_example(text: str) -> None:
-    with pytest.raises(Unclear, match=r"2031-05-01T12:00|such as 30s"):
+    with pytest.raises(InvalidValue, match=r"2031-05-01T12:00|such as 30s"):
         moment(text, NOW)
 
 

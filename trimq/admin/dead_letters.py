@@ -76,7 +76,7 @@ _VARIABLE = re.compile(r"\b[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){2,}\b|[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
-class DeadLetterMessage:
+class Buried:
     """A message in a consumer group's dead-letter topic."""
 
     id: str
@@ -115,8 +115,8 @@ class DeadLetterMessage:
         return error_type == self.error_type and reason in (self.reason, _pattern(self.reason))
 
 
-Buried = DeadLetterMessage
-"""An alias of `DeadLetterMessage`."""
+DeadLetterMessage = Buried
+"""The preferred name. The class itself keeps the name under which it was released."""
 
 Edit = Callable[[DeadLetterMessage], DeadLetterMessage]
 """A function that edits a dead letter before it is redriven.

@@ -20,13 +20,13 @@ from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of
 from trimq.admin.dead_letters import open_since
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.placement import reopened_topics
-from trimq.admin.plural import plural
 from trimq.admin.replica_groups import GroupReport, statuses
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.admin.topics import counted
 from trimq.env import Clock
 from trimq.errors import BrokerError, Denied, TrimqError, first_cause
 from trimq.message.names import is_derived
+from trimq.plural import plural
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import ClusterInfo, KVTable
@@ -38,7 +38,7 @@ from trimq.wire.headers.admin import TimeSpanHeader
 __all__ = ["Finding", "Machine", "examine", "examine_with", "of_consumers", "of_group", "of_machines", "of_member"]
 
 
-BEHIND_BYTES = 16 << 20
+LAG_BYTES = 16 << 20
 """A replica that lags by more than this could not take over immediately."""
 CLOCK_MS = 2_000
 """The tolerated clock skew between brokers, and the tolerated jump of one clock."""
@@ -279,7 +279,7 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         if replica.detail:
             yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, command)
         lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
-        if lacks > BEHIND_BYTES:
+        if lacks > LAG_BYTES:
             yield Finding(
                 f"{node} of {group.name} is lagging",
                 f"its log is {lacks >> 20:,} MiB behind the leader's",

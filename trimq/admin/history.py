@@ -14,7 +14,6 @@ from zlib import crc32
 import anyio
 
 from trimq.admin.base import AdminBase
-from trimq.admin.plural import plural
 from trimq.admin.session import Session, in_parallel
 from trimq.admin.topics import queue_offsets, topic_table
 from trimq.client.encoding import BODY_BYTES_MAX, is_postponed, prepare
@@ -22,8 +21,9 @@ from trimq.client.model import Message, Queue, from_ms, to_ms
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, Denied, NoRoute
 from trimq.message.names import check_group, check_topic, is_system_topic, retry_topic
+from trimq.plural import plural
 from trimq.wire.body.base import decode_body
-from trimq.wire.body.history import CutRow, Places, RestoredCut
+from trimq.wire.body.history import Places, RestoredSavepoint, SavepointRow
 from trimq.wire.body.timers import ScheduleRow
 from trimq.wire.codes import RequestCode
 
@@ -59,7 +59,7 @@ class Schedule:
 
 
 @dataclass(frozen=True, slots=True)
-class Savepoint:
+class Cut:
     """A named position in the log of every replica group."""
 
     name: str
@@ -70,8 +70,8 @@ class Savepoint:
     """
 
 
-Cut = Savepoint
-"""An alias of `Savepoint`."""
+Savepoint = Cut
+"""The preferred name. The class itself keeps the name under which it was released."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +170,7 @@ class HistoryAdmin(AdminBase):
 
     async def savepoints(self) -> Sequence[Savepoint]:
         """Return all savepoints, oldest first."""
-        rows: dict[tuple[str, int], dict[str, CutRow]] = {}
+        rows: dict[tuple[str, int], dict[str, SavepointRow]] = {}
         for group in await self._running_groups():
             for row in await savepoints_at(self._routed, group):
                 rows.setdefault((row.name, row.token), {})[group] = row
@@ -261,7 +261,7 @@ class HistoryAdmin(AdminBase):
         api = BrokerApi(self._instance)
 
         async def check(queue: Queue) -> None:
-            if (await api.stands(group, queue))[0] not in (None, offsets[queue]):
+            if (await api.group_position(group, queue))[0] not in (None, offsets[queue]):
                 raise BadRequest(f"consumer group {group} already reads {queue.topic}", advice="use a new group name")
             if (gone := await api.first_offset(queue) - offsets[queue]) > 0:
                 raise BadRequest(
@@ -300,8 +300,8 @@ async def put_schedule(session: Session, group: str, schedule: StoredSchedule) -
     await session.request(group, RequestCode.PUT_SCHEDULE, ext, schedule.body)
 
 
-async def savepoints_at(session: Session, group: str) -> list[CutRow]:
-    return decode_body((await session.request(group, RequestCode.LIST_CUTS)).body, list[CutRow])
+async def savepoints_at(session: Session, group: str) -> list[SavepointRow]:
+    return decode_body((await session.request(group, RequestCode.LIST_CUTS)).body, list[SavepointRow])
 
 
 async def savepoint_places(session: Session, group: str, name: str) -> Places:
@@ -309,7 +309,7 @@ async def savepoint_places(session: Session, group: str, name: str) -> Places:
     return await _places(session, group, RequestCode.READ_CUT, {"name": name})
 
 
-async def restore_savepoint(session: Session, group: str, savepoint: RestoredCut) -> None:
+async def restore_savepoint(session: Session, group: str, savepoint: RestoredSavepoint) -> None:
     await session.request(group, RequestCode.RESTORE_CUT, body=savepoint.to_json())
 
 

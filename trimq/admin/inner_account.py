@@ -9,14 +9,14 @@ from trimq.errors import TrimqError
 from trimq.wire.body.route import KVTable
 from trimq.wire.codes import RequestCode
 
-__all__ = ["REMEDY", "figures_at", "find_stranded", "lacks_account", "stranded_groups"]
+__all__ = ["REMEDY", "find_stranded", "lacks_account", "stats_or_empty", "stranded_groups"]
 
 REMEDY = "set the same innerClientAuthenticationCredentials on all brokers, then restart them one at a time"
 
 Figures = Mapping[str, str]
 
 
-async def figures_at(session: Session, address: str) -> Figures:
+async def stats_or_empty(session: Session, address: str) -> Figures:
     """Return a replica's statistics, which are empty if it does not respond."""
     try:
         return KVTable.from_json((await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)).body).table
@@ -41,5 +41,5 @@ async def find_stranded(session: Session) -> list[str]:
     """Return `stranded_groups` for the replicas that are registered and responding."""
     groups = (await session.cluster()).brokerAddrTable
     places = [(name, address) for name, group in groups.items() for address in group.brokerAddrs.values()]
-    figures = await in_parallel(places, lambda place: figures_at(session, place[1]))
+    figures = await in_parallel(places, lambda place: stats_or_empty(session, place[1]))
     return stranded_groups((name, each) for (name, _), each in zip(places, figures, strict=True))

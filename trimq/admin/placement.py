@@ -13,13 +13,13 @@ from dataclasses import dataclass
 import anyio
 
 from trimq.admin.catalog import copy_catalog, summary
-from trimq.admin.inner_account import REMEDY, figures_at, lacks_account
-from trimq.admin.plural import plural
+from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
 from trimq.admin.topics import queue_offsets
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
+from trimq.plural import plural
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import MappingDetail, MappingItem
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, MoveQueues, TopicConfig, TopicConfigTable
@@ -161,7 +161,7 @@ class Placement:
     async def _check_logins(self, groups: set[str]) -> None:
         """Raise `BadRequest` if one of these replica groups cannot authenticate to the others."""
         for group in sorted(groups) if self.session.logged_in else ():
-            if lacks_account(await figures_at(self.session, self.leaders[group])):
+            if lacks_account(await stats_or_empty(self.session, self.leaders[group])):
                 raise BadRequest(
                     f"{self.topic} was not changed: authentication is enabled, and {group} has no credentials for "
                     "moving queues",

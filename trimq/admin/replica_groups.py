@@ -12,7 +12,6 @@ from msgspec import structs
 
 from trimq.admin.base import AdminBase
 from trimq.admin.placement import remove_group
-from trimq.admin.plural import plural
 from trimq.admin.session import (
     Changes,
     Outcome,
@@ -26,6 +25,7 @@ from trimq.admin.session import (
 )
 from trimq.client.routes import LEADER_ID
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError
+from trimq.plural import plural
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
 from trimq.wire.body.route import BrokerData, KVTable
 from trimq.wire.body.stats import EpochEntryCache, HARuntimeInfo

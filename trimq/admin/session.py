@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import anyio
 
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError, group_is_down, no_name_server
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
@@ -390,7 +390,7 @@ def all_groups(info: ClusterInfo, cluster: str | None = None) -> list[BrokerData
 
 async def in_parallel(items: Iterable[T], work: Callable[[T], Awaitable[V]]) -> list[V]:
     """Run `work` on each item with bounded concurrency, and return the results in order. Raises the first error."""
-    return await side_by_side(work, items, most=IN_PARALLEL_MAX)
+    return await map_concurrently(work, items, most=IN_PARALLEL_MAX)
 
 
 @asynccontextmanager

@@ -14,7 +14,6 @@ import anyio
 import msgspec
 
 from trimq.admin.messages import transactions_at
-from trimq.admin.plural import plural
 from trimq.admin.replica_groups import is_trimq, stats_at
 from trimq.admin.session import if_supported, in_parallel
 from trimq.admin.topics import queue_offsets
@@ -25,6 +24,7 @@ from trimq.errors import BadInput, NoRoute
 from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
 from trimq.message.properties import get
 from trimq.message.record import Record, iter_records
+from trimq.plural import plural
 from trimq.wire.body import fastjson
 from trimq.wire.body.base import Body, decode_body
 from trimq.wire.body.timers import TimedMessage, TimerList

@@ -30,12 +30,12 @@ from urllib.parse import quote
 
 import msgspec
 
-from trimq.admin.plural import plural
 from trimq.backup.catalog import ACCOUNTS, SAVEPOINTS, SCHEDULES, SUBSCRIPTIONS, SavedCatalog
 from trimq.backup.cluster import BrokerLayout, QueueSpan
 from trimq.errors import BadInput, BadRequest, RecordError
 from trimq.message.record import unpack_record
 from trimq.platform import sync_file
+from trimq.plural import plural
 from trimq.wire.body.catalog import CatalogEntry
 
 __all__ = [

@@ -27,12 +27,12 @@ from trimq.admin.history import (
 from trimq.admin.replica_groups import is_trimq, is_unsupported
 from trimq.admin.session import if_supported
 from trimq.backup.cluster import AT_ONCE, BrokerLayout, replica_groups_of
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, BrokerError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.base import convert_body
 from trimq.wire.body.catalog import ACCOUNT, TOPIC, AccountRecord, CatalogEntry, combine
-from trimq.wire.body.history import CutRow, RestoredCut
+from trimq.wire.body.history import RestoredSavepoint, SavepointRow
 
 __all__ = [
     "ACCOUNTS",
@@ -140,14 +140,14 @@ async def _read_schedules(
         return [SavedSchedule(broker=broker, **asdict(found))] if found else []
 
     listed = [each for each in await if_supported(schedules_at(mq.admin.session, group)) or () if each.topic in topics]
-    found = await if_supported(side_by_side(read, listed, most=AT_ONCE))
+    found = await if_supported(map_concurrently(read, listed, most=AT_ONCE))
     if found is None:
         left_out.add(SCHEDULES)
     return [each for part in found or () for each in part]
 
 
 async def _read_savepoints(mq: trimq.Client, groups: Sequence[str], topics: Collection[str]) -> list[SavepointRecord]:
-    parts: dict[tuple[str, int], dict[str, CutRow]] = {}
+    parts: dict[tuple[str, int], dict[str, SavepointRow]] = {}
     for group in groups:
         for row in await if_supported(savepoints_at(mq.admin.session, group)) or ():
             parts.setdefault((row.name, row.token), {})[group] = row
@@ -219,11 +219,11 @@ async def put_savepoint(
 ) -> bool:
     """Create a savepoint in every replica group with these end offsets for `topics`. Returns whether it succeeded."""
     groups = await replica_groups_of(mq, LOGICAL_GROUP)
-    row = CutRow(name=savepoint.name, token=savepoint.token, atMs=savepoint.at_ms, groups=groups)
+    row = SavepointRow(name=savepoint.name, token=savepoint.token, atMs=savepoint.at_ms, groups=groups)
     for group in groups:
         own = [(q.topic, q.id, end) for q, end in sorted(ends.items()) if end and q.group in (group, LOGICAL_GROUP)]
         if not await _put(
-            restore_savepoint(mq.admin.session, group, RestoredCut(cut=row, topics=sorted(topics), ends=own))
+            restore_savepoint(mq.admin.session, group, RestoredSavepoint(cut=row, topics=sorted(topics), ends=own))
         ):
             left_out.add(SAVEPOINTS)
             return False

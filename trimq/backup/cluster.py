@@ -21,7 +21,7 @@ from trimq.admin.replica_groups import ClusterGroup, is_trimq
 from trimq.admin.session import Session
 from trimq.admin.topics import put_config, queue_offsets, system_topics, topic_table
 from trimq.client.requests import BrokerApi
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NoRoute, group_is_down
 from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_reserved, is_system_group, is_system_topic
 from trimq.wire.body.base import UNSET
@@ -212,7 +212,7 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[Q
         return [QueueSpan(topic, name, queue.queueId, at.minOffset, at.maxOffset) for queue, at in table.items()]
 
     places = [(name, topic) for name, broker in brokers.items() for topic in broker.topics]
-    return sorted(span for found in await side_by_side(one, places, most=AT_ONCE) for span in found)
+    return sorted(span for found in await map_concurrently(one, places, most=AT_ONCE) for span in found)
 
 
 async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
@@ -233,10 +233,10 @@ async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     if there := next((table[each] for each in broker.topics if each in table), None):
         # A no-op write acts as a barrier: afterwards, everything sent by an interrupted copy is readable.
         await _put_topic(session, name, there, there.perm)
-    await side_by_side(topic, [config for config in broker.topics.values() if lacks(config)], most=AT_ONCE)
+    await map_concurrently(topic, [config for config in broker.topics.values() if lacks(config)], most=AT_ONCE)
     known = await group_table(session, name)
     new = [config for group, config in broker.groups.items() if group not in known]
-    await side_by_side(partial(put_group, session, name), new, most=AT_ONCE)
+    await map_concurrently(partial(put_group, session, name), new, most=AT_ONCE)
 
 
 async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
@@ -306,7 +306,7 @@ async def set_offsets(
         else:  # without set_back, the broker keeps a higher offset that a consumer commits concurrently
             await api.commit(group, queue, offsets[key], set_back=rewinds)
 
-    await side_by_side(one, list(offsets), most=AT_ONCE)
+    await map_concurrently(one, list(offsets), most=AT_ONCE)
     return ahead
 
 

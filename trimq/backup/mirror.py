@@ -44,7 +44,7 @@ from trimq.backup.destination import Destination
 from trimq.backup.pops import LITE_POSITIONS, copy_request_modes, loses_lite_positions
 from trimq.backup.restore import OPTIONS, QueueCopier, ids_from, unique_id
 from trimq.client.producer import Producer, open_producer
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP, group_of_retry
 from trimq.message.record import Record, unpack_records
@@ -177,7 +177,7 @@ class Mirror:
         return self._destination.pairs
 
     @property
-    def stands(self) -> Mirrored:
+    def status(self) -> Mirrored:
         tracks = [(self._tracks.queues.get(str(span.place)), span) for span in self._queues]
         return Mirrored(
             copied=self._copied,
@@ -213,12 +213,12 @@ class Mirror:
                     quiet = anyio.current_time() - self._last_activity
                     if quiet_s is not None and quiet >= quiet_s and await self._finish(reader):
                         tasks.cancel_scope.cancel()
-                    report(self.stands)
+                    report(self.status)
                     await anyio.sleep(POLL_S if quiet_s is None else min(POLL_S, quiet_s))
         finally:
             with anyio.CancelScope(shield=True):  # waits for the disk only
                 await self._save()
-        return self.stands
+        return self.status
 
     async def _poll(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, producer: Producer, tasks: anyio.abc.TaskGroup
@@ -271,11 +271,11 @@ class Mirror:
         pops = [await Waiting(self._source, name).has_unsettled_pops(reader, it.cluster) for name, it in before.items()]
         self._unsettled_pops = any(pops)
         brokers, queues = await self._survey()
-        if self.stands.behind or any(str(span.place) not in self._tracks.queues for span in queues):
+        if self.status.behind or any(str(span.place) not in self._tracks.queues for span in queues):
             return False
         tracks = {span.place: self._tracks.queues[str(span.place)] for span in queues}
         copied = [(queue, track) for queue, track in tracks.items() if track.runs]
-        await side_by_side(lambda each: _check_identity(reader, *each), copied, most=AT_ONCE)
+        await map_concurrently(lambda each: _check_identity(reader, *each), copied, most=AT_ONCE)
         await replica_groups(self._target)
         await self._sync_offsets(brokers)
         topics = {span.topic for span in queues}

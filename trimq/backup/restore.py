@@ -43,7 +43,7 @@ from trimq.backup.destination import Destination, pair
 from trimq.backup.save import check
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NotStored, RecordError, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
@@ -252,7 +252,7 @@ async def restore(
             await _waiting_there(mq, reader, {pairs[name]: each for name, each in wanted.items()}) if delayed else {}
         )
         work = partial(_restore_queue, reader, producer, folder, moved, wanted, destination, savepoints, delayed)
-        done = await side_by_side(work, queues, most=QUEUES_AT_ONCE)
+        done = await map_concurrently(work, queues, most=QUEUES_AT_ONCE)
         offsets = {place: offset for each in done for place, offset in each.offsets.items()}
         ahead = await set_offsets(mq, offsets, lambda *_: rewind)
         there = Counter(waits) | Counter(key for each in done for key in each.delivered)

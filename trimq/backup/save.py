@@ -21,7 +21,6 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.admin.plural import plural
 from trimq.admin.waiting import Waiting
 from trimq.backup.archive import (
     ACCOUNTS_FILE,
@@ -39,10 +38,11 @@ from trimq.backup.archive import (
 )
 from trimq.backup.catalog import SavedCatalog, read_accounts, read_saved
 from trimq.backup.cluster import QueueSpan, belongs_to, describe, replica_groups, spans
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import iter_records
+from trimq.plural import plural
 
 __all__ = ["Saved", "check", "save"]
 
@@ -108,7 +108,9 @@ async def save(
     moved = begin(manifest)
     async with mq.pull() as reader:
         wanted = [span for span in manifest.queues if span.count]
-        done = await side_by_side(partial(_save_queue, reader, folder, moved, manifest), wanted, most=QUEUES_AT_ONCE)
+        done = await map_concurrently(
+            partial(_save_queue, reader, folder, moved, manifest), wanted, most=QUEUES_AT_ONCE
+        )
     saved = {span.place: span for span, _, _ in done}
     finished = datetime.now(UTC).isoformat(timespec="seconds")
     manifest = msgspec.structs.replace(

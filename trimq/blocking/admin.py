@@ -18,10 +18,10 @@ from typing import Literal
 from trimq.admin.accounts import Access, Account, AccountChange, AuditEntry, Rights
 from trimq.admin.api import Admin as AsyncAdmin
 from trimq.admin.consumers import GroupInfo, Lag, Member, Members, OffsetChange, ProducerClient, Settings, Summary
-from trimq.admin.dead_letters import Buried, DeadLetterPage, DeadLetterQueue, Edit, Reasons, Redriven
+from trimq.admin.dead_letters import DeadLetterMessage, DeadLetterPage, DeadLetterQueue, Edit, Reasons, Redriven
 from trimq.admin.dead_letters import DeadLetters as AsyncDeadLetters
 from trimq.admin.doctor import Finding
-from trimq.admin.history import Cut, Schedule
+from trimq.admin.history import Savepoint, Schedule
 from trimq.admin.messages import MessagePage, QueueIndex, Track, Transactions
 from trimq.admin.replica_groups import Cluster, GroupReport, Membership, Node, Replication
 from trimq.admin.session import Outcome, ReplicaAddress
@@ -44,11 +44,11 @@ class Admin:
         self._portal = portal
 
     def diagnose(self, *, timeout: float | None = None) -> list[Finding]:
-        """The findings of `trimq doctor`; none if the cluster is healthy."""
+        """Run the checks of `trimq doctor` and return the findings, which are empty for a healthy cluster."""
         return self._portal.call(self._inner.diagnose, timeout)
 
     def invoke(self, addr: str, command: Command, *, timeout: float | None = None) -> Command:
-        """Send any request to any address and return its response, whatever its code. Raises `Disconnected`."""
+        """Send a raw request to an address and return the response, whatever its code. May raise `Disconnected`."""
         return self._portal.call(partial(self._inner.invoke, addr, command), timeout)
 
     def create_topic(
@@ -62,15 +62,15 @@ class Admin:
         lite: bool = False,
         timeout: float | None = None,
     ) -> Topic:
-        """Create a topic with `queues` queues on each replica group, or change it to that; `groups`: only on these.
+        """Create or update a topic with `queues` queues in each replica group, or only in `groups`.
 
-        `priority`: its queues hold the priorities 0 to `queues` - 1, and pop consumers get the highest first.
-        `compacted`: it keeps the newest message of each key for good (`Client.table`). Its queues never change: once
-        it has messages, it stays in its replica groups.
-        `lite`: it is the parent of lite topics (`Client.lite`), and keeps its number of queues.
+        - `priority`: the queues hold the priorities 0 to `queues` - 1, and pop consumers receive the highest first.
+        - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never
+          change, so once the topic has messages it stays in its replica groups.
+        - `lite`: the topic is a parent of lite topics (see `Client.lite`), and its number of queues is fixed.
 
-        Returns once every group has it; the name server shows it within a moment. Raises the error of the first group
-        that refused; calling again is harmless.
+        Returns once every replica group has the topic. The name server lists it shortly afterwards. Raises the error of
+        the first replica group that rejects it. The call is safe to retry.
         """
         return self._portal.call(
             partial(
@@ -86,45 +86,48 @@ class Admin:
         )
 
     def topics(self, *, system: bool = False, timeout: float | None = None) -> Sequence[Topic]:
-        """All topics, sorted by name; `system`: the system's own and the groups' retry topics too."""
+        """Return all topics, sorted by name. `system` includes system, retry and dead-letter topics."""
         return self._portal.call(partial(self._inner.topics, system=system), timeout)
 
     def route(self, topic: str, *, timeout: float | None = None) -> Route:
-        """Where a topic lives, asked now. Raises `NoRoute` when no broker has it."""
+        """Fetch a topic's current route from the name server. Raises `NoRoute` if no broker has the topic."""
         return self._portal.call(partial(self._inner.route, topic), timeout)
 
     def list_topics(self, *, system: bool = False, timeout: float | None = None) -> list[TopicInfo]:
-        """All topics with their settings, by name. `system` adds the brokers' own, and retry and dead-letter topics."""
+        """Return all topics with their settings, sorted by name.
+
+        `system` includes system, retry and dead-letter topics.
+        """
         return self._portal.call(partial(self._inner.list_topics, system=system), timeout)
 
     def topic_totals(self, *, timeout: float | None = None) -> dict[str, TopicTotal]:
-        """The offsets of every topic, summed over its queues. Topics that have never had a message may be absent."""
+        """Return the message totals of every topic. Topics that have never had a message may be absent."""
         return self._portal.call(self._inner.topic_totals, timeout)
 
     def topic_info(
         self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
     ) -> TopicInfo:
-        """One topic's settings. Raises `NoRoute` if it does not exist."""
+        """Return a topic's settings. Raises `NoRoute` if it does not exist."""
         return self._portal.call(partial(self._inner.topic_info, name, cluster=cluster, broker=broker), timeout)
 
     def topic_queues(
         self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
     ) -> list[QueueRange]:
-        """The offsets in each queue of a topic; empty if it does not exist."""
+        """Return the offset range of each queue of a topic, or an empty list if the topic does not exist."""
         return self._portal.call(partial(self._inner.topic_queues, name, cluster=cluster, broker=broker), timeout)
 
     def topic_readers(
         self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
     ) -> list[str]:
-        """The consumer groups that subscribe to a topic or have offsets in it."""
+        """Return the consumer groups that subscribe to a topic or have offsets in it."""
         return self._portal.call(partial(self._inner.topic_readers, name, cluster=cluster, broker=broker), timeout)
 
     def topic_rate(self, name: str, group: str = "", *, timeout: float | None = None) -> Rate:
-        """Messages sent to a topic or, with `group`, delivered from it to that consumer group."""
+        """Return the rate of messages sent to a topic or, with `group`, delivered from it to that consumer group."""
         return self._portal.call(partial(self._inner.topic_rate, name, group), timeout)
 
     def describe_topic(self, name: str, *, timeout: float | None = None) -> TopicDetails:
-        """A topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist."""
+        """Return a topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist."""
         return self._portal.call(partial(self._inner.describe_topic, name), timeout)
 
     def put_topic(
@@ -141,9 +144,9 @@ class Admin:
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Create a topic or replace its queues and permission, as mqadmin's `updateTopic` does.
+        """Create a topic or replace its queue counts and permission, like mqadmin's `updateTopic`.
 
-        `attributes` are changes: `+name=value,-name`. `force` removes queues even if they have unread messages.
+        `attributes` is a list of edits: `+name=value,-name`. `force` removes queues even if they have unread messages.
         """
         return self._portal.call(
             partial(
@@ -173,9 +176,9 @@ class Admin:
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Change the given settings of an existing topic. `queues` is the number in each replica group.
+        """Change the given settings of an existing topic. `queues` is the number per replica group.
 
-        A lower `write_queues` lets consumers empty the other queues before they are removed.
+        Lowering `write_queues` first lets consumers drain the other queues before they are removed.
         """
         return self._portal.call(
             partial(
@@ -216,7 +219,7 @@ class Admin:
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Delete a topic's messages, or those stored before a time, whether they were read or not."""
+        """Delete all of a topic's messages, or those stored before a time, whether or not they were consumed."""
         return self._portal.call(
             partial(self._inner.purge_topic, name, before=before, cluster=cluster, broker=broker), timeout
         )
@@ -228,21 +231,21 @@ class Admin:
         return self._portal.call(partial(self._inner.delete_topic, name, cluster=cluster, broker=broker), timeout)
 
     def list_groups(self, *, system: bool = False, timeout: float | None = None) -> list[GroupInfo]:
-        """All consumer groups, by name. `system` adds those of RocketMQ's and trimq's tools."""
+        """Return all consumer groups, sorted by name. `system` includes those used by RocketMQ's and trimq's tools."""
         return self._portal.call(partial(self._inner.list_groups, system=system), timeout)
 
     def group_info(self, name: str, *, timeout: float | None = None) -> GroupInfo:
-        """One consumer group's main settings. Raises `NoRoute` if it does not exist."""
+        """Return a consumer group's main settings. Raises `NoRoute` if it does not exist."""
         return self._portal.call(partial(self._inner.group_info, name), timeout)
 
     def group_settings(
         self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
     ) -> dict[str, Settings]:
-        """A consumer group's whole configuration in each replica group that knows it. Raises `NoRoute` if none does."""
+        """Return a consumer group's full configuration by replica group. Raises `NoRoute` if it does not exist."""
         return self._portal.call(partial(self._inner.group_settings, name, cluster=cluster, broker=broker), timeout)
 
     def group_summaries(self, topic: str | None = None, *, timeout: float | None = None) -> list[Summary]:
-        """Each consumer group's members and lag; with a topic, its lag in that topic."""
+        """Return each consumer group's members and lag. With `topic`, count only the lag in that topic."""
         return self._portal.call(partial(self._inner.group_summaries, topic), timeout)
 
     def update_group(
@@ -261,7 +264,7 @@ class Admin:
     ) -> list[Outcome]:
         """Change the given settings of a consumer group, creating it unless `create` is false.
 
-        `settings` are further ones, under the names that `group_settings` returns.
+        `settings` holds additional settings, under the names that `group_settings` returns.
         """
         return self._portal.call(
             partial(
@@ -297,48 +300,51 @@ class Admin:
         )
 
     def lag(self, group: str, topic: str = "", *, timeout: float | None = None) -> Lag:
-        """A consumer group's position in every queue of its topics, or of one, and of their retry topics."""
+        """Return a consumer group's lag in every queue of its topics (or of `topic`) and their retry topics."""
         return self._portal.call(partial(self._inner.lag, group, topic), timeout)
 
     def all_lags(self, *, timeout: float | None = None) -> dict[str, Lag]:
-        """The lag of every consumer group that has any progress, with one request per replica group."""
+        """Return the lag of every consumer group that has offsets, using one request per replica group."""
         return self._portal.call(self._inner.all_lags, timeout)
 
     def group_members(self, group: str, *, broker: str | None = None, timeout: float | None = None) -> Members:
-        """The members of a consumer group that are connected, to any replica group or to one."""
+        """Return the connected members of a consumer group. With `broker`, query only that replica group."""
         return self._portal.call(partial(self._inner.group_members, group, broker=broker), timeout)
 
     def running_info(
         self, group: str, client_id: str, *, stacks: bool = False, timeout: float | None = None
     ) -> ConsumerRunningInfo:
-        """A member's own report of its queues and rates; with `stacks`, also of what its threads are doing."""
+        """Return a member's own report of its queues and rates. `stacks` adds its stack traces."""
         return self._portal.call(partial(self._inner.running_info, group, client_id, stacks=stacks), timeout)
 
     def producers(
         self, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
     ) -> list[ProducerClient]:
-        """The connected members of all producer groups."""
+        """Return the connected members of all producer groups."""
         return self._portal.call(partial(self._inner.producers, cluster=cluster, broker=broker), timeout)
 
     def producer_members(self, group: str, topic: str | None = None, *, timeout: float | None = None) -> list[Member]:
-        """The members of a producer group that are connected, to any replica group or to those of a topic."""
+        """Return the connected members of a producer group. With `topic`, query only that topic's replica groups."""
         return self._portal.call(partial(self._inner.producer_members, group, topic), timeout)
 
     def retry_policy(self, group: str, *, timeout: float | None = None) -> RetryPolicy:
-        """A consumer group's retry policy. Raises `NoRoute` for an unknown group, `BadRequest` if copies differ."""
+        """Return a consumer group's retry policy.
+
+        Raises `NoRoute` if the group does not exist, and `BadRequest` if the policy differs between replica groups.
+        """
         return self._portal.call(partial(self._inner.retry_policy, group), timeout)
 
     def set_retry_policy(self, group: str, policy: RetryPolicy, *, timeout: float | None = None) -> None:
-        """Give a consumer group this policy in every replica group, creating the group if necessary.
+        """Set a consumer group's retry policy in every replica group, creating the consumer group if necessary.
 
-        Raises the error of the first replica group that refuses; calling again is harmless.
+        Raises the error of the first replica group that rejects it. The call is safe to retry.
         """
         self._portal.call(partial(self._inner.set_retry_policy, group, policy), timeout)
 
     def preview_reset(
         self, group: str, topic: str, to: datetime | Start, *, timeout: float | None = None
     ) -> list[OffsetChange]:
-        """What `reset` would do to each queue of a topic."""
+        """Return the effect that `reset` would have on each queue of a topic, without changing anything."""
         return self._portal.call(partial(self._inner.preview_reset, group, topic, to), timeout)
 
     def reset(
@@ -351,23 +357,23 @@ class Admin:
         force: bool = True,
         timeout: float | None = None,
     ) -> Mapping[Queue, int]:
-        """Move a consumer group's offsets; running members follow at once. Returns the offsets that were set.
+        """Reset a consumer group's offsets and return the new ones. Running members follow immediately.
 
-        `to` is a time, a `Start`, or with `queue` an offset of that queue. `force=False` only moves backwards. Raises
-        `BrokerError` if no replica group knows the consumer group.
+        `to` is a time, a `Start` or, together with `queue`, an offset in that queue. With `force=False`, offsets only
+        move backwards. Raises `BrokerError` if the consumer group does not exist in any replica group.
         """
         return self._portal.call(partial(self._inner.reset, group, topic, to=to, queue=queue, force=force), timeout)
 
     def skip(self, group: str, topic: str, *, timeout: float | None = None) -> Mapping[Queue, int]:
-        """Skip what a consumer group has not consumed in a topic. Its retry topics are not affected."""
+        """Skip a consumer group's backlog in a topic. Its retry topics are not affected."""
         return self._portal.call(partial(self._inner.skip, group, topic), timeout)
 
     def clone(self, source: str, destination: str, topic: str = "", *, timeout: float | None = None) -> None:
-        """Copy one consumer group's offsets to another, in one topic or in all of the source's."""
+        """Copy one consumer group's offsets to another, for one topic or for all of the source's topics."""
         self._portal.call(partial(self._inner.clone, source, destination, topic), timeout)
 
     def positions(self, group: str, topic: str, *, timeout: float | None = None) -> Mapping[str, Mapping[Queue, int]]:
-        """Client id → the offsets that this member reports to have reached, for the members that report them."""
+        """Return each member's self-reported offsets, by client id. Members that do not report are omitted."""
         return self._portal.call(partial(self._inner.positions, group, topic), timeout)
 
     def browse(
@@ -382,9 +388,10 @@ class Admin:
         newer_than: Mapping[Queue, int] | None = None,
         timeout: float | None = None,
     ) -> MessagePage:
-        """A page of a topic or of one queue: the newest first or, with `since`, the oldest from that time on.
+        """Return a page of messages from a topic or one queue, without consuming them.
 
-        `contains` selects by body. For the next page, repeat the call with the page's `cursor`. Nothing is consumed.
+        Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
+        substring of the body. To get the next page, repeat the call with the page's `cursor`.
         """
         return self._portal.call(
             partial(
@@ -401,13 +408,14 @@ class Admin:
         )
 
     def message_at(self, queue: Queue, offset: int, *, timeout: float | None = None) -> AsyncReceived:
-        """The message at an offset. Raises `NoRoute` if there is none."""
+        """Return the message at an offset. Raises `NoRoute` if there is none."""
         return self._portal.call(partial(self._inner.message_at, queue, offset), timeout)
 
     def message(self, id: str, topic: str = "", *, timeout: float | None = None) -> AsyncReceived | None:
-        """A message by its offset id, or with its topic by its unique id; None when it is not (or no longer) there.
+        """Return a message by its offset id or, given `topic`, its unique id. Returns None if it is not found.
 
-        An offset id works also when the broker whose address is in it is gone: its replica group has the message.
+        An offset id works even if the broker whose address it contains no longer exists, because the replica group
+        still has the message.
         """
         return self._portal.call(partial(self._inner.message, id, topic), timeout)
 
@@ -421,56 +429,60 @@ class Admin:
         limit: int = 32,
         timeout: float | None = None,
     ) -> Sequence[AsyncReceived]:
-        """Messages with a business key (or this unique id), newest first, at most 64."""
+        """Return the messages with this business key or unique id, newest first. `limit` is at most 64."""
         return self._portal.call(partial(self._inner.find, topic, key, since=since, until=until, limit=limit), timeout)
 
     def track(self, message: AsyncReceived, *, timeout: float | None = None) -> Sequence[Track]:
-        """Who has consumed a message: one result per consumer group of its topic, as in `mqadmin queryMsgById`."""
+        """Return the state of a message in each consumer group of its topic, like `mqadmin queryMsgById`."""
         return self._portal.call(partial(self._inner.track, message), timeout)
 
     def trace(self, id: str, trace_topic: str = TRACE_TOPIC, *, timeout: float | None = None) -> Sequence[Step]:
-        """What the traces say of a message (by its unique id or a business key), in order of time; at most 64 trace
-        messages are looked at. Clients write them where they were told to (`trimq.connect(trace=True)`).
+        """Return the trace of a message, by unique id or business key, in chronological order.
+
+        At most 64 trace messages are read. Clients write them only if tracing is enabled (`trimq.connect(trace=True)`).
         """
         return self._portal.call(partial(self._inner.trace, id, trace_topic), timeout)
 
     def consume_directly(
         self, group: str, client_id: str, message: AsyncReceived, *, timeout: float | None = None
     ) -> ConsumeDirectlyResult:
-        """Have one member of a consumer group process a message now, outside its queues and offsets.
+        """Make one member of a consumer group process a message now, regardless of its queues and offsets.
 
-        Raises `BrokerError` when that member is not connected (1) or does not answer in time (207).
+        Raises `BrokerError` if the member is not connected (code 1) or does not respond in time (code 207).
         """
         return self._portal.call(partial(self._inner.consume_directly, group, client_id, message), timeout)
 
     def timers(self, topic: str | None = None, *, limit: int = 1000, timeout: float | None = None) -> Sequence[Timed]:
-        """Messages that wait for their time, of one topic or of all, by due time; at most about `limit` per group."""
+        """Return the pending delayed messages of one topic or of all, sorted by due time.
+
+        At most about `limit` are returned per replica group.
+        """
         return self._portal.call(partial(self._inner.timers, topic, limit=limit), timeout)
 
     def cancel_timer(self, timed: Timed, *, timeout: float | None = None) -> bool:
-        """Cancel one of them; False when it does not wait any more."""
+        """Cancel a message returned by `timers`. Returns False if it is no longer pending."""
         return self._portal.call(partial(self._inner.cancel_timer, timed), timeout)
 
     def cancel_timers(self, topic: str, ids: Sequence[str], *, timeout: float | None = None) -> Sequence[bool]:
-        """Cancel messages by their ids, many at a time; False for each that does not wait (any more)."""
+        """Cancel delayed messages by id, concurrently. The result is False for each one that is not pending."""
         return self._portal.call(partial(self._inner.cancel_timers, topic, ids), timeout)
 
     def transactions(self, *, timeout: float | None = None) -> Transactions:
-        """The undecided transactions. Apache's brokers do not list them."""
+        """Return the open transactions. Apache RocketMQ brokers do not list them."""
         return self._portal.call(self._inner.transactions, timeout)
 
     def queue_index(
         self, queue: Queue, offset: int, count: int = 10, *, group: str = "", timeout: float | None = None
     ) -> QueueIndex:
-        """The index entries of a queue from an offset on. `group` is the consumer group for `IndexEntry.taken`."""
+        """Return a queue's index entries from `offset` on. `group` is the consumer group for `IndexEntry.taken`."""
         return self._portal.call(partial(self._inner.queue_index, queue, offset, count, group=group), timeout)
 
     def dead_letters(self, group: str, *, timeout: float | None = None) -> AbstractContextManager[DeadLetters]:
-        """A consumer group's dead letters, to read and to redrive, for the length of the block."""
+        """Open a consumer group's dead letters for reading and redriving. Use it with `with`."""
         return self._portal.open(self._inner.dead_letters(group), DeadLetters, timeout, "dead_letters")
 
     def dead_letter_queues(self, group: str = "", *, timeout: float | None = None) -> list[DeadLetterQueue]:
-        """The counts of all consumer groups that have dead letters, or of one; the most recent first."""
+        """Return the dead-letter counts of one consumer group, or of all that have any, most recent first."""
         return self._portal.call(partial(self._inner.dead_letter_queues, group), timeout)
 
     def browse_dead_letters(
@@ -484,7 +496,10 @@ class Admin:
         cursor: str = "",
         timeout: float | None = None,
     ) -> DeadLetterPage:
-        """A page of a consumer group's dead letters, the newest first. `reason` is an error type and a reason."""
+        """Return a page of a consumer group's dead letters, newest first.
+
+        `reason` filters by an (error type, reason) pair, and `only_open` omits letters that were redriven.
+        """
         return self._portal.call(
             partial(
                 self._inner.browse_dead_letters,
@@ -509,84 +524,104 @@ class Admin:
         return self._portal.call(partial(self._inner.set_schedule, message, name, cron, zone), timeout)
 
     def schedules(self, topic: str | None = None, *, timeout: float | None = None) -> Sequence[Schedule]:
-        """The cron schedules (`Client.repeat`) of one topic, or of all."""
+        """Return the cron schedules (see `Client.repeat`) of one topic, or of all topics."""
         return self._portal.call(partial(self._inner.schedules, topic), timeout)
 
     def cancel_schedule(self, topic: str, name: str, *, timeout: float | None = None) -> bool:
-        """End a schedule; False if the topic has none of this name."""
+        """Cancel a schedule. Returns False if the topic has no schedule with this name."""
         return self._portal.call(partial(self._inner.cancel_schedule, topic, name), timeout)
 
-    def create_cut(self, name: str, *, timeout: float | None = None) -> Cut:
-        """Give a name to the present ends of all queues: in each replica group, to one place of its log."""
+    def create_savepoint(self, name: str, *, timeout: float | None = None) -> Savepoint:
+        """Create a savepoint at the current end of all queues. Raises `BadRequest` if the name is in use.
+
+        In each replica group, the savepoint is a single position in the log.
+        """
+        return self._portal.call(partial(self._inner.create_savepoint, name), timeout)
+
+    def savepoints(self, *, timeout: float | None = None) -> Sequence[Savepoint]:
+        """Return all savepoints, oldest first."""
+        return self._portal.call(self._inner.savepoints, timeout)
+
+    def delete_savepoint(self, name: str, *, timeout: float | None = None) -> bool:
+        """Delete a savepoint. Returns False if it does not exist."""
+        return self._portal.call(partial(self._inner.delete_savepoint, name), timeout)
+
+    def savepoint_offsets(self, name: str, *topics: str, timeout: float | None = None) -> Mapping[Queue, int]:
+        """Return the first offset after a savepoint in each queue of these topics, or of all topics."""
+        return self._portal.call(partial(self._inner.savepoint_offsets, name, *topics), timeout)
+
+    def create_cut(self, name: str, *, timeout: float | None = None) -> Savepoint:
+        """An alias of `create_savepoint`."""
         return self._portal.call(partial(self._inner.create_cut, name), timeout)
 
-    def cuts(self, *, timeout: float | None = None) -> Sequence[Cut]:
-        """All cuts, the oldest first."""
+    def cuts(self, *, timeout: float | None = None) -> Sequence[Savepoint]:
+        """An alias of `savepoints`."""
         return self._portal.call(self._inner.cuts, timeout)
 
     def delete_cut(self, name: str, *, timeout: float | None = None) -> bool:
-        """Forget a cut; False when there is none of this name."""
+        """An alias of `delete_savepoint`."""
         return self._portal.call(partial(self._inner.delete_cut, name), timeout)
 
     def cut_offsets(self, name: str, *topics: str, timeout: float | None = None) -> Mapping[Queue, int]:
-        """The first offset after a cut in each queue of these topics, or of all."""
+        """An alias of `savepoint_offsets`."""
         return self._portal.call(partial(self._inner.cut_offsets, name, *topics), timeout)
 
     def offsets_at(self, group: str, at: datetime, *topics: str, timeout: float | None = None) -> Mapping[Queue, int]:
-        """What a consumer group had committed at a time, in these topics or in all that it reads.
+        """Return the offsets that a consumer group had committed at a time, in these topics or in all that it reads.
 
-        0 for a queue that it had not begun. Raises `BadRequest` when the log does not reach back far enough.
+        The offset is 0 for a queue that the group had not started reading. Raises `BadRequest` if the log does not go
+        back far enough.
         """
         return self._portal.call(partial(self._inner.offsets_at, group, at, *topics), timeout)
 
     def replay(self, group: str, offsets: Mapping[Queue, int], *, timeout: float | None = None) -> None:
-        """Have a new consumer group begin at what `cut_offsets` or `offsets_at` gave.
+        """Start a new consumer group at the offsets returned by `savepoint_offsets` or `offsets_at`.
 
-        Raises `BadRequest` and sets nothing when messages from there on are deleted, or the group stands elsewhere in
-        one of the queues. A call that was broken off may be repeated.
+        Raises `BadRequest` and changes nothing if messages from those offsets on have been deleted, or if the group
+        already has a different offset in one of the queues. An interrupted call is safe to retry.
         """
         self._portal.call(partial(self._inner.replay, group, offsets), timeout)
 
     def cluster(self, *, timeout: float | None = None) -> Cluster:
-        """All replica groups and their addresses, as the name server has them now."""
+        """Return all replica groups and their addresses, as currently registered with the name server."""
         return self._portal.call(self._inner.cluster, timeout)
 
     def replica_groups(self, name: str | None = None, *, timeout: float | None = None) -> list[GroupReport]:
-        """The status of all replica groups or of one, as each replica reports it; unreachable ones are in `errors`."""
+        """Return the status of all replica groups, or of one. Unreachable replicas are listed in `errors`."""
         return self._portal.call(partial(self._inner.replica_groups, name), timeout)
 
     def nodes(self, *, timeout: float | None = None) -> list[Node]:
-        """The same by broker process, with the statistics of each replica."""
+        """Return the status and statistics of all replicas, grouped by broker process."""
         return self._portal.call(self._inner.nodes, timeout)
 
     def replicas(
         self, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
     ) -> list[ReplicaAddress]:
-        """The addresses of all registered replicas."""
+        """Return the addresses of all registered replicas."""
         return self._portal.call(partial(self._inner.replicas, cluster=cluster, broker=broker), timeout)
 
     def replica_status(self, address: str, *, timeout: float | None = None) -> tuple[GroupStatus, ReplicaStatus]:
-        """One replica's view of its group, and its own role and log."""
+        """Return a replica's view of its group, and its own role and log state."""
         return self._portal.call(partial(self._inner.replica_status, address), timeout)
 
     def replica_stats(self, address: str, *, timeout: float | None = None) -> Mapping[str, str]:
-        """One replica's rates, disk use and version, under the names of mqadmin's `brokerStatus`."""
+        """Return a replica's rates, disk usage and version, under the keys of mqadmin's `brokerStatus`."""
         return self._portal.call(partial(self._inner.replica_stats, address), timeout)
 
     def replica_config(self, address: str, *, timeout: float | None = None) -> Mapping[str, str]:
-        """The configuration in force at one replica."""
+        """Return a replica's effective configuration."""
         return self._portal.call(partial(self._inner.replica_config, address), timeout)
 
     def replica_terms(self, address: str, *, timeout: float | None = None) -> Mapping[int, range]:
-        """Term → the bytes of one replica's log that were written in it."""
+        """Return the byte range of a replica's log that was written in each term."""
         return self._portal.call(partial(self._inner.replica_terms, address), timeout)
 
     def replication(self, address: str, *, timeout: float | None = None) -> Replication:
-        """How far the followers of the replica at this address are."""
+        """Return the replication progress of the followers of the replica at this address."""
         return self._portal.call(partial(self._inner.replication, address), timeout)
 
     def namesrv_config(self, *, timeout: float | None = None) -> Mapping[str, str]:
-        """The configuration of the first name server that responds."""
+        """Return the configuration of the first name server that responds."""
         return self._portal.call(self._inner.namesrv_config, timeout)
 
     def set_broker_config(
@@ -598,7 +633,7 @@ class Admin:
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Change a key of running replica groups. An empty value restores that of the configuration file."""
+        """Change a setting of running replica groups. An empty value restores the value in the configuration file."""
         return self._portal.call(
             partial(self._inner.set_broker_config, key, value, cluster=cluster, broker=broker), timeout
         )
@@ -611,11 +646,15 @@ class Admin:
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Delete expired log segments now; or, on Apache's brokers, the files of expired queues or deleted topics."""
+        """Delete expired log segments now.
+
+        On Apache RocketMQ brokers, "queues" deletes the files of expired queues, and "topics" those of deleted topics.
+        On trimq brokers, "queues" drops the expired mapping items of logical queues.
+        """
         return self._portal.call(partial(self._inner.clean_up, what, cluster=cluster, broker=broker), timeout)
 
     def set_writable(self, broker: str, writable: bool, *, timeout: float | None = None) -> list[Outcome]:
-        """Have every name server show a replica group's topics to producers as writable, or as read-only."""
+        """Mark a replica group's topics as writable or read-only in the routes of every name server."""
         return self._portal.call(partial(self._inner.set_writable, broker, writable), timeout)
 
     def create_replica_group(
@@ -627,23 +666,29 @@ class Admin:
     def remove_replica_group(
         self, name: str, *, force: bool = False, preview: bool = False, timeout: float | None = None
     ) -> list[str]:
-        """Close a drained replica group; with `force`, any. Returns where each replica's files stay."""
+        """Remove a replica group, which must be drained unless `force` is true.
+
+        Returns a line per replica with the location of its remaining files.
+        """
         return self._portal.call(partial(self._inner.remove_replica_group, name, force=force, preview=preview), timeout)
 
     def transfer_leader(self, broker: str, node: str = "", *, timeout: float | None = None) -> None:
-        """Hand a replica group's leadership to a node, by default to the one that is best placed."""
+        """Transfer a replica group's leadership to a node, by default to the most suitable one."""
         self._portal.call(partial(self._inner.transfer_leader, broker, node), timeout)
 
     def add_replica(
         self, broker: str, address: str, *, rank: int = -1, wait: float = 30.0, timeout: float | None = None
     ) -> Membership:
-        """Add the waiting replica at a client address as a learner. `wait`: seconds to retry, as in an election."""
+        """Add the replica that is waiting to join at a client address, as a learner.
+
+        Retries for up to `wait` seconds, for example during an election.
+        """
         return self._portal.call(partial(self._inner.add_replica, broker, address, rank=rank, wait=wait), timeout)
 
     def promote_learner(
         self, broker: str, node: str, *, wait: float = 30.0, timeout: float | None = None
     ) -> Membership:
-        """Make a learner a voter, waiting up to `wait` seconds for it to catch up."""
+        """Promote a learner to a voter, waiting up to `wait` seconds for it to catch up."""
         return self._portal.call(partial(self._inner.promote_learner, broker, node, wait=wait), timeout)
 
     def remove_replica(
@@ -655,27 +700,36 @@ class Admin:
         )
 
     def set_strategy(self, broker: str, strategy: str, *, required: int = 0, timeout: float | None = None) -> None:
-        """Switch a replica group to `raft`, `sync` or `async`. `required`: for `sync`, the replicas per write."""
+        """Switch a replica group to `raft`, `sync` or `async` replication.
+
+        For `sync`, `required` is the number of replicas that must store each write.
+        """
         self._portal.call(partial(self._inner.set_strategy, broker, strategy, required=required), timeout)
 
     def promote_master(self, broker: str, node: str, *, force: bool = False, timeout: float | None = None) -> str:
-        """Make a slave the master; with `force`, even if it may lack messages. Returns what may be lost."""
+        """Promote a slave to master, and return a description of what may be lost.
+
+        `force` promotes it even if it may be missing messages.
+        """
         return self._portal.call(partial(self._inner.promote_master, broker, node, force=force), timeout)
 
     def trust_log(
         self, broker: str, node: str, *, address: str = "", accept_loss: bool = False, timeout: float | None = None
     ) -> str:
-        """Let a suspect replica vote and lead. Returns what may be lost; without `accept_loss`, the error says it."""
+        """Allow a suspect replica to vote and become leader, and return a description of what may be lost.
+
+        Without `accept_loss`, an error with that description is raised instead.
+        """
         return self._portal.call(
             partial(self._inner.trust_log, broker, node, address=address, accept_loss=accept_loss), timeout
         )
 
     def accounts(self, *, broker: str | None = None, timeout: float | None = None) -> list[Account]:
-        """All accounts, by name; with `broker`, as that replica group has them."""
+        """Return all accounts, sorted by name. With `broker`, read only that replica group."""
         return self._portal.call(partial(self._inner.accounts, broker=broker), timeout)
 
     def account(self, name: str, *, broker: str | None = None, timeout: float | None = None) -> Account | None:
-        """One account; None if it does not exist."""
+        """Return an account, or None if it does not exist."""
         return self._portal.call(partial(self._inner.account, name, broker=broker), timeout)
 
     def create_account(
@@ -689,9 +743,10 @@ class Admin:
         log_in: bool = True,
         timeout: float | None = None,
     ) -> str:
-        """Create an account and return its secret. The first must be an admin, and turns authentication on.
+        """Create an account and return its secret.
 
-        A client without a login then continues as that admin, unless `log_in` is false.
+        The first account must be an admin, and enables authentication. A client that has no credentials then logs in as
+        that admin, unless `log_in` is false.
         """
         return self._portal.call(
             partial(
@@ -707,15 +762,19 @@ class Admin:
         )
 
     def delete_account(self, name: str, *, timeout: float | None = None) -> list[Outcome]:
-        """Delete an account with its rights."""
+        """Delete an account and its rights."""
         return self._portal.call(partial(self._inner.delete_account, name), timeout)
 
     def grant(self, name: str, rights: Rights, *, timeout: float | None = None) -> list[Outcome]:
-        """Give an account rights; `rights_of` builds them."""
+        """Grant rights to an account. Use `rights_of` to build them."""
         return self._portal.call(partial(self._inner.grant, name, rights), timeout)
 
     def revoke(self, name: str, rights: Rights, *, timeout: float | None = None) -> list[Outcome]:
-        """Take rights away. What another pattern allows stays allowed. `changes` has the rights that it had."""
+        """Revoke rights from an account.
+
+        An action that another pattern allows stays allowed. Each outcome's `changes` lists the rights that were
+        actually removed.
+        """
         return self._portal.call(partial(self._inner.revoke, name, rights), timeout)
 
     def delete_rule(
@@ -725,11 +784,11 @@ class Admin:
         return self._portal.call(partial(self._inner.delete_rule, name, resource, default=default), timeout)
 
     def enable_account(self, name: str, enabled: bool = True, *, timeout: float | None = None) -> list[Outcome]:
-        """Admit an account, or refuse it, on open connections too."""
+        """Enable or disable an account. This also affects open connections."""
         return self._portal.call(partial(self._inner.enable_account, name, enabled), timeout)
 
     def rotate_secret(self, name: str, secret: str | None = None, *, timeout: float | None = None) -> str:
-        """Give an account a second secret and return it. The older one is valid until `finish_rotation`."""
+        """Add a second secret to an account and return it. The older one stays valid until `finish_rotation`."""
         return self._portal.call(partial(self._inner.rotate_secret, name, secret), timeout)
 
     def finish_rotation(self, name: str, *, force: bool = False, timeout: float | None = None) -> list[Outcome]:
@@ -739,25 +798,34 @@ class Admin:
     def check_access(
         self, name: str, action: str, resource: str = "*", *, address: str = "", timeout: float | None = None
     ) -> list[Access]:
-        """Whether an account may `send`, `read`, `use` or `look`, from `address` or from this machine."""
+        """Check whether an account may `send`, `read`, `use` or `look`, from `address` (default: this machine)."""
         return self._portal.call(partial(self._inner.check_access, name, action, resource, address=address), timeout)
 
     def audit(self, account: str = "", *, timeout: float | None = None) -> list[AuditEntry]:
-        """Recent administrative changes, by anyone or by one account; the newest first."""
+        """Return recent administrative changes, newest first, optionally only those made by `account`."""
         return self._portal.call(partial(self._inner.audit, account), timeout)
 
     def plan_accounts(
         self, wanted: Mapping[str, tuple[bool, Rights]], *, timeout: float | None = None
     ) -> list[AccountChange]:
-        """The steps that give these accounts exactly this admin flag and these rights; see `change_account`."""
+        """Return the steps that give each account exactly the wanted admin flag and rights.
+
+        Apply the steps with `change_account`.
+        """
         return self._portal.call(partial(self._inner.plan_accounts, wanted), timeout)
 
     def change_account(self, step: AccountChange, secret: str, *, timeout: float | None = None) -> None:
-        """Apply one step of a plan. `secret` is for an account that it creates: the same in every replica group."""
+        """Apply one step of a plan.
+
+        `secret` is used if the step creates the account. Pass the same one for every replica group.
+        """
         self._portal.call(partial(self._inner.change_account, step, secret), timeout)
 
     def import_accounts(self, accounts: Sequence[Mapping[str, str]], *, timeout: float | None = None) -> list[str]:
-        """Create or replace accounts from `trimq.plain_acl.read_accounts`. Returns the names of all others."""
+        """Create or replace the accounts returned by `trimq.plain_acl.read_accounts`.
+
+        Returns the names of the cluster's other accounts.
+        """
         return self._portal.call(partial(self._inner.import_accounts, accounts), timeout)
 
 
@@ -772,35 +840,35 @@ class DeadLetters:
     def group(self) -> str:
         return self._inner.group
 
-    def read(self, *, again: bool = True, timeout: float | None = None) -> Iterator[Buried]:
-        """All dead letters, oldest first in each replica group; `again=False` leaves out those that were redriven."""
+    def read(self, *, again: bool = True, timeout: float | None = None) -> Iterator[DeadLetterMessage]:
+        """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones."""
         return self._portal.iterate(partial(self._inner.read, again=again), timeout)
 
-    def find(self, id: str, *, timeout: float | None = None) -> Buried | None:
-        """The newest dead letter with this unique id."""
+    def find(self, id: str, *, timeout: float | None = None) -> DeadLetterMessage | None:
+        """Return the newest dead letter with this unique id, or None."""
         return self._portal.call(partial(self._inner.find, id), timeout)
 
-    def find_all(self, ids: Sequence[str], *, timeout: float | None = None) -> list[Buried]:
-        """The newest dead letter with each of these ids, once each. Raises `NoRoute` if one is missing."""
+    def find_all(self, ids: Sequence[str], *, timeout: float | None = None) -> list[DeadLetterMessage]:
+        """Return the newest dead letter for each distinct id. Raises `NoRoute` if one is not found."""
         return self._portal.call(partial(self._inner.find_all, ids), timeout)
 
-    def at(self, queue: Queue, offset: int, *, timeout: float | None = None) -> Buried | None:
-        """The dead letter at an offset of one of the group's dead-letter queues."""
+    def at(self, queue: Queue, offset: int, *, timeout: float | None = None) -> DeadLetterMessage | None:
+        """Return the dead letter at an offset in one of the group's dead-letter queues, or None."""
         return self._portal.call(partial(self._inner.at, queue, offset), timeout)
 
     def redrive(
         self,
-        letters: Sequence[Buried] | None = None,
+        letters: Sequence[DeadLetterMessage] | None = None,
         *,
         to: Literal["group", "topic"] = "group",
         edit: Edit | None = None,
         mark: bool = False,
         timeout: float | None = None,
     ) -> Iterator[Redriven]:
-        """Send dead letters again: these, or all that were not redriven before. One result each, as they come.
+        """Redrive the given dead letters, or all that were not redriven before, and yield a result for each.
 
-        Letters that are named count as redriven afterwards only with `mark`.
-        A letter that cannot be sent gets its error and holds back the remembered progress, so that it is tried again.
-        Quarantined messages always go to their topic, since their group has no consumers.
+        Letters passed explicitly are recorded as redriven only if `mark` is true. A letter that cannot be sent yields
+        its error and is not recorded, so the next run retries it. Quarantined messages always go to their topic, since
+        their group has no consumers.
         """
         return self._portal.iterate(partial(self._inner.redrive, letters, to=to, edit=edit, mark=mark), timeout)

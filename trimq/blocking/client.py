@@ -154,10 +154,15 @@ class Client:
     def send(
         self, topic: str, body: object, /, *, timeout: float | None = None, **fields: Unpack[MessageFields]
     ) -> Receipt:
-        """Store one message; `fields` are those of `Message` (`tag=`, `keys=`, `order_key=`, ...).
+        """Send one message, and return its receipt once it is stored.
 
-        Bytes are sent as they are, text as UTF-8, and a dict, list, dataclass, or msgspec or pydantic model as JSON.
-        Deadline and errors as `Producer.send`.
+        Timeouts, retries and errors are the same as for `Producer.send`.
+
+        Args:
+            topic: The topic to send to.
+            body: Bytes are sent unchanged and text as UTF-8. A dict, list, dataclass, or msgspec or pydantic model is
+                sent as JSON.
+            fields: The optional fields of `Message`, such as `tag`, `keys` and `order_key`, and `content_type`.
         """
         return self._portal.call(partial(self._inner.send, topic, body, **fields), timeout)
 
@@ -173,10 +178,18 @@ class Client:
         timeout: float | None = None,
         **fields: Unpack[MessageFields],
     ) -> Schedule:
-        """Have the brokers send a message at the times of a cron expression, until `Admin.cancel_schedule`.
+        """Create a cron schedule, on which the brokers send a message until `Admin.cancel_schedule` is called.
 
-        A topic has one schedule of each `name`: call this at every start. `cron`: minute, hour, day, month, weekday, or
-        with the second before them. `zone`: whose clocks are meant, such as `Europe/Berlin`. Raises `BadRequest`.
+        A topic has one schedule for each `name`, so it is safe to call this at every startup. Calling it with other
+        times or another message replaces the schedule. `body` and `fields` are the same as for `send`.
+
+        Args:
+            name: The name of the schedule within the topic.
+            cron: A cron expression of minute, hour, day, month and weekday, optionally preceded by the second.
+            zone: The time zone of the expression, such as `Europe/Berlin`.
+
+        Raises:
+            BadRequest: if the schedule or the message is invalid.
         """
         return self._portal.call(
             partial(self._inner.repeat, topic, body, name=name, cron=cron, zone=zone, **fields), timeout
@@ -186,10 +199,14 @@ class Client:
     def request(
         self, topic: str, body: object, /, *, timeout: float | None = None, **fields: Unpack[MessageFields]
     ) -> Reply:
-        """Send a message and wait for the reply of whoever consumes it (`Received.reply`).
+        """Send a message as a request, and return the reply that its consumer sends with `Received.reply`.
 
-        Ends at the caller's deadline, else after the client's default timeout, with `NoReply` (it may be processed all
-        the same), or as `send` does.
+        Takes the same arguments as `send`. Waits until the caller's deadline, or for the client's default timeout if
+        there is none.
+
+        Raises:
+            NoReply: if the request was stored but no reply arrived in time. It may still be processed.
+            TrimqError: if the request could not be sent, as for `Producer.send`.
         """
         return self._portal.call(partial(self._inner.request, topic, body, **fields), timeout)
 
@@ -210,7 +227,10 @@ class Client:
         offsets_file: str | os.PathLike[str] | None = None,
         timeout: float | None = None,
     ) -> AbstractContextManager[PushConsumer]:
-        """Join a consumer group and be handed its messages.
+        """Join a consumer group as a `PushConsumer`. Each queue is read by one member of the group.
+
+        Use it as `with mq.subscribe(topic, group=...) as consumer:`. A new consumer group skips existing
+        messages, unless you pass `start=Start.FIRST`.
 
         Options as `trimq.Client.subscribe`.
         """
@@ -247,9 +267,9 @@ class Client:
         invisible: float = 60.0,
         timeout: float | None = None,
     ) -> AbstractContextManager[PopConsumer]:
-        """Take messages one by one, shared with all others who pop for this consumer group.
+        """Join a consumer group as a `PopConsumer`. Any member can take messages from any queue.
 
-        Needs trimq's brokers, or RocketMQ 5.
+        Use it as `with mq.pop(topic, group=...) as consumer:`. Requires trimq or RocketMQ 5 brokers.
 
         Options as `trimq.Client.pop`.
         """
@@ -279,9 +299,10 @@ class Client:
         max_attempts: int = DEFAULT_ATTEMPTS,
         timeout: float | None = None,
     ) -> AbstractContextManager[LiteConsumer]:
-        """Consume lite topics: channels of one topic, each in order, chosen while the consumer runs.
+        """Open a `LiteConsumer`, which reads lite topics: ordered channels within one parent topic.
 
-        Needs trimq's brokers.
+        Use it as `with mq.lite(topic, group=...) as consumer:`. The lite topics can be changed while the consumer
+        runs. Requires trimq brokers.
 
         Options as `trimq.Client.lite`.
         """
@@ -295,14 +316,20 @@ class Client:
         )
 
     def pull(self, group: str | None = None, *, timeout: float | None = None) -> AbstractContextManager[PullConsumer]:
-        """Read queues by hand.
+        """Open a `PullConsumer`, which reads the queues and offsets that you choose.
+
+        Use it as `with mq.pull() as consumer:`.
 
         Options as `trimq.Client.pull`.
         """
         return self._portal.open(self._inner.pull(group), PullConsumer, timeout, "pull")
 
     def table(self, topic: str, *, timeout: float | None = None) -> AbstractContextManager[Table]:
-        """The newest value of each key of a compacted topic: read to its end on entry, then kept up to date."""
+        """Open a compacted topic as a `Table`, which holds the latest value of each key.
+
+        Use it as `with mq.table(topic) as table:`. Entering the block reads the topic to its end. The table is
+        then kept up to date in the background.
+        """
         return self._portal.open(self._inner.table(topic), Table, timeout, "table")
 
 
@@ -318,64 +345,81 @@ class Producer:
         return self._inner.group
 
     def send(self, message: Message, /, *, queue: Queue | None = None, timeout: float | None = None) -> Receipt:
-        """Store one message and return where it is.
+        """Send one message, and return its receipt once it is stored.
 
-        Ends at the caller's deadline (`move_on_after`, `fail_after`), else after the client's default timeout, with
+        Failovers, lost connections and transient errors are retried until the caller's deadline (a cancel scope, or
+        `timeout` in the blocking API), or for the client's default timeout if there is none. If the call is cancelled,
+        the message may have been stored, and it is safe to send the same `Message` again.
 
-        - `NotStored`: surely not stored; send anything again,
-        - `SendUnknown`: may have been stored; send the *same* `Message` again, it is stored once,
-        - `BadRequest`, `NoRoute`, `Denied`: what the message says.
+        Args:
+            message: The message to send.
+            queue: The queue to send to. By default it is chosen by the order key, or else in rotation.
 
-        Failovers, lost connections and refusals that pass are dealt with inside. Cancelled from outside: as at the
-        deadline, but what is raised is the cancellation; sending the same `Message` again is safe then, too.
+        Raises:
+            NotStored: if the message was definitely not stored. It can be sent again, to any queue.
+            SendUnknown: if the message may have been stored. Send the *same* `Message` again; it is stored once.
+            BadRequest: if the message is invalid.
+            NoRoute: if no broker is available for the topic.
+            Denied: if the account or the topic does not permit the send.
         """
         return self._portal.call(partial(self._inner.send, message, queue=queue), timeout)
 
     def send_batch(
         self, messages: Sequence[Message], /, *, queue: Queue | None = None, timeout: float | None = None
     ) -> Sequence[Receipt]:
-        """Store several messages of one topic in one queue, next to each other: all or none.
+        """Store several messages atomically, at consecutive offsets of one queue, and return their receipts.
 
-        With order keys, all must have the same. Raises as `send`; `SendUnknown.id` is the first message's.
+        All messages must have the same topic, order key and lite topic, and none may have a delay or priority. Raises
+        the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """
         return self._portal.call(partial(self._inner.send_batch, messages, queue=queue), timeout)
 
     def send_atomic(self, messages: Sequence[Message], /, *, timeout: float | None = None) -> Sequence[Receipt]:
-        """Store messages of several topics as one entry of one replica group's log: all or none, for every reader.
+        """Store messages of several topics atomically, and return their receipts.
 
-        All topics need queues in that group. A message with an `order_key` goes to the key's queue, and the first one
-        decides the group. If a later key belongs to another group, the send is refused for a compacted or logical
-        topic; in others the key picks a queue within the group, and is in order only with such atomic sends. Not for
-        delayed messages, and only with trimq's brokers.
-        Raises as `send`; `SendUnknown.id` is the first message's.
+        The messages become one entry in the log of one replica group, so consumers see all of them or none. Every topic
+        must have queues in that replica group. No message may have a delay or priority. Requires trimq brokers.
+
+        A message with an `order_key` goes to the key's queue, and the first key determines the replica group. If a
+        later key belongs to another replica group, the send is rejected for a compacted or logical topic. For other
+        topics the key selects a queue within the chosen group, and is then ordered only with similar atomic sends.
+
+        Raises the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """
         return self._portal.call(partial(self._inner.send_atomic, messages), timeout)
 
     def send_oneway(self, message: Message, /, *, queue: Queue | None = None, timeout: float | None = None) -> None:
-        """Hand a message to the connection and forget it: no answer, no repetition, no receipt.
+        """Send a message without waiting for a response. It is not retried, and may be lost.
 
-        Raises `NoRoute` or `Disconnected` when no broker can be reached.
+        Raises:
+            NoRoute, Disconnected: if no broker can be reached.
         """
         self._portal.call(partial(self._inner.send_oneway, message, queue=queue), timeout)
 
     def stream(self, *, timeout: float | None = None) -> AbstractContextManager[SendStream]:
-        """Send without waiting for each receipt: `s.send(m)` returns once the message is queued.
+        """Open a `SendStream`, for high throughput from one task.
 
-        Leaving the block waits until all are acknowledged; if some failed, an `ExceptionGroup` of their errors.
+        The stream's `send` returns as soon as the message is queued. Leaving the block waits for all acknowledgements,
+        and raises an `ExceptionGroup` of the errors if any send failed.
         """
         return self._portal.open(self._inner.stream(), SendStream, timeout, "stream")
 
     def recall(self, receipt: Receipt, /, *, timeout: float | None = None) -> bool:
-        """Cancel a message with `delay` or `at`. True: it will not be delivered. False: it does not wait (any more).
+        """Cancel a message that was sent with `delay` or `at`.
 
-        Raises `Denied` where brokers do not allow it (RocketMQ: `recallMessageEnable`), else as any call.
+        Returns:
+            True if the message will not be delivered, or False if it is no longer pending.
+
+        Raises:
+            BadRequest: if the message was sent without `delay` or `at`.
+            Denied: if the broker does not allow recalls (RocketMQ's `recallMessageEnable`).
         """
         return self._portal.call(partial(self._inner.recall, receipt), timeout)
 
     def transaction(self, message: Message, /, *, queue: Queue | None = None) -> Transaction:
-        """A message that becomes visible only when the block is left without an exception: see `trimq.Transaction`.
+        """Return a `Transaction`, a block whose message becomes visible only if it exits without an exception.
 
-        The producer needs a group of its own and a `check` (`mq.producer(group, check=...)`).
+        The producer must have a dedicated group and a `check` callback: `mq.producer(group, check=...)`.
         """
         return Transaction(self._portal.act(partial(self._inner.transaction, message, queue=queue)), self._portal)
 
@@ -386,19 +430,20 @@ class Producer:
         keep: Collection[bytes] = (),
         timeout: float | None = None,
     ) -> list[Receipt | TrimqError]:
-        """Import messages that were stored before, in their order and without waiting for each.
+        """Import previously stored messages in order, and return a receipt or an error for each.
 
-        Each comes with its stored property string, which replaces the fields of the `Message` that are properties.
-        The broker's own properties are dropped from it, except those in `keep`.
+        The sends are pipelined. Each item is a message, its stored property string, and its queue or None. The property
+        string replaces the `Message` fields that are stored as properties. Properties that a broker added are dropped
+        from it, except those in `keep`.
         """
         return self._portal.call(partial(self._inner.send_stored, messages, keep=keep), timeout)
 
     def queues(self, topic: str, *, timeout: float | None = None) -> Sequence[Queue]:
-        """The queues that `send` chooses from, sorted."""
+        """Return the queues of a topic that `send` chooses from, sorted."""
         return self._portal.call(partial(self._inner.queues, topic), timeout)
 
     def statistics(self) -> ProducerStatistics:
-        """A snapshot."""
+        """Return a snapshot of the producer's counters."""
         return self._portal.act(self._inner.statistics)
 
 
@@ -433,22 +478,22 @@ class Received:
 
     @property
     def queue(self) -> Queue:
-        """Where it was read; its `topic` stays the original one when it comes back through a retry queue."""
+        """The queue that the message was read from. Even if it is a retry queue, `topic` is the original topic."""
         return self._inner.queue
 
     @property
     def offset(self) -> int:
-        """Its place in that queue."""
+        """The message's offset in `queue`."""
         return self._inner.offset
 
     @property
     def attempt(self) -> int:
-        """1 for the first delivery, one more for each retry."""
+        """The delivery attempt: 1 for the first delivery, and one more for each retry."""
         return self._inner.attempt
 
     @property
     def position(self) -> int:
-        """Its place in the replica group's log."""
+        """The message's position in the replica group's log."""
         return self._inner.position
 
     @property
@@ -470,62 +515,76 @@ class Received:
 
     @property
     def all_properties(self) -> dict[str, str]:
-        """Every property as stored, RocketMQ's own included."""
+        """All stored properties, including RocketMQ's system properties."""
         return self._inner.all_properties
 
     @property
     def born_at(self) -> datetime:
-        """When the producer made it, by the producer's clock (UTC)."""
+        """The time at which the producer sent the message, by the producer's clock, in UTC."""
         return self._inner.born_at
 
     @property
     def stored_at(self) -> datetime:
-        """When it was stored, by the leader's clock (UTC)."""
+        """The time at which the message was stored, by the leader's clock, in UTC."""
         return self._inner.stored_at
 
     @property
     def born_host(self) -> str:
-        """`ip:port` of the producer as the broker saw it."""
+        """The producer's `ip:port`, as seen by the broker."""
         return self._inner.born_host
 
     def ack(self, *, timeout: float | None = None) -> bool:
-        """This message is done with. Acknowledging twice is harmless.
+        """Acknowledge the message, which marks it as processed. Acknowledging twice is harmless.
 
-        A pop consumer's acknowledgement is durable when this returns True; False says that it came too late and the
-        message comes again. Of one that was acknowledged before, a leader newer than its pop says False as well: it
-        cannot tell the two apart. So does one that has deleted the topic or the consumer group. Raises `TrimqError`
-        when the outcome is not known.
+        Returns:
+            For a pop consumer, True once the acknowledgement is durable, and False if it came too late, so that the
+            message will be redelivered. The result is also False if the topic or consumer group was deleted, and for a
+            repeated acknowledgement after a failover, which the new leader cannot distinguish from a late one.
+            For a push consumer, False if the queue was revoked or its offset was reset since the delivery.
+
+        Raises:
+            TrimqError: if the outcome is unknown.
         """
         return self._portal.call(self._inner.ack, timeout)
 
     def extend(self, by: timedelta, *, timeout: float | None = None) -> None:
-        """Keep it for so long from now on (pop consumers: longer invisible to others). Raises `TrimqError`.
+        """Keep a popped message invisible to other consumers until `by` from now.
 
-        What a push consumer holds it holds for as long as it reads the queue: there is nothing to extend.
+        This does nothing for a push consumer, which holds its messages for as long as it owns their queue.
+
+        Raises:
+            BadRequest: if the invisible time has already expired, or `by` is not between 0 and 12 hours.
+            TrimqError: if the request fails.
         """
         self._portal.call(partial(self._inner.extend, by), timeout)
 
     def retry(self, after: timedelta | None = None, *, timeout: float | None = None) -> None:
-        """Hand it back, to be delivered again later; see `Retry`. Raises `TrimqError` when the broker did not take it.
+        """Count this attempt as failed, and have the message redelivered later. See `Retry` for `after`.
 
-        Cancelled meanwhile: it stays unacknowledged and is delivered again.
+        If the call is cancelled, the message stays unacknowledged and is redelivered.
+
+        Raises:
+            TrimqError: if the broker did not accept the request.
         """
         self._portal.call(partial(self._inner.retry, after), timeout)
 
     def release(self, after: timedelta = timedelta(0), *, timeout: float | None = None) -> None:
-        """Give it back unprocessed: it comes again after this time, as the same attempt. Raises `TrimqError`.
+        """Return the message unprocessed. It is redelivered after the delay `after`, without using an attempt.
 
-        A pop consumer's message then goes to any member of the group, a push consumer's to the same consumer.
+        A popped message may then go to any member of the group. A push consumer's message goes to the same consumer.
+
+        Raises:
+            TrimqError: if the request fails.
         """
         self._portal.call(partial(self._inner.release, after), timeout)
 
     def dead_letter(self, reason: str = "", *, timeout: float | None = None) -> None:
-        """Move it to the consumer group's dead letters, which keep the first 1,024 bytes of the reason."""
+        """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`."""
         self._portal.call(partial(self._inner.dead_letter, reason), timeout)
 
     @property
     def wants_reply(self) -> bool:
-        """Whether it is a request: somebody waits for `reply`."""
+        """True if the message is a request, whose sender expects a `reply`."""
         return self._inner.wants_reply
 
     def reply(
@@ -536,10 +595,13 @@ class Received:
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Answer a request (`Client.request`): returns when the client that asked has the reply.
+        """Reply to a request from `Client.request`, and wait until the requesting client has received the reply.
 
-        Sent again until then, as long as the caller's deadline allows. Raises `BadRequest` when nobody waits for one,
-        `BrokerError` when the client that asked is gone.
+        `body` is encoded as in `Client.send`. The reply is retried until the caller's deadline.
+
+        Raises:
+            BadRequest: if the message is not a request.
+            BrokerError: if the requesting client has disconnected.
         """
         self._portal.call(partial(self._inner.reply, body, tag=tag, properties=properties), timeout)
 
@@ -557,7 +619,7 @@ class Received:
 
     @property
     def keys(self) -> Sequence[str]:
-        """Business keys, each indexed for look-up. They hold no spaces."""
+        """Values for finding the message later, such as an order number. Each is indexed, and must not contain spaces."""
         return self._inner.keys
 
     @property
@@ -566,39 +628,43 @@ class Received:
 
     @property
     def lite_topic(self) -> str | None:
-        """Its channel in a topic that was created with `lite=True` (`Client.lite`). It also serves as the order key."""
+        """The message's channel in a topic created with `lite=True` (see `Client.lite`). It also acts as the order key."""
         return self._inner.lite_topic
 
     @property
     def delay(self) -> timedelta | None:
-        """Deliver it so long after the broker took it, to the millisecond (RocketMQ: from 5.0 on)."""
+        """Deliver the message this long after the broker accepts it, with millisecond precision."""
         return self._inner.delay
 
     @property
     def at(self) -> datetime | None:
-        """Deliver it at this time, by the broker's clock; a time that is over means at once. An Apache broker before 5.0
-        knows neither; the message is not given to it (`BadRequest`).
+        """Deliver the message at this time, by the broker's clock, or immediately if the time is in the past.
+
+        RocketMQ brokers before 5.0 support neither `at` nor `delay`, and a send to them raises `BadRequest`.
         """
         return self._inner.at
 
     @property
     def delay_level(self) -> int | None:
-        """Deliver it after the time of one of the broker's delay levels (`messageDelayLevel`), from 1. All versions."""
+        """Deliver the message after one of the broker's `messageDelayLevel` delays, numbered from 1.
+
+        All RocketMQ versions support this.
+        """
         return self._inner.delay_level
 
     @property
     def priority(self) -> int | None:
-        """From 0 on; pop consumers get higher ones first. For a topic that was created with `priority=True`."""
+        """The priority, 0 or higher, in a topic created with `priority=True`. Pop consumers get higher ones first."""
         return self._inner.priority
 
     @property
     def ttl(self) -> timedelta | None:
-        """Time to live: so long after it was sent, brokers of ours stop delivering it. A delay is part of that time."""
+        """The time to live, counted from the send and including any delay. trimq brokers do not deliver it afterwards."""
         return self._inner.ttl
 
     @property
     def properties(self) -> Mapping[str, str]:
-        """The application's own properties. Names of RocketMQ's own (`TAGS`, `KEYS`, ...) are refused."""
+        """Application-defined headers. RocketMQ's system property names (`TAGS`, `KEYS`, ...) are rejected."""
         return self._inner.properties
 
     @property
@@ -607,17 +673,17 @@ class Received:
 
     @property
     def flag(self) -> int:
-        """RocketMQ's 32-bit user flag, carried as it is."""
+        """RocketMQ's 32-bit application flag, which is passed through unchanged."""
         return self._inner.flag
 
     @property
     def content_type(self) -> str | None:
-        """The body's media type, if the sender gave one; `application/json` for an object."""
+        """The body's media type, or None if the sender set none. Objects are sent as `application/json`."""
         return self._inner.content_type
 
     @property
     def text(self) -> str:
-        """The body as UTF-8 text. Raises `InvalidBody`."""
+        """The body, decoded as UTF-8. Raises `InvalidBody` if it is not valid UTF-8."""
         return self._inner.text
 
     @overload
@@ -627,9 +693,12 @@ class Received:
     def json(self, type: Any = ..., /) -> Any: ...
 
     def json(self, type: Any = Any, /) -> Any:
-        """Decode the body as JSON, and validate it as `type` if one is given. Raises `InvalidBody`.
+        """Decode the body as JSON, and validate it against `type` if one is given.
 
-        `type` is a dataclass, a `TypedDict`, a msgspec or pydantic model, or an annotation such as `list[Order]`.
+        `type` can be a dataclass, a `TypedDict`, a msgspec or pydantic model, or an annotation such as `list[Order]`.
+
+        Raises:
+            InvalidBody: if the body is not valid JSON, or does not match `type`.
         """
         return self._inner.json(type)
 
@@ -643,7 +712,7 @@ class Relay:
 
     @property
     def sent(self) -> int:
-        """Messages stored by this relay; those that turned out to be stored before are among them."""
+        """The number of messages that this relay has sent, including those that the broker deduplicated."""
         return self._inner.sent
 
     @property
@@ -651,11 +720,11 @@ class Relay:
         return self._inner.duplicates
 
     def notify(self) -> None:
-        """A transaction with messages was committed: send them now, and not at the next look."""
+        """Wake the relay after a commit, so that it sends the new rows now instead of at its next poll."""
         self._portal.act(self._inner.notify)
 
     def drain(self, *, timeout: float | None = None) -> None:
-        """Return when nothing waited at one moment from now on. Rows that failed do not count."""
+        """Wait until the outbox has been empty at some point after this call. Failed rows are ignored."""
         self._portal.call(self._inner.drain, timeout)
 
 
@@ -697,44 +766,54 @@ class PushConsumer:
         return self._inner.group
 
     def subscribe(self, topic: str, filter: Filter = EVERYTHING, *, timeout: float | None = None) -> None:
-        """Read another topic too; what is sent to it after this returns will be delivered.
+        """Subscribe to another topic. Messages that are sent to it after this returns will be delivered.
 
-        Of what is there already, the consumer's `start` decides. All members of the group have to do the same. Raises
-        `BadRequest` when the topic is read with another filter: unsubscribe first.
+        The consumer's `start` option determines whether existing messages are delivered too. All members of the group
+        must subscribe to the same topics.
+
+        Raises:
+            BadRequest: if the topic is already subscribed with a different filter. Unsubscribe first.
         """
         self._portal.call(partial(self._inner.subscribe, topic, filter), timeout)
 
     def unsubscribe(self, topic: str, *, timeout: float | None = None) -> None:
-        """Read a topic no more: its queues are committed and left. Its messages that wait for a retry still come."""
+        """Unsubscribe from a topic, and commit and release its queues. Its pending retries are still delivered.
+
+        Raises:
+            BadRequest: if the topic is not subscribed, or is subscribed through a pattern.
+        """
         self._portal.call(partial(self._inner.unsubscribe, topic), timeout)
 
     def pause(self, *queues: Queue) -> None:
-        """Stop reading these queues, or all that are held now; what was read ahead is still delivered."""
+        """Stop fetching from the given queues, or by default from all that are currently assigned.
+
+        Messages that were already prefetched are still delivered.
+        """
         self._portal.act(partial(self._inner.pause, *queues))
 
     def resume(self, *queues: Queue) -> None:
-        """Undo `pause`, for these queues or for all."""
+        """Resume fetching from the given queues, or by default from all paused queues."""
         self._portal.act(partial(self._inner.resume, *queues))
 
     @property
     def assignment(self) -> frozenset[Queue]:
-        """The queues that this consumer reads now, the group's retry queues included."""
+        """The queues that are currently assigned to this consumer, including the group's retry queues."""
         return self._inner.assignment
 
     def positions(self) -> Mapping[Queue, int]:
-        """Per assigned queue: everything below this offset is finished."""
+        """Return, for each assigned queue, the offset below which all messages are finished."""
         return self._portal.act(self._inner.positions)
 
     def commit(self, *, timeout: float | None = None) -> None:
-        """Commit now what is finished, instead of within five seconds."""
+        """Commit the offsets now, instead of at the next automatic commit within five seconds."""
         self._portal.call(self._inner.commit, timeout)
 
     def changes(self, *, timeout: float | None = None) -> Iterator[Rebalance]:
-        """Each change of the assignment from now on; ends when the consumer's block is left."""
+        """Iterate over future changes of the assignment. Iteration ends when the consumer stops."""
         return self._portal.iterate(self._inner.changes, timeout)
 
     def stop(self) -> None:
-        """No new messages from here on; iterations end."""
+        """Stop delivering messages, which ends `run` and all iteration."""
         self._portal.act(self._inner.stop)
 
 
@@ -789,10 +868,10 @@ class PopConsumer:
         return self._inner.group
 
     def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S, timeout: float | None = None) -> list[Received]:
-        """Up to `max` messages, waiting up to `wait` seconds for the first one.
+        """Return up to `max` messages, or an empty list if none arrives in `wait` seconds.
 
-        One request fetches at most 1,024, from Apache's broker 32. An ordered consumer gets one message of a queue at a
-        time.
+        One request fetches at most 1,024 messages, or 32 from a RocketMQ broker. An ordered consumer gets one message
+        per queue at a time.
         """
         return [
             Received(each, self._portal)
@@ -800,7 +879,7 @@ class PopConsumer:
         ]
 
     def stop(self) -> None:
-        """No new messages from here on; iterations end."""
+        """Stop fetching messages, which ends `run` and all iteration."""
         self._portal.act(self._inner.stop)
 
 
@@ -813,20 +892,26 @@ class LiteConsumer(PopConsumer):
 
     @property
     def lite_topics(self) -> frozenset[str]:
-        """Those that it subscribes to. In an exclusive group, one that another consumer takes over disappears."""
+        """The subscribed lite topics. In an exclusive group, one is removed when another consumer takes it over."""
         return self._inner.lite_topics
 
     def subscribe(self, *lite_topics: str, start: Position | None = None, timeout: float | None = None) -> None:
-        """Receive these lite topics too, whether or not they have messages yet; `"*"` stands for all.
+        """Subscribe to more lite topics, which need not have any messages yet. `"*"` subscribes to all.
 
-        The consumer group continues where it is, which for a new lite topic is its first message. `start` moves it: to
-        an end, a time, or the `offset` of a message. Raises `BadRequest` for a bad name, and `BrokerError` past the
-        group's quota.
+        By default the consumer group continues at its current position, or at the first message of a new lite topic.
+        `start` moves it to `Start.FIRST`, `Start.LAST`, a time, or the `offset` of a message.
+
+        Raises:
+            BadRequest: if a name is invalid.
+            BrokerError: if the consumer group's quota is exceeded.
         """
         self._portal.call(partial(self._inner.subscribe, *lite_topics, start=start), timeout)
 
     def unsubscribe(self, *lite_topics: str, timeout: float | None = None) -> None:
-        """Stop receiving these. Messages that have arrived are still handed out, and later ones wait for the group."""
+        """Unsubscribe from lite topics.
+
+        Messages that were already fetched are still delivered. Later ones stay on the broker for the consumer group.
+        """
         self._portal.call(partial(self._inner.unsubscribe, *lite_topics), timeout)
 
 
@@ -842,18 +927,20 @@ class PullConsumer:
         return self._inner.group
 
     def queues(self, topic: str, *, timeout: float | None = None) -> Sequence[Queue]:
-        """All queues of a topic as the name server knows them now, sorted.
+        """Return all queues of a topic, sorted, from a fresh name server query.
 
-        Raises `NoRoute` when it does not exist, or when a replica group that has stored a message of ours is not named.
+        Raises:
+            NoRoute: if the topic does not exist, or if its route lacks a replica group that has stored a message from
+                this client.
         """
         return self._portal.call(partial(self._inner.queues, topic), timeout)
 
     def bounds(self, queue: Queue, *, timeout: float | None = None) -> tuple[int, int]:
-        """The oldest offset still kept, and one past the newest."""
+        """Return a queue's oldest retained offset, and the offset after its newest message."""
         return self._portal.call(partial(self._inner.bounds, queue), timeout)
 
     def offset_at(self, queue: Queue, when: datetime, *, timeout: float | None = None) -> int:
-        """The first message stored at or after a time."""
+        """Return the offset of the first message that was stored at or after `when`."""
         return self._portal.call(partial(self._inner.offset_at, queue, when), timeout)
 
     def read(
@@ -867,11 +954,18 @@ class PullConsumer:
         replica: str | None = None,
         timeout: float | None = None,
     ) -> Batch:
-        """Read up to `max` messages from an offset on, waiting up to `wait` seconds while there are none.
+        """Read a batch of messages from one queue.
 
-        An offset outside the queue gives an empty batch whose `next_offset` is the nearest one inside. `replica` is an
-        `ip:port` of the group to read through; by default the leader, or any replica that answers. A broker
-        may give fewer than `max` (Apache's at most 32).
+        An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset.
+
+        Args:
+            queue: The queue to read.
+            offset: An offset, `Start.FIRST`, `Start.LAST` or a time.
+            max: The maximum number of messages. A broker may return fewer; RocketMQ returns at most 32.
+            wait: The number of seconds to wait if there are no messages (long polling).
+            filter: A `Tag` or `Sql` filter.
+            replica: The `ip:port` of the replica to read from. Defaults to the leader, or else any replica that
+                responds.
         """
         return self._portal.call(
             partial(self._inner.read, queue, offset, max=max, wait=wait, filter=filter, replica=replica), timeout
@@ -889,9 +983,9 @@ class PullConsumer:
         uid: int | None = None,
         timeout: float | None = None,
     ) -> Pulled:
-        """As `read`, but the messages stay the records that the broker keeps: for copies of them.
+        """Like `read`, but return the records as the broker stores them, for copying.
 
-        `uid`: the `Pulled.uid` that the offset belongs to, or 0 to learn it.
+        `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out.
         """
         return self._portal.call(
             partial(
@@ -911,13 +1005,19 @@ class PullConsumer:
         key: str | None = None,
         timeout: float | None = None,
     ) -> Iterator[AsyncReceived]:
-        """Every message of a topic from `start` on, in the order in which a replica group stored them; those of several
-        groups by store time.
+        """Iterate over the messages of a topic.
 
-        Ends at `until`, else at the end that each queue had when the iteration began. With `follow` it never ends and
-        messages come as they arrive, without an order across queues, those of queues that the topic gets later too;
-        its reading ends with this consumer's block.
-        `key`: only messages with this business key; brokers that evaluate SQL92 send no others.
+        Messages of one replica group come in the order in which it stored them, and replica groups are merged by store
+        time.
+
+        Args:
+            topic: The topic to read.
+            start: Where to start in each queue: an offset, `Start.FIRST`, `Start.LAST` or a time.
+            until: Stop at this time. By default, stop at the end that each queue had when the iteration started.
+            follow: Keep yielding new messages, also from queues that are added later. There is then no order across
+                queues. Fetching stops when this consumer is closed. Cannot be combined with `until`.
+            filter: A `Tag` or `Sql` filter.
+            key: Yield only messages that have this key. Brokers that support SQL92 filter by it.
         """
         return self._portal.iterate(
             partial(self._inner.iterate, topic, start=start, until=until, follow=follow, filter=filter, key=key),
@@ -931,18 +1031,19 @@ class PullConsumer:
         filter: Filter = EVERYTHING,
         timeout: float | None = None,
     ) -> None:
-        """Read these queues from now on, and no others; queues that stay keep their place.
+        """Set the queues that `poll` reads, replacing the previous assignment.
 
-        Without positions each begins at the group's committed offset, else at its start.
+        `queues` can map each queue to its start position. Without a position, a queue that is already assigned
+        continues where it is, and a new one starts at the group's committed offset, or else at its first message.
         """
         self._portal.call(partial(self._inner.assign, queues, filter=filter), timeout)
 
     def seek(self, queue: Queue, position: Position, *, timeout: float | None = None) -> None:
-        """Go on reading an assigned queue from another place."""
+        """Move the read position of an assigned queue, and discard its prefetched messages."""
         self._portal.call(partial(self._inner.seek, queue, position), timeout)
 
     def position(self, queue: Queue) -> int:
-        """The offset behind the last message that `poll` gave of this queue."""
+        """Return the offset after the last message that `poll` returned from an assigned queue."""
         return self._inner.position(queue)
 
     @property
@@ -951,23 +1052,27 @@ class PullConsumer:
         return self._inner.assignment
 
     def poll(self, *, max: int = 32, wait: float = 15.0, timeout: float | None = None) -> list[AsyncReceived]:
-        """Up to `max` messages of the assigned queues, waiting up to `wait` seconds while there are none."""
+        """Return up to `max` messages from the assigned queues, or an empty list if none arrives in `wait` seconds."""
         return self._portal.call(partial(self._inner.poll, max=max, wait=wait), timeout)
 
     def follow(
         self, topic: str, position: Position, *, filter: Filter = EVERYTHING, timeout: float | None = None
     ) -> None:
-        """Assign all queues of a topic, and from now on each that it gets, from its first message on."""
+        """Assign all queues of a topic at `position`. Queues that are added later are assigned from their start."""
         self._portal.call(partial(self._inner.follow, topic, position, filter=filter), timeout)
 
     def committed(self, queue: Queue, *, timeout: float | None = None) -> int | None:
-        """The consumer group's committed offset, None when there is none: never lower than an answer before."""
+        """Return the consumer group's committed offset, or None if it has none.
+
+        The result is never older than that of an earlier call.
+        """
         return self._portal.call(partial(self._inner.committed, queue), timeout)
 
     def commit(self, offsets: Mapping[Queue, int] | None = None, *, timeout: float | None = None) -> None:
-        """Commit offsets for the consumer group, by default those that `poll` has reached. Durable when it returns.
+        """Commit offsets for the consumer group, and wait until they are durable.
 
-        A lower offset than before is taken too: that is a deliberate seek.
+        `offsets` defaults to the positions that `poll` has reached. An offset lower than the committed one is accepted,
+        and rewinds the group.
         """
         self._portal.call(partial(self._inner.commit, offsets), timeout)
 
@@ -1008,22 +1113,28 @@ class Table(Mapping[str, bytes]):
         return self._inner.topic
 
     def put(self, key: str, value: bytes | str, *, timeout: float | None = None) -> Receipt:
-        """Store a value and return when this table has it. Text is sent as UTF-8. Raises as `send` and `sync`."""
+        """Store a value, and wait until it is visible in this table. Text is encoded as UTF-8.
+
+        Raises `BadRequest` for an empty value, and otherwise the same errors as `Producer.send` and `sync`.
+        """
         return self._portal.call(partial(self._inner.put, key, value), timeout)
 
     def delete(self, key: str, *, timeout: float | None = None) -> None:
-        """Delete a key, whether it exists or not, and return when this table knows that. Raises as `put`."""
+        """Delete a key if it exists, and wait until it is gone from this table. Raises the same errors as `put`."""
         self._portal.call(partial(self._inner.delete, key), timeout)
 
     def sync(self, *, timeout: float | None = None) -> None:
-        """Return when the table has all that was acknowledged, to anybody, before this call.
+        """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
-        Raises what keeps it from reading, when it has not got on for the client's default timeout.
+        If reading makes no progress for the client's default timeout, raises the error that is blocking it.
         """
         self._portal.call(self._inner.sync, timeout)
 
     def changes(self, *, timeout: float | None = None) -> Iterator[tuple[str, bytes | None]]:
-        """`for key, value in table.changes()`: what changes from now on; None for a key that was deleted."""
+        """Iterate over future changes, as `(key, value)` pairs. The value is None for a deleted key.
+
+        A slow loop skips intermediate values, and gets only the current value of each changed key.
+        """
         return self._portal.iterate(self._inner.changes, timeout)
 
 
@@ -1036,16 +1147,22 @@ class SendStream:
 
     @property
     def stored(self) -> int:
-        """Messages acknowledged so far."""
+        """The number of messages acknowledged so far."""
         return self._inner.stored
 
     def send(self, message: Message, /, *, queue: Queue | None = None, timeout: float | None = None) -> None:
-        """Queue one message; waits only while the producer has its `max_in_flight` in hand."""
+        """Queue one message, without waiting for it to be stored.
+
+        Blocks while the producer has `max_in_flight` unacknowledged messages. If the message is queued but then fails,
+        the error is raised by `drain` or at the end of the stream's block.
+        """
         self._portal.call(partial(self._inner.send, message, queue=queue), timeout)
 
     def drain(self, *, timeout: float | None = None) -> None:
-        """Wait until everything queued so far is acknowledged. Raises an `ExceptionGroup` of what failed since the
-        last time.
+        """Wait until every message queued so far has been acknowledged or has failed.
+
+        Raises:
+            ExceptionGroup: with the error of each send that failed since the last call.
         """
         self._portal.call(self._inner.drain, timeout)
 
@@ -1059,36 +1176,37 @@ class Transaction:
 
     @property
     def receipt(self) -> Receipt | None:
-        """Where the message lies, once it is committed (in plain queues of our brokers; else None)."""
+        """The receipt of the committed message, or None. Only trimq brokers return one, and only for plain queues."""
         return self._inner.receipt
 
     @property
     def id(self) -> str:
-        """The message's unique id: keep it with the work, it is what `check` will be asked about."""
+        """The message's unique id. Store it with your local work, so that `check` can look it up."""
         return self._inner.id
 
     @property
     def outcome(self) -> Outcome | None:
-        """What was decided here; None while nothing was."""
+        """The outcome that was chosen through this object, or None if none was chosen yet."""
         return self._inner.outcome
 
     def begin(self, *, timeout: float | None = None) -> None:
-        """Store the half message; entering the block does it. Raises as `Producer.send`."""
+        """Store the half message. Entering the block calls this. Raises the same errors as `Producer.send`."""
         self._portal.call(self._inner.begin, timeout)
 
     def commit(self, *, timeout: float | None = None) -> None:
-        """Make the message visible.
+        """Commit the transaction, which makes the message visible to consumers.
 
-        Raises `SendUnknown` when no broker confirmed it before the deadline: then it is decided by `check`.
+        Raises:
+            SendUnknown: if no broker confirmed the commit before the deadline. `check` then determines the outcome.
         """
         self._portal.call(self._inner.commit, timeout)
 
     def rollback(self, *, timeout: float | None = None) -> None:
-        """Drop the message."""
+        """Roll back the transaction, which discards the message. Raises `SendUnknown` as `commit` does."""
         self._portal.call(self._inner.rollback, timeout)
 
     def unknown(self) -> None:
-        """Decide nothing here: the broker will ask `check`."""
+        """Leave the transaction open, so that the broker resolves it by calling `check`."""
         self._portal.act(self._inner.unknown)
 
     def __enter__(self) -> Self:

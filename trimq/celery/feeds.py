@@ -23,9 +23,9 @@ from trimq.celery.topics import Topics
 from trimq.client.client import Client
 from trimq.client.model import Queue, Tag
 from trimq.client.pull_consumer import PullConsumer
-from trimq.client.refusals import Refusals
+from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi
-from trimq.client.timing import Backoff, side_by_side
+from trimq.client.timing import Backoff, map_concurrently
 from trimq.errors import BadInput, Denied, TrimqError
 from trimq.logs import library_log
 
@@ -146,7 +146,7 @@ class Feed:
             if await self._topics.find(topic) is None:  # this account can create it only by sending
                 await self._mq.send(topic, _PLACEHOLDER)
             route = await self._mq.instance.routes.route(topic)
-            await side_by_side(partial(self._start_at_end, source), route.read_queues, most=32)
+            await map_concurrently(partial(self._start_at_end, source), route.read_queues, most=32)
             self._sources.setdefault(topic, source)
         self._sources[topic].bindings = self._sources[topic].bindings | {binding}
 
@@ -197,7 +197,7 @@ class Feed:
 
     async def _follow_queue(self, source: _Source, queue: Queue) -> None:
         instance = self._mq.instance
-        backoff, refusals = Backoff(instance.rng, first_s=0.05, most_s=1.0), Refusals()
+        backoff, refusals = Backoff(instance.rng, first_s=0.05, most_s=1.0), FailureStreak()
         while True:
             if len(self._buffer) >= BUFFER_MAX or not source.bindings:
                 await anyio.sleep(0.02)

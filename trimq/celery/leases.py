@@ -21,7 +21,7 @@ from trimq.client.options import PopOptions
 from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.client.requests import PopApi
 from trimq.client.retries import Retries
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.pop import NORMAL
@@ -255,7 +255,7 @@ class Leases:
                     lease.renew_at = float("inf")
                     due.setdefault(lease.replica_group, []).append(lease)
             for leases in due.values():  # a replica group that is down must not delay the others
-                self._tasks.start_soon(partial(side_by_side, self._renew, leases, most=256))
+                self._tasks.start_soon(partial(map_concurrently, self._renew, leases, most=256))
 
     async def _renew(self, lease: Lease) -> None:
         if lease.settled:

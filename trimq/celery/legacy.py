@@ -17,7 +17,7 @@ from trimq.celery.leases import Lease, Leases, Outcome
 from trimq.celery.names import GROUP, legacy_topic
 from trimq.celery.session import Session
 from trimq.client.model import Queue, Received
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, Denied, TrimqError
 from trimq.logs import library_log
 from trimq.message.names import MAX_TOPIC_BYTES
@@ -65,7 +65,7 @@ async def adopt_legacy_tasks(session: Session, name: str, scanned: dict[Queue, i
                 with anyio.CancelScope(shield=True):
                     if not (found := await leases.pop(old, group, BATCH)):
                         break
-                    done = sum(await side_by_side(partial(_move, session, leases, name), found, most=64))
+                    done = sum(await map_concurrently(partial(_move, session, leases, name), found, most=64))
                 count, moved = count - done, moved + done
     finally:
         with anyio.CancelScope(shield=True):

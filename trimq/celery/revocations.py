@@ -26,7 +26,7 @@ from trimq.client.model import Message, Queue, from_ms
 from trimq.client.producer import Producer
 from trimq.client.pull_consumer import PullConsumer
 from trimq.client.requests import BrokerApi
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 
 __all__ = ["Revocations", "revoked_by"]
 
@@ -90,7 +90,7 @@ class Revocations:
         # Search after the write, so that the sender of a timer that the search misses finds the record (`carry_over`).
         route = await self._topics.ensure(self._names.revocations)
         for group in route.groups:
-            await side_by_side(partial(self._write_for_timers, group.name), ids, most=32)
+            await map_concurrently(partial(self._write_for_timers, group.name), ids, most=32)
         await self._instance.namesrv.require_all()
 
     async def _write_for_timers(self, group: str, key: str) -> None:

@@ -19,9 +19,9 @@ from trimq.celery.envelope import eta_of, legacy_queue, task_id, unpack
 from trimq.celery.leases import Lease, Leases, Outcome
 from trimq.celery.legacy import adopt_legacy_tasks, keep_adopting
 from trimq.celery.session import Session
-from trimq.client.refusals import Refusals
+from trimq.client.refusals import FailureStreak
 from trimq.client.routes import PERM_READ, Route
-from trimq.client.timing import Backoff, side_by_side
+from trimq.client.timing import Backoff, map_concurrently
 from trimq.errors import BadInput, Denied, TrimqError
 from trimq.logs import library_log
 
@@ -137,7 +137,7 @@ class TaskQueue:
         admin, count = self._session.mq.admin, 0
         groups = await self._groups()
         while groups and (timers := await admin.timers(self._topic, limit=10_000)):
-            count += sum(await side_by_side(admin.cancel_timer, timers, most=64))
+            count += sum(await map_concurrently(admin.cancel_timer, timers, most=64))
         for group in groups:
             while found := await self._leases.pop(self._topic, group, POP_MAX):
                 for lease in found:
@@ -175,7 +175,7 @@ class TaskQueue:
             self._stopped.set()
 
     async def _read(self, group: str, window: Window, on_message: Callable[[], None]) -> None:
-        rng, refusals = self._instance.rng, Refusals()
+        rng, refusals = self._instance.rng, FailureStreak()
         after_error, after_miss = Backoff(rng, first_s=0.05, most_s=1.0), Backoff(rng, first_s=0.002, most_s=0.1)
         backlog = False
         while True:
@@ -207,7 +207,7 @@ class TaskQueue:
         """Return the messages to deliver, and settle the others."""
         valid = [lease for lease in found if self._decode(lease)]
         if special := [lease for lease in valid if self._destination(lease) or self._is_early(lease)]:
-            moved = await side_by_side(self._reschedule, special, most=64)
+            moved = await map_concurrently(self._reschedule, special, most=64)
             gone = {lease for lease, is_moved in zip(special, moved, strict=True) if is_moved}
             valid = [lease for lease in valid if lease not in gone]
         return await self._mark_revoked(valid) if any(task_id(lease.envelope) for lease in valid) else valid

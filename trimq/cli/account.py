@@ -18,7 +18,6 @@ import trio
 from trimq.admin.accounts import RIGHTS, AccountChange, Rights, new_secret, rights_of, rights_text
 from trimq.admin.api import Admin
 from trimq.admin.inner_account import REMEDY, find_stranded
-from trimq.admin.plural import plural
 from trimq.admin.session import ChangeFailed
 from trimq.admin.times import utc
 from trimq.cli import OrderedGroup
@@ -26,6 +25,7 @@ from trimq.cli.admin.common import with_admin
 from trimq.cli.nouns.common import call, confirm_on_cluster
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, yes_option
 from trimq.errors import TrimqError
+from trimq.plural import plural
 from trimq.typed_text import decode
 
 __all__ = ["account"]

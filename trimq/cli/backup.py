@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, progress, read_properties, run_async
+from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.backup.archive import Manifest

@@ -9,7 +9,6 @@ from typing import Any
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.cli.output import (
     cancel_on_signal,
     echo,
@@ -20,6 +19,7 @@ from trimq.cli.output import (
     progress,
     run_async,
 )
+from trimq.plural import plural
 
 _topic: Callable[[Any], Any] = click.option(
     "--topic",

@@ -249,11 +249,11 @@ def read_properties(texts: Iterable[str], option: str) -> dict[str, str]:
 
 def read_time(text: str, option: str) -> datetime:
     """Parse an option's time argument, or exit with a usage error."""
-    from trimq.typed_values import Unclear, moment
+    from trimq.typed_values import InvalidValue, moment
 
     try:
         return moment(text, datetime.now())
-    except Unclear as error:
+    except InvalidValue as error:
         fail(f"{option} {error}", 2)
 
 

@@ -22,7 +22,6 @@ import click
 import trio
 
 import trimq
-from trimq.admin.plural import plural
 from trimq.cli.message_json import is_message, parse_line
 from trimq.cli.output import (
     INTERRUPTED,
@@ -38,8 +37,9 @@ from trimq.cli.output import (
 )
 from trimq.client.encoding import BODY_BYTES_MAX
 from trimq.errors import SendUnknown, TrimqError
+from trimq.plural import plural
 from trimq.typed_text import LineReader
-from trimq.typed_values import Unclear, milliseconds
+from trimq.typed_values import InvalidValue, milliseconds
 
 __all__ = ["Tally", "command", "input_lines", "repeated", "send_all", "show_receipts"]
 
@@ -149,7 +149,7 @@ def command(
             echo(f"{plural(tally.stored, 'message')} stored in {topic} in {took:.2f} s{skipped}")
         if not contents and not from_json:
             _warn_about_input(tally, converted=bool(encoding))
-        if not tally.goes_on:
+        if not tally.can_continue:
             fail(tally.report(), INTERRUPTED if tally.interrupted else 1)
 
     run_async(run)
@@ -158,7 +158,7 @@ def command(
 def _duration(text: str | None, option: str) -> timedelta | None:
     try:
         return None if text is None else timedelta(milliseconds=milliseconds(text))
-    except (Unclear, OverflowError):
+    except (InvalidValue, OverflowError):
         fail(f"{option} {text}: expected a duration with a unit, such as 30s, 10m, 2h or 1d", 2)
 
 
@@ -255,7 +255,7 @@ class Tally:
     interrupted: bool = False
 
     @property
-    def goes_on(self) -> bool:
+    def can_continue(self) -> bool:
         return not self.refused and not self.interrupted
 
     def refuse(self, number: int, error: Exception) -> None:
@@ -331,7 +331,7 @@ async def send_all(
             sender = _Sender(producer, stream, make, tally)
             bodies: Sequence[bytes] | None = ()
             unreadable: ValueError | None = None
-            while bodies is not None and tally.goes_on:
+            while bodies is not None and tally.can_continue:
                 await sender.take(bodies)
                 with trio.CancelScope() as waiting:
                     try:
@@ -366,7 +366,7 @@ class _Sender:
         """Submit bodies to the stream, stopping after a rejection or an interrupt."""
         tally = self._tally
         for body in bodies:
-            if not tally.goes_on:
+            if not tally.can_continue:
                 return
             if not body and tally.noun == "line":
                 tally.taken += 1

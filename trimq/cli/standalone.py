@@ -131,7 +131,7 @@ async def _run(
     """Serve until a signal arrives."""
     import trio
 
-    from broker.__main__ import warn_without_compiled_loops
+    from broker.__main__ import warn_if_not_compiled
     from broker.collector import quiet_collector
     from trimq.standalone import open_servers
 
@@ -143,7 +143,7 @@ async def _run(
     if console_port != -1:
         import trimq.console.server  # noqa: F401  (import now, since it would block the running servers)
 
-    warn_without_compiled_loops()
+    warn_if_not_compiled()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, trio.CancelScope() as serving:
         async with trio.open_nursery() as nursery:
 

@@ -19,7 +19,7 @@ import anyio
 import anyio.abc
 
 from trimq.client.connection import Instance
-from trimq.client.timing import EventLoop, side_by_side
+from trimq.client.timing import EventLoop, map_concurrently
 from trimq.errors import TrimqError
 from trimq.message.pop import Handle
 from trimq.wire.body.pop import BITS_MAX, BatchAck, BatchAckRequest
@@ -188,7 +188,7 @@ class AckPipeline:
         for index in confirmed:
             batch[index].done = True
         if rest := [each for each in batch if not each.done]:
-            await side_by_side(lambda each: each.ack_alone(deadline), rest, most=REJECTED_MAX)
+            await map_concurrently(lambda each: each.ack_alone(deadline), rest, most=REJECTED_MAX)
         self._dequeue(len(batch))
 
     def _dequeue(self, count: int) -> None:

@@ -24,11 +24,11 @@ from trimq.client.offset_store import PARALLEL, LocalOffsets, OffsetStore
 from trimq.client.options import PushOptions
 from trimq.client.queue_locks import LOCK_RENEW_S, QueueLocks
 from trimq.client.queue_reader import Reader, Sink
-from trimq.client.refusals import Refusals
+from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
 from trimq.client.shares import Shares
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.names import retry_topic
@@ -93,7 +93,7 @@ class Assignment:
         """The time of each topic's first assignment. With `Start.LAST`, a queue that is acquired later starts at this
         time, so that the group gets everything sent since.
         """
-        self._refusals: dict[Queue, Refusals] = {}
+        self._refusals: dict[Queue, FailureStreak] = {}
         self._skipped: set[str] = set()
         """The topics for which the warning about skipping existing messages was logged."""
         self._rebalance_lock = anyio.Lock()
@@ -137,7 +137,7 @@ class Assignment:
             create = topic != self.retry_topic
             return await self._api.find_topic(self._group, topic, self.topics[topic], create=create)
 
-        routes = await side_by_side(find, self.topics, most=PARALLEL)
+        routes = await map_concurrently(find, self.topics, most=PARALLEL)
         missing = [topic for topic, route in zip(self.topics, routes, strict=True) if route is None]
         await self._api.warn_of_misspelt(self._group, [topic for topic in missing if topic != self.retry_topic])
         self._known_at_start = frozenset(queue for route in routes if route is not None for queue in route.read_queues)
@@ -301,7 +301,7 @@ class Assignment:
         try:
             offset = await self._first_offset(queue)
         except TrimqError as error:
-            level = self._refusals.setdefault(queue, Refusals()).level(error)
+            level = self._refusals.setdefault(queue, FailureStreak()).level(error)
             log.log(level, "cannot acquire queue yet", extra={"queue": str(queue), "error": error})
             return False
         self._refusals.pop(queue, None)
@@ -320,7 +320,7 @@ class Assignment:
         if self._broadcast:
             kept = self._local.get(queue) if self._local is not None else None
             return kept if kept is not None else await self._start_of(queue)
-        committed, provisional, subscribed_from = await self._api.stands(self._group, queue)
+        committed, provisional, subscribed_from = await self._api.group_position(self._group, queue)
         if committed is not None:
             self._offsets.assume(queue, committed)
             return committed

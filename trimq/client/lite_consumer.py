@@ -21,7 +21,7 @@ from trimq.client.options import LiteOptions, PopOptions
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
 from trimq.client.requests import PopApi
 from trimq.client.routes import PERM_READ
-from trimq.client.timing import side_by_side
+from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.lite import ALL_LITE_TOPICS, check_lite_topic
 from trimq.wire.body.base import UNSET
@@ -121,7 +121,7 @@ class LiteConsumer(PopConsumer):
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
         async with self._changing:
             try:
-                await side_by_side(send, self._replica_groups(), most=GROUPS_AT_ONCE)
+                await map_concurrently(send, self._replica_groups(), most=GROUPS_AT_ONCE)
             except BaseException:
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
@@ -166,7 +166,7 @@ class LiteConsumer(PopConsumer):
             anyio.move_on_after(UNSUBSCRIBE_TIMEOUT_S, shield=True),
             suppress(TrimqError),
         ):  # on failure, it expires on the brokers
-            await side_by_side(
+            await map_concurrently(
                 partial(self._send, "COMPLETE_REMOVE", [], None), self._replica_groups(), most=GROUPS_AT_ONCE
             )
 

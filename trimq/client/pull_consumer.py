@@ -224,7 +224,7 @@ class PullConsumer:
     async def _begin(self, queue: Queue, position: Position | None) -> int:
         if position is not None:
             return await self._api.offset_of(queue, position)
-        committed = (await self._api.stands(self.group, queue)).offset if self.group else None
+        committed = (await self._api.group_position(self.group, queue)).offset if self.group else None
         return committed if committed is not None else await self._api.first_offset(queue)
 
     async def seek(self, queue: Queue, position: Position) -> None:

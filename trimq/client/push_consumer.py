@@ -106,7 +106,7 @@ class _Listener(AsyncIterator[Rebalance]):
         return self._changes.popleft()
 
 
-class Pace:
+class RateLimiter:
     """A rate limiter that spaces messages evenly. The caller passes in the time."""
 
     __slots__ = ("_gap_s", "_next")
@@ -144,7 +144,7 @@ class PushConsumer:
         self.group = options.group
         self._ordered = options.ordered
         per_second = options.limits.per_second
-        self._pace = Pace(per_second) if per_second != inf else None
+        self._pace = RateLimiter(per_second) if per_second != inf else None
         self._checkpoint = EventLoop().checkpoint
         self._changes = RebalanceListeners()
         readers: dict[Queue, Reader] = {}
@@ -177,7 +177,7 @@ class PushConsumer:
                     continue
             return message
 
-    async def _wait_for_rate_limit(self, pace: Pace, message: Received, owner: QueueLease) -> bool:
+    async def _wait_for_rate_limit(self, pace: RateLimiter, message: Received, owner: QueueLease) -> bool:
         """Wait for the rate limiter, and return False if the queue was revoked meanwhile.
 
         If cancelled, put the message back.

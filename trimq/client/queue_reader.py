@@ -27,7 +27,7 @@ import anyio
 from trimq.client.connection import Instance
 from trimq.client.encoding import decode_records
 from trimq.client.model import Filter, Queue, Received
-from trimq.client.refusals import Refusals
+from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi, Pulled
 from trimq.client.routes import LEADER_ID
 from trimq.client.timing import Backoff
@@ -305,7 +305,7 @@ class Reader:
         """Read until dropped."""
         with self.scope:
             backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
-            refusals = Refusals()
+            refusals = FailureStreak()
             while True:
                 try:
                     await self._wait_for_capacity()

@@ -6,13 +6,13 @@ import logging
 
 from trimq.errors import BrokerError, Denied, TrimqError
 
-__all__ = ["Refusals"]
+__all__ = ["FailureStreak"]
 
 STUCK_AFTER = 8
 """The number of consecutive broker errors after which a warning is logged."""
 
 
-class Refusals:
+class FailureStreak:
     """A run of consecutive failures. It warns once about a denial, and once about broker errors that persist."""
 
     def __init__(self) -> None:

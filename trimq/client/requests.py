@@ -130,14 +130,16 @@ class BrokerApi:
         """
         deadline = deadline_for(self._instance.default_timeout)
         while True:
-            found = await self.stands(consumer_group, queue, deadline=deadline)
+            found = await self.group_position(consumer_group, queue, deadline=deadline)
             if not found.provisional:
                 return found.offset
             if anyio.current_time() + PROVISIONAL_PAUSE_S >= deadline:
                 raise Disconnected(f"replica group {queue.group} has no leader, so its offsets are provisional")
             await anyio.sleep(PROVISIONAL_PAUSE_S)
 
-    async def stands(self, consumer_group: str, queue: Queue, *, deadline: float | None = None) -> GroupPosition:
+    async def group_position(
+        self, consumer_group: str, queue: Queue, *, deadline: float | None = None
+    ) -> GroupPosition:
         """Return a consumer group's position in a queue, which is provisional if there is no leader."""
         header = QueryOffsetHeader(
             consumer_group=consumer_group,

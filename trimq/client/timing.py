@@ -30,8 +30,8 @@ __all__ = [
     "bounded_deadline",
     "deadline_for",
     "interrupt_in",
+    "map_concurrently",
     "open_background",
-    "side_by_side",
 ]
 
 
@@ -75,7 +75,7 @@ async def open_background() -> AsyncIterator[anyio.abc.TaskGroup]:
         raise failure
 
 
-async def side_by_side(work: Callable[[T], Awaitable[R]], items: Iterable[T], *, most: int) -> list[R]:
+async def map_concurrently(work: Callable[[T], Awaitable[R]], items: Iterable[T], *, most: int) -> list[R]:
     """Run `work` on each item, at most `most` at a time, and return the results in order.
 
     The first error cancels the rest, and is raised without an exception group.

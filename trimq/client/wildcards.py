@@ -19,7 +19,7 @@ from trimq.client.connection import Instance, refusal
 from trimq.client.model import Filter, Start
 from trimq.client.options import ConsumerOptions
 from trimq.client.requests import filter_kind
-from trimq.client.timing import deadline_for, side_by_side
+from trimq.client.timing import deadline_for, map_concurrently
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.base import decode_body
@@ -101,7 +101,7 @@ class Wildcards:
                 except TrimqError as error:
                     failures.append(error)
 
-        await side_by_side(invoke, sorted(groups), most=PARALLEL)
+        await map_concurrently(invoke, sorted(groups), most=PARALLEL)
         return failures
 
     async def _request(self, group: str, pattern: str, deadline: float) -> None:

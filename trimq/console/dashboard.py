@@ -18,7 +18,7 @@ from trimq.console.arguments import Arguments, Row, integer
 from trimq.console.brokers import BrokerPages
 from trimq.console.dead_letters import DeadLetterPages
 from trimq.console.drills import Drills
-from trimq.console.feeds import Feed, Feeds, News
+from trimq.console.feeds import Feed, Feeds, Notifier
 from trimq.console.groups import GroupPages
 from trimq.console.messages import MessagePages
 from trimq.console.sampler import Sampler
@@ -40,7 +40,7 @@ class Dashboard:
         self.sampler = sampler = Sampler(client)
         self._traffic = traffic = Traffic(admin)
         self._drills = drills
-        self._changed = News()
+        self._changed = Notifier()
         topics, groups = TopicPages(admin, traffic), GroupPages(client, traffic)
         messages, dead = MessagePages(client, traffic), DeadLetterPages(admin, traffic)
         scheduled, brokers, accounts = ScheduledPages(admin), BrokerPages(admin), AccountPages(admin)
@@ -84,7 +84,7 @@ class Dashboard:
         self,
         read: Callable[[Arguments], Awaitable[Row]],
         every_s: float,
-        news: News | None = None,
+        news: Notifier | None = None,
         *,
         filtered: bool = False,
     ) -> Feed:

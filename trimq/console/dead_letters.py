@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from trimq.admin.api import Admin
-from trimq.admin.dead_letters import Buried, DeadLetterQueue, DeadLetters, Reasons
+from trimq.admin.dead_letters import DeadLetterMessage, DeadLetterQueue, DeadLetters, Reasons
 from trimq.admin.session import in_parallel, optional
 from trimq.client.model import to_ms
 from trimq.console.arguments import PAGE_SIZE, Arguments, Row, needed, queue_of, queue_text
@@ -100,7 +100,7 @@ class DeadLetterPages:
         to: Literal["group", "topic"] = "topic" if arguments.get("to") == "topic" else "group"
         sent, errors = 0, list[str]()
 
-        def edit(letter: Buried) -> Buried:
+        def edit(letter: DeadLetterMessage) -> DeadLetterMessage:
             return letter if body is None else replace(letter, body=body.encode())
 
         async with self._admin.dead_letters(needed(arguments, "group")) as letters:
@@ -125,9 +125,9 @@ class DeadLetterPages:
         return {"lines": lines, "more": False}
 
 
-async def _chosen(letters: DeadLetters, arguments: Arguments) -> tuple[list[Buried] | None, bool]:
+async def _chosen(letters: DeadLetters, arguments: Arguments) -> tuple[list[DeadLetterMessage] | None, bool]:
     """Return the dead letters to redrive (None means all open ones), and whether more match."""
-    found: list[Buried] = []
+    found: list[DeadLetterMessage] = []
     if reason := _reason(arguments):
         size = 0
         async with aclosing(letters.read(again=False)) as unsent:
@@ -161,14 +161,14 @@ def _totals(rows: list[Row]) -> Row:
     return {name: total(rows, name) for name in ("letters", "open")}
 
 
-def _row(letter: Buried) -> Row:
+def _row(letter: DeadLetterMessage) -> Row:
     return {
         "topic": letter.queue.topic,
         "of": letter.topic,
         "queue": queue_text(letter.queue),
         "offset": letter.offset,
         "id": letter.id,
-        "at": to_ms(letter.buried_at),
+        "at": to_ms(letter.dead_lettered_at),
         "error": letter.error_type[:REASON_MAX],
         "reason": letter.reason[:REASON_MAX],
         "attempts": letter.attempts,
@@ -177,9 +177,9 @@ def _row(letter: Buried) -> Row:
     }
 
 
-def _exported(letter: Buried) -> str:
+def _exported(letter: DeadLetterMessage) -> str:
     row = {name: getattr(letter, name) for name in ("id", "topic", "tag", "keys", "attempts", "reason", "error_type")}
-    row |= {"buried": letter.buried_at.isoformat(), "properties": dict(letter.properties)}
+    row |= {"buried": letter.dead_lettered_at.isoformat(), "properties": dict(letter.properties)}
     try:
         row["body"] = letter.body.decode()
     except UnicodeDecodeError:

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from trimq.console.feeds import News
+from trimq.console.feeds import Notifier
 from trimq.errors import BadRequest
 
 __all__ = ["Drills", "Report"]
@@ -55,7 +55,7 @@ class Drills:
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.last: Report | None = None
-        self.news = News()
+        self.news = Notifier()
         self._nursery = nursery
         self._scope = trio.CancelScope()
 

@@ -16,7 +16,7 @@ import trio
 from trimq.console.arguments import Arguments
 from trimq.errors import TrimqError
 
-__all__ = ["READ_S", "Feed", "Feeds", "News", "outcome"]
+__all__ = ["READ_S", "Feed", "Feeds", "Notifier", "outcome"]
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ BACKOFF_S = 10.0
 """A slow feed pauses for ten times the duration of its last reading, up to this limit."""
 
 
-class News:
+class Notifier:
     """A repeatable event. Get `next` before doing work and wait on it afterwards, to miss no notification."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Feed:
 
     read: Callable[[Arguments], Awaitable[object]]
     every_s: float
-    news: News = field(default_factory=News)
+    news: Notifier = field(default_factory=Notifier)
     """Notified to trigger an early reading."""
 
 

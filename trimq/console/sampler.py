@@ -16,7 +16,7 @@ import trio
 from trimq.admin.replica_groups import ClusterGroup, is_unsupported
 from trimq.client.client import Client
 from trimq.console.arguments import Row
-from trimq.console.feeds import News
+from trimq.console.feeds import Notifier
 from trimq.console.timeline import Pause, Timeline, spans
 from trimq.errors import BrokerError, TrimqError
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
@@ -86,13 +86,13 @@ class Sampler:
     def __init__(self, client: Client) -> None:
         self.looks: Callable[[], str] = lambda: ""
         """Returns "cluster" while a browser shows the timelines, "else" for any other page, and "" for none."""
-        self.news = News()
+        self.news = Notifier()
         """Notified when a replica's role or reachability changes."""
         self._admin = client.admin
         self._error = ""
         self._groups: dict[str, ClusterGroup] = {}
         self._replicas: dict[str, SampledReplica] = {}
-        self._hurried = News()
+        self._hurried = Notifier()
         self._changed_at = float("-inf")
         client.instance.remoting.on_channel_closed(self._lost)
 
@@ -144,18 +144,18 @@ class Sampler:
         return known
 
     async def _follow(self, replica: SampledReplica) -> None:
-        figures_at = float("-inf")
+        stats_or_empty = float("-inf")
         async with trio.open_nursery() as nursery:
             while self._replicas.get(replica.address) is replica:
                 before, hurried = replica.summary, self._hurried.next
                 await self._poll(replica)
                 now = trio.current_time()
                 if replica.summary != before:
-                    self._changed_at = figures_at = now  # it may have restarted
+                    self._changed_at = stats_or_empty = now  # it may have restarted
                     self.news.notify()
                     self.hurry()  # the other replicas have probably changed too
-                if now >= figures_at and replica.alive and not nursery.child_tasks:
-                    figures_at = now + (FIGURES_S if replica.is_trimq else RATES_S)
+                if now >= stats_or_empty and replica.alive and not nursery.child_tasks:
+                    stats_or_empty = now + (FIGURES_S if replica.is_trimq else RATES_S)
                     nursery.start_soon(self._read_figures, replica)
                 if replica.status is not None and self.looks() and self._electing(replica.group):
                     await trio.sleep(SOON_S)

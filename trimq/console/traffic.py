@@ -20,7 +20,7 @@ from trimq.admin.consumers import Lag, is_internal_group
 from trimq.admin.session import in_parallel, note_gap, optional
 from trimq.admin.topics import TopicInfo, TopicTotal
 from trimq.console.arguments import Arguments, Row, integer
-from trimq.console.feeds import READ_S, News, outcome
+from trimq.console.feeds import READ_S, Notifier, outcome
 from trimq.console.history import SERIES_MAX, History, Key, Sample
 from trimq.errors import Denied, TrimqError
 from trimq.message.names import is_derived
@@ -118,7 +118,7 @@ class Traffic:
 
     def __init__(self, admin: Admin) -> None:
         self.watched: Callable[[], bool] = lambda: False
-        self.news = News()
+        self.news = Notifier()
         """Notified when a new snapshot is available or due."""
         self._admin = admin
         self._lock = trio.Lock()

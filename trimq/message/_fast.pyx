@@ -393,7 +393,7 @@ def split_frames(bytes data, int64_t least, int64_t most):
 
 
 def unpack_ordinary(bytes data, record, crc32):
-    """See `trimq.message.record.unpack_records_plainly`. Returns None for a corrupt record or another layout."""
+    """See `trimq.message.record.unpack_records_in_python`. Returns None for a corrupt record or another layout."""
     cdef const uint8_t* raw = data
     cdef const uint8_t* head
     cdef Py_ssize_t at = 0, total = len(data), end, topic_at, props_at
@@ -480,7 +480,7 @@ cdef void _radix(const uint32_t* hashes, Py_ssize_t count, uint64_t* one, uint64
 
 
 def sorted_hashes(const uint32_t[::1] hashes):
-    """See `broker.store.key_index.sort_hashes_plainly`."""
+    """See `broker.store.key_index.sort_hashes_in_python`."""
     cdef array.array order = _by_hash(hashes), found = array.clone(_u32, hashes.shape[0], False)
     cdef Py_ssize_t at
     for at in range(hashes.shape[0]):
@@ -493,7 +493,7 @@ cdef int _compare_entries(const void* one, const void* other) noexcept nogil:
 
 
 def sorted_entries(const uint32_t[::1] hashes, const uint32_t[::1] seconds, const unsigned long long[::1] positions):
-    """See `broker.store.key_index.sort_entries_plainly`."""
+    """See `broker.store.key_index.sort_entries_in_python`."""
     cdef Py_ssize_t at, number, first = 0, count = hashes.shape[0]
     if not seconds.shape[0] == positions.shape[0] == count:
         raise ValueError("columns of unequal length")

@@ -169,7 +169,7 @@ MAX_BYTES: Final = 32767
 """The longest property string a record can hold."""
 
 
-def parse_plainly(raw: str | bytes | memoryview) -> dict[str, str]:
+def parse_in_python(raw: str | bytes | memoryview) -> dict[str, str]:
     """Parse all properties into a dict. Invalid UTF-8 becomes replacement characters, so a reader never fails."""
     text = raw if isinstance(raw, str) else bytes(raw).decode("utf-8", "replace")
     pairs: dict[str, str] = {}
@@ -197,7 +197,7 @@ def format(pairs: Mapping[str, str]) -> str:
     return "".join(parts)
 
 
-def get_plainly(raw: bytes, name: bytes) -> bytes | None:
+def get_in_python(raw: bytes, name: bytes) -> bytes | None:
     """Return the raw value of one property, or None. Consistent with `parse`."""
     key = name + b"\x01"
     if key not in raw:
@@ -223,7 +223,7 @@ def append(raw: bytes, name: bytes, value: bytes) -> bytes:
     return b"".join((raw, name, b"\x01", value, b"\x02"))
 
 
-def updated_plainly(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
+def updated_in_python(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
     """Return the property string with these properties set, and the others unchanged. May exceed `MAX_BYTES`."""
     raw = without(raw, *values)
     for name, value in values.items():
@@ -243,7 +243,7 @@ def annotated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
     return raw
 
 
-def without_plainly(raw: bytes, *names: bytes) -> bytes:
+def without_in_python(raw: bytes, *names: bytes) -> bytes:
     """Return the property string without the named properties. The others are unchanged."""
     heads = _heads(names)
     items = raw.split(b"\x02")
@@ -284,4 +284,4 @@ try:
     from trimq.message._fast import updated_properties as updated
     from trimq.message._fast import without_properties as without
 except ImportError:  # installed without a compiler
-    get, parse, updated, without = get_plainly, parse_plainly, updated_plainly, without_plainly
+    get, parse, updated, without = get_in_python, parse_in_python, updated_in_python, without_in_python

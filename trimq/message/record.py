@@ -57,7 +57,7 @@ __all__ = [
     "renumbered",
     "unpack_record",
     "unpack_records",
-    "unpack_records_plainly",
+    "unpack_records_in_python",
     "with_position",
     "with_store_host",
 ]
@@ -326,10 +326,10 @@ def unpack_records(buf: Buffer, *, check_body: bool = True) -> list[Record]:
     """Read all concatenated records, as in the body of a pull response."""
     if _unpack is not None and type(buf) is bytes and check_body and (found := _unpack(buf, Record, crc32)) is not None:
         return found
-    return unpack_records_plainly(buf, check_body=check_body)
+    return unpack_records_in_python(buf, check_body=check_body)
 
 
-def unpack_records_plainly(buf: Buffer, *, check_body: bool = True) -> list[Record]:
+def unpack_records_in_python(buf: Buffer, *, check_body: bool = True) -> list[Record]:
     """The pure Python version of `unpack_records`. It supports every layout, and raises all errors."""
     records: list[Record] = []
     at = 0

@@ -105,7 +105,7 @@ class ClientConnection:
         self._tasks = anyio.CancelScope()
 
     def __repr__(self) -> str:
-        return f"<Channel {self.addr}{' closed' if self.closed else ''}, {len(self._waiting)} in flight>"
+        return f"<ClientConnection {self.addr}{' closed' if self.closed else ''}, {len(self._waiting)} in flight>"
 
     @property
     def queued(self) -> int:
@@ -287,7 +287,7 @@ def split_addr(addr: str) -> tuple[str, int]:
     """Split `host:port` at the last colon, so IPv6 needs no brackets. Raises `ConnectFailed` if it is invalid."""
     host, colon, port = addr.strip().rpartition(":")
     if not colon or not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
-        raise ConnectFailed(f"{addr!r} is no address: expected host:port, such as 127.0.0.1:9876")
+        raise ConnectFailed(f"{addr!r} is not a valid address: expected host:port, such as 127.0.0.1:9876")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 

@@ -50,7 +50,7 @@ from urllib.parse import quote
 import ngh2
 import trio
 
-from trimq.env import BROKEN, Prompt
+from trimq.env import BROKEN, NonBlockingStream
 from trimq.errors import ProtocolError
 from trimq.remoting.outbox import CHUNK_BYTES
 
@@ -297,7 +297,7 @@ class GrpcConnection:
         self._link = link
         self._server = server
         self._service = service
-        self._prompt = link.stream if isinstance(link.stream, Prompt) else None
+        self._prompt = link.stream if isinstance(link.stream, NonBlockingStream) else None
         self._http = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._http.initiate_connection(_SETTINGS)
         self._http.set_local_window_size(CONNECTION_WINDOW_BYTES)

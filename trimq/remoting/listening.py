@@ -25,12 +25,12 @@ import trio
 
 from trimq.env import Network, StreamHandler, TaskStatus
 
-__all__ = ["BY_PROXY", "BY_WEBSOCKET", "CROWDED_BYTES", "ServerLimits", "host_of", "is_local", "serve_streams"]
+__all__ = ["BACKPRESSURE_BYTES", "BY_PROXY", "BY_WEBSOCKET", "ServerLimits", "host_of", "is_local", "serve_streams"]
 
 
 MIB = 1024 * 1024
 
-CROWDED_BYTES: Final = 4 * MIB
+BACKPRESSURE_BYTES: Final = 4 * MIB
 """A client with more unread response bytes than this is not served until it reads them."""
 
 BY_WEBSOCKET = "ws://"
@@ -67,10 +67,10 @@ class ServerLimits:
     frames_per_pass_max: int = 1024
     """If one read has more frames, they are handled in several passes, with other tasks running in between."""
 
-    queued_high_bytes: int = CROWDED_BYTES
+    queued_high_bytes: int = BACKPRESSURE_BYTES
     """The high watermark. With more bytes queued for a client, the server stops reading from it."""
 
-    queued_low_bytes: int = CROWDED_BYTES // 2
+    queued_low_bytes: int = BACKPRESSURE_BYTES // 2
     """The low watermark, at which reading resumes."""
 
     queued_max_bytes: int = 64 * MIB

@@ -204,7 +204,7 @@ class Connection:
         self._server = server
         self._outbox = Outbox()
         self._send_promptly: Callable[[bytes], int] | None = getattr(stream, "send_now", None)
-        """See `trimq.env.Prompt`."""
+        """See `trimq.env.NonBlockingStream`."""
         self._passing = False
         """True while the service handles frames. Its responses are sent together afterwards."""
         self._tasks: trio.Nursery

@@ -145,7 +145,7 @@ class TrioStream(PortableTrioStream):
         raise ConnectionError("connection closed")
 
     def send_now(self, data: bytes) -> int:
-        """See `trimq.env.Prompt`."""
+        """See `trimq.env.NonBlockingStream`."""
         try:
             return os.write(self._socket.fileno(), data)
         except OSError:  # buffer full or connection lost: `send_all` will wait or raise

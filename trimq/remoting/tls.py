@@ -18,7 +18,7 @@ from typing import Final
 
 import anyio
 
-from trimq.env import Network, Prompt, Stream, StreamHandler, TaskStatus
+from trimq.env import Network, NonBlockingStream, Stream, StreamHandler, TaskStatus
 from trimq.errors import BadRequest
 from trimq.logs import ThrottledLog
 
@@ -50,7 +50,7 @@ class TlsStream:
             self._incoming, self._outgoing, server_side=server_side, server_hostname=host or None
         )
         self._sending = anyio.Lock()
-        self._prompt = stream if isinstance(stream, Prompt) else None
+        self._prompt = stream if isinstance(stream, NonBlockingStream) else None
         self._sealed = b""
         """Ciphertext that `send_now` could not send. It goes out before anything else."""
         self._ahead = 0
@@ -103,7 +103,7 @@ class TlsStream:
         await self._flush()
 
     def send_now(self, data: bytes) -> int:
-        """See `trimq.env.Prompt`. The caller must send the unsent remainder next."""
+        """See `trimq.env.NonBlockingStream`. The caller must send the unsent remainder next."""
         if self._prompt is None or self._sealed or self._ahead or self._outgoing.pending or self._sending.locked():
             return 0
         if not data:

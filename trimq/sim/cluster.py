@@ -63,7 +63,7 @@ class SimDisk(MemoryFileSystem):
         self, clock: VirtualClock, rng: random.Random, *, latency_s: float, jitter_s: float, segment_bytes: int
     ) -> None:
         super().__init__(rng, latency_s=latency_s, jitter_s=jitter_s)
-        self.rotted = False
+        self.corrupted = False
         """Whether `corrupt` has flipped a bit, so that the content may differ from what was acknowledged."""
         self._clock = clock
         self._segment_bytes = segment_bytes
@@ -141,7 +141,7 @@ class SimDisk(MemoryFileSystem):
         written = len(content.rstrip(b"\0")) or 1
         at = rng.randrange(written)
         self.flip(path, at, 1 << rng.randrange(8))
-        self.rotted = True
+        self.corrupted = True
         return f"{path}@{at}"
 
     rot = corrupt  # earlier name
@@ -353,12 +353,12 @@ class SimNode:
     @asynccontextmanager
     async def _open_fs(self, root: str) -> AsyncIterator[FileSystem]:
         disk = self.disks[root]
-        async with trio.open_nursery() as hands:
-            disk.hands = hands
+        async with trio.open_nursery() as write_nursery:
+            disk.write_nursery = write_nursery
             try:
                 yield disk
             finally:
-                disk.hands = None
+                disk.write_nursery = None
 
     def config(self, group: str) -> BrokerConfig:
         """Return the configuration of this node's replica of `group`."""

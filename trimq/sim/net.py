@@ -111,7 +111,7 @@ class SimStream:
             view = view[capacity:]
 
     def send_now(self, data: bytes) -> int:
-        """Send what fits without blocking (see `trimq.env.Prompt`). Occasionally simulates a short write."""
+        """Send what fits without blocking (see `trimq.env.NonBlockingStream`). Occasionally simulates a short write."""
         pipe = self._out
         if self._closed or pipe.reset or self._in.reset:
             return 0

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from trimq.env import Network, Prompt, Stream, StreamHandler, TaskStatus
+from trimq.env import Network, NonBlockingStream, Stream, StreamHandler, TaskStatus
 from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.standalone import SEGMENT_BYTES, START_S, ServerThread, until_listed
 
@@ -96,8 +96,8 @@ class _GatedStream:
         await self._inner.send_all(data)
 
     def send_now(self, data: bytes) -> int:
-        """See `trimq.env.Prompt`."""
-        if self._gate.dead or self._gate.closed(self._peers) or not isinstance(self._inner, Prompt):
+        """See `trimq.env.NonBlockingStream`."""
+        if self._gate.dead or self._gate.closed(self._peers) or not isinstance(self._inner, NonBlockingStream):
             return 0
         return self._inner.send_now(data)
 

@@ -10,7 +10,7 @@ from typing import Any, Unpack
 import anyio
 
 from trimq import blocking
-from trimq.admin.dead_letters import Buried
+from trimq.admin.dead_letters import DeadLetterMessage
 from trimq.app import App, CallNext
 from trimq.blocking.portal import Portal, open_portal
 from trimq.client.model import MessageFields, Receipt, Received
@@ -63,7 +63,7 @@ class Service:
                 return []
             return [each if type is Received else each.json(type) for each in reader.iterate(topic)]
 
-    def dead_letters(self, group: str) -> list[Buried]:
+    def dead_letters(self, group: str) -> list[DeadLetterMessage]:
         """Return the dead letters of one of the application's consumer groups."""
         if group not in self._app._groups:
             raise LookupError(f"the application has no consumer group {group!r}; it has {', '.join(self._app._groups)}")

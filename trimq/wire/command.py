@@ -70,7 +70,7 @@ class Command(msgspec.Struct, gc=False, kw_only=True):
         return self.flag & FLAG_RESPONSE != 0
 
     @property
-    def is_of_java_5(self) -> bool:
+    def is_from_java_5(self) -> bool:
         """Whether the sender is Java 5.x, the only RocketMQ client that supports logical queues."""
         return self.language == LanguageCode.JAVA and self.version >= VERSION_5
 

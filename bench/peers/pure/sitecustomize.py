@@ -2,5 +2,5 @@
 
 import sys
 
-for name in ("trimq.message._fast", "broker.log.fast_path", "broker.store.disk_thread"):
+for name in ("trimq.message._fast", "broker.log.fast_path", "broker.store.disk_thread", "broker.auth.fast_login"):
     sys.modules[name] = None  # type: ignore[assignment]

@@ -101,14 +101,14 @@ class AccountAdmin(Feature):
             secret = Secret(_valid(check_secret, user.password), self._clock.wall_ms())
             keep = old.secrets[:1] if user.rotate is True else ()
             new = replace(new, secrets=(secret, *keep))
-            words.append("a second secret" if keep else "another secret")
+            words.append("second secret added" if keep else "secret replaced")
         if user.finish is True and len(new.secrets) > 1:
             self._unused(old, forced=user.force is True)
             new = replace(new, secrets=new.secrets[:1])
-            words.append("the older secret ended")
+            words.append("old secret revoked")
         if (admin := _is_admin(user)) is not None:
             new = replace(new, admin=admin)
-            words.append("an admin" if admin else "no admin")
+            words.append("made admin" if admin else "no longer admin")
         if user.userStatus:
             new = replace(new, disabled=user.userStatus == "disable")
             words.append("disabled" if new.disabled else "enabled")
@@ -216,7 +216,7 @@ class AccountAdmin(Feature):
             raise _bad(str(problem)) from None
         added = [str(each) for each in policies if each not in new.policies]
         removed = [f"removed: {each}" for each in new.policies if each not in policies]
-        changes = "; ".join(added + removed) or "its secret or kind"
+        changes = "; ".join(added + removed) or "secret or account type"
         new = replace(new, policies=policies)
         await self.put(new, request, f"{'changed' if old else 'created'} {name}: {changes}")
         return request.success()
@@ -310,13 +310,13 @@ class AccountAdmin(Feature):
         await self._accounts_copied()
         config, now = self._config, self._clock.wall_ms()
         named = {
-            each.user: (Account(each.user, (Secret(each.secret, now),), admin=True), "as the configuration says")
+            each.user: (Account(each.user, (Secret(each.secret, now),), admin=True), "from the configuration")
             for each in (config.first_account, config.inner_account)
             if each is not None
         }
         if (login := config.monitoring_account) is not None:
             monitoring = Account(login.user, (Secret(login.secret, now),), policies=(INSPECT_POLICY,))
-            named[login.user] = monitoring, "as the configuration says"
+            named[login.user] = monitoring, "from the configuration"
         if config.acl and config.acl_file:
             named = {**await self._import_acl_file(config.acl_file, has_admin=bool(named)), **named}
         while missing := [each for name, each in named.items() if self._find(name) is None]:
@@ -354,7 +354,7 @@ class AccountAdmin(Feature):
             why = "the file has no admin: make one of its accounts an admin, or set initAuthenticationUser"
             log.error("cannot import accounts from the ACL file", extra={"file": path, "error": why})
             return {}
-        return {account.name: (account, f"as {path} says") for account in found.accounts}
+        return {account.name: (account, f"from {path}") for account in found.accounts}
 
     async def _delete(self, request: Request, name: str) -> bytes:
         account = self._existing(name)

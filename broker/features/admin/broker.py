@@ -2,10 +2,10 @@
 
 `BrokerAdmin` serves runtime statistics, the configuration and the status of the replica group.
 
-`Upkeep` serves cleanup requests. RocketMQ's brokers need requests to clean up indexes and unused topics because their
-queue files outlive the messages and topics. In trimq the index follows the log and a topic's queues are deleted with
-it, so the response says that there is nothing to clean up. The request to delete the expired log runs the usual
-retention immediately, regardless of `deleteWhen`.
+`CleanupAdmin` serves cleanup requests. RocketMQ's brokers need them for indexes and unused topics, because their queue
+files outlive the messages and topics. In trimq the index follows the log and a topic's queues are deleted with it, so
+there is nothing to clean up. The request to delete the expired log runs retention immediately, regardless of
+`deleteWhen`.
 
 `Inspection` shows the internals of one replica: index units, statistics, replication and terms.
 """
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from broker.store.message_store import MessageStore
     from trimq.env import Clock
 
-__all__ = ["BrokerAdmin", "Inspection", "Parts", "Upkeep", "group_status"]
+__all__ = ["BrokerAdmin", "CleanupAdmin", "Inspection", "Parts", "group_status"]
 
 log = logging.getLogger(__name__)
 
@@ -349,7 +349,7 @@ def _duration(milliseconds: int) -> str:
     return f"[ {days} days, {hours} hours, {minutes} minutes, {seconds % 60} seconds ]"
 
 
-class Upkeep(Feature):
+class CleanupAdmin(Feature):
     """Serves cleanup requests for one replica."""
 
     @route(RequestCode.DELETE_EXPIRED_COMMITLOG, needs=Needs.NOTHING, destructive=True)

@@ -236,7 +236,7 @@ def _of_tier(parts: Parts) -> list[Family]:
         gauge(
             "trimq_tier_local_bytes", "Local bytes that count towards tierLocalBytes.", parts.store.local_bytes(tier)
         ),
-        gauge("trimq_tier_away", "1 after a failed read, until the tier responds again.", int(bool(tier.away))),
+        gauge("trimq_tier_away", "1 after a failed read, until the tier responds again.", int(bool(tier.unavailable))),
         gauge(
             "trimq_tier_damaged_objects",
             "Objects found missing or modified since the process started.",

@@ -59,6 +59,7 @@ from broker.server.routes import Needs, route
 from trimq.errors import BadName
 from trimq.message import names
 from trimq.message.imports import REDRIVE_PREFIX
+from trimq.plural import plural
 from trimq.wire.body.base import Body, encode_body
 from trimq.wire.body.route import GLOBAL_SCOPE, MappingDetail, MappingItem
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues
@@ -308,7 +309,7 @@ class Moves(Feature):
             await self._admission.apply([info.changed(mapping)])
             log.info("logical queues sealed", extra={"topic": topic, "queues": sorted(chains)})
         for queue in chains:
-            await self._owners.at_rest(topic, queue)
+            await self._owners.after_handover(topic, queue)
         await self._registration.published()
 
     async def _check_target(self, topic: str, group: str, highest: int) -> None:
@@ -509,8 +510,8 @@ def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:
 def _describe_unread(topic: str, unread: Unprocessed) -> str:
     group = topic.removeprefix(names.DLQ_PREFIX)
     if group == topic or not all(each.startswith(REDRIVE_PREFIX) for each in unread.groups):
-        return f"{topic}: {unread.messages} messages not read by {unread.by}"
+        return f"{topic}: {plural(unread.messages, 'message')} not read by {unread.by}"
     return (
-        f"{topic}: {unread.messages} dead letters not redriven (`trimq dlq redrive {group} --all` sends them"
-        f" again, `trimq dlq purge {group}` discards them in all replica groups)"
+        f"{topic}: {plural(unread.messages, 'dead letter')} not redriven (`trimq dlq redrive {group} --all` sends"
+        f" them again, `trimq dlq purge {group}` discards them in all replica groups)"
     )

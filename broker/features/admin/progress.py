@@ -77,7 +77,7 @@ class ProgressAdmin(Feature):
         )
         for info in page.select(sorted(listed, key=_NAME), _NAME):
             if self._access.sees(request, TOPIC, subscribed_topic(info.name)):
-                rows = await self._rows(group, info, budget, lookups, physical=request.command.is_of_java_5)
+                rows = await self._rows(group, info, budget, lookups, physical=request.command.is_from_java_5)
                 table |= rows
                 page.size += self._size(info, rows)
                 await trio.lowlevel.checkpoint()

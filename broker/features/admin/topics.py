@@ -319,7 +319,7 @@ class TopicAdmin(Feature):
         """Return the configuration of one topic. RocketMQ 5.x tools request it before they read statistics."""
         info = self._topic(request)
         config = topic_config(info)
-        if detail := await mapping_detail(info, self._owners, for_java=request.command.is_of_java_5):
+        if detail := await mapping_detail(info, self._owners, for_java=request.command.is_from_java_5):
             config = msgspec.structs.replace(config, mappingDetail=detail)
         return request.success(body=config.to_json())
 
@@ -339,7 +339,7 @@ class TopicAdmin(Feature):
             stored = await self._store.store_time(key, end - 1) if end > low else earlier.get(queue, 0)
             mq = MQ(brokerName=self._config.broker_name, queueId=queue, topic=info.name)
             table[mq] = TopicOffset(lastUpdateTimestamp=stored, maxOffset=end, minOffset=low)
-        if not request.command.is_of_java_5:  # RocketMQ's Java tools do the conversion themselves
+        if not request.command.is_from_java_5:  # RocketMQ's Java tools do the conversion themselves
             table = client_offsets(info, table)
         return request.success(body=TopicStatsTable(offsetTable=table).to_json())
 
@@ -392,7 +392,7 @@ def _check_new(header: CreateTopicHeader, least: int = 1) -> None:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {header.topic} is reserved for the system")
     for what, count in (("readQueueNums", header.read_queue_nums), ("writeQueueNums", header.write_queue_nums)):
         if not least <= count <= QUEUES_MAX:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{what} must be 1 to {QUEUES_MAX}, got {count}")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{what} must be {least} to {QUEUES_MAX}, got {count}")
     if not 0 <= header.perm <= 7:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"perm must be 2, 4 or 6, got {header.perm}")
     if header.topic_filter_type not in _FILTERS:

@@ -43,7 +43,7 @@ __all__ = ["Gathered", "NotInMemory", "Part", "PopSelector", "expanded_size", "w
 log = logging.getLogger(__name__)
 
 
-OUT_MAX = 10_000
+IN_FLIGHT_MAX = 10_000
 """The limit on one consumer group's in-flight messages in one queue (RocketMQ's popInflightMessageThreshold).
 
 It bounds their memory use. At the limit, the queue delivers nothing until some are acknowledged or their leases expire.
@@ -106,7 +106,7 @@ class Gathered:
     disk: Part | None
     """A queue whose messages must be read from disk, if nothing else was found."""
     unacknowledged: int = 0
-    """The in-flight count of a queue that was skipped for reaching `OUT_MAX`, or 0."""
+    """The in-flight count of a queue that was skipped for reaching `IN_FLIGHT_MAX`, or 0."""
     more: bool = False
     """Whether the filter dropped everything that one read may examine, so that reading should continue soon."""
     refusal: Refused | None = None
@@ -126,7 +126,7 @@ class PopSelector(Feature):
         """The (gid, queue key) pairs that are being read from disk. No other pop takes from them in the meantime."""
         self._revive = revive
         self._full = full
-        """The (gid, queue key) pairs that reached `OUT_MAX` and have not dropped to half of it since."""
+        """The (gid, queue key) pairs that reached `IN_FLIGHT_MAX` and have not dropped to half of it since."""
         self._skipped: dict[tuple[int, int, str], tuple[int, int]] = {}
         """The offset ranges that a filter did not match. They are not logged, so at worst they are scanned again."""
         self._turns: dict[tuple[str, str], int] = {}
@@ -185,7 +185,7 @@ class PopSelector(Feature):
         got = Gathered([], 0, None)
         capacity = self._config.hot_bytes
         for flag, queue in self.queues(wait):
-            if not wait.ordered and (out := self._out(gid, queue.key)) >= OUT_MAX:
+            if not wait.ordered and (out := self._out(gid, queue.key)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
                 continue
             part = self.part(wait, flag, gid, queue)
@@ -215,9 +215,9 @@ class PopSelector(Feature):
         return got
 
     def allowance(self, part: Part, count: int) -> int:
-        """Reduce `count`, so that a large pop exceeds `OUT_MAX` by no more than an ordinary one does."""
+        """Reduce `count`, so that a large pop exceeds `IN_FLIGHT_MAX` by no more than an ordinary one does."""
         in_flight = self._admission.view.tables.pop.queue(part.gid, part.key)
-        return min(count, max(OUT_MAX - len(in_flight or ()), COUNT_MAX))
+        return min(count, max(IN_FLIGHT_MAX - len(in_flight or ()), COUNT_MAX))
 
     def _out(self, gid: int, key: int) -> int:
         """Return a consumer group's in-flight count in a queue, and log a warning when it reaches the limit."""
@@ -225,7 +225,7 @@ class PopSelector(Feature):
         queue = view.tables.pop.queue(gid, key)
         count = len(queue) if queue is not None else 0
         place = (gid, key)
-        if count >= OUT_MAX and place not in self._full:
+        if count >= IN_FLIGHT_MAX and place not in self._full:
             self._full.add(place)
             group, topic = view.tables.groups.by_id.get(gid), view.tables.topics.by_id.get(tid_of(key))
             log.warning(
@@ -237,7 +237,7 @@ class PopSelector(Feature):
                     "unacknowledged": count,
                 },
             )
-        elif self._full and count <= OUT_MAX // 2:
+        elif self._full and count <= IN_FLIGHT_MAX // 2:
             self._full.discard(place)
         return count
 

@@ -19,10 +19,10 @@ from trimq.wire.headers.pop import (
     PopResponse,
 )
 
-__all__ = ["PopQuestions"]
+__all__ = ["PopQueries"]
 
 
-class PopQuestions(Feature):
+class PopQueries(Feature):
     """Serves the read-only pop requests of one replica."""
 
     def __init__(self, replica: ReplicaContext, choosing: PopSelector, waits: PopWaits) -> None:

@@ -37,7 +37,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.replication.membership import GroupDetail
-from broker.store.identity import Belief
+from broker.store.identity import LogTrust
 from raft.core.membership import Memberships
 from raft.core.messages import AppendReply, Message, VoteRequest
 from raft.core.rules import CoreView, Rules, VoteResult, agreed, holds, quorum_of, tally
@@ -134,7 +134,7 @@ class GroupRules(Rules):
         """raftUnsafeAsyncFlush."""
         self.lone_async_flush = False
         """Whether an entry counts once it is written, without an fsync, while a Raft group has one voter."""
-        self.belief = Belief.WHOLE
+        self.belief = LogTrust.WHOLE
         """How far the local log can be trusted (`suspect_log.py`). If DOUBTED, the replica's own vote may not count."""
 
     # effective rules
@@ -231,7 +231,7 @@ class GroupRules(Rules):
 
     def resumes(self, core: CoreView) -> bool:
         no_newer_epoch = core.campaign is Campaign.ELECTION and core.vote == core.id
-        return no_newer_epoch and self.belief is Belief.WHOLE and self._names(core, core.id)
+        return no_newer_epoch and self.belief is LogTrust.WHOLE and self._names(core, core.id)
 
     def yields_tail(self, core: CoreView, request: VoteRequest) -> bool:
         sender = core.membership.member(request.sender) if core.membership is not None else None
@@ -278,7 +278,7 @@ class GroupRules(Rules):
         if any(votes.get(node) is False for node in voters):
             return VoteResult.LOST
         granted = [node for node in voters if votes.get(node) is True]
-        unreachable = core.gone | core.unheard if core.campaign is Campaign.ORDERED else frozenset[NodeId]()
+        unreachable = core.gone | core.unresponsive if core.campaign is Campaign.ORDERED else frozenset[NodeId]()
         if not over and any(node not in votes and node not in unreachable for node in voters):
             return VoteResult.PENDING
         return VoteResult.WON if self._enough(core, membership, granted) else VoteResult.LOST
@@ -288,7 +288,7 @@ class GroupRules(Rules):
         if detail.strategy != SYNC and detail.master == core.id and core.campaign is Campaign.ELECTION:
             return True
         alone = len(membership.voters) == 1  # no other replica could have the entries that it lost
-        own = self.belief is not Belief.DOUBTED or detail.flush_sync or alone
+        own = self.belief is not LogTrust.DOUBTED or detail.flush_sync or alone
         count = len(granted) if own else sum(1 for node in granted if node != core.id)
         return count >= grants_needed(membership)
 

@@ -41,7 +41,7 @@ import trio
 from broker.replication.base import ReopenPlanned, ReplicatorError
 from broker.store.commit_log import LogCondition
 from broker.store.entry import StoredEntryId
-from broker.store.identity import Belief, last_incarnation, record_incarnation
+from broker.store.identity import LogTrust, last_incarnation, record_incarnation
 from broker.store.snapshot import META_DIR, list_snapshots
 from raft.core import RaftCore
 from raft.core.types import Health, RaftRefused
@@ -76,44 +76,44 @@ class Trust:
         """Determine the belief at startup, from the last shutdown and the belief recorded before it."""
         last = await last_incarnation(self._fs, self._boot_id)
         lost_nothing = commit_log.result is LogCondition.NORMAL or last.same_boot
-        belief = last.belief if lost_nothing else Belief.DOUBTED
-        self._parted_at = last.parted_at
-        if last.parted_at is not None:
-            held = commit_log.entry_id(last.parted_at.index) == last.parted_at
-            belief = Belief.PARTED if held else Belief.DOUBTED
-        self._rules.belief = Belief.WHOLE if commit_log.result is LogCondition.UNFORMED else belief
+        belief = last.belief if lost_nothing else LogTrust.DOUBTED
+        self._parted_at = last.diverged_at
+        if last.diverged_at is not None:
+            held = commit_log.entry_id(last.diverged_at.index) == last.diverged_at
+            belief = LogTrust.PARTED if held else LogTrust.DOUBTED
+        self._rules.belief = LogTrust.WHOLE if commit_log.result is LogCondition.UNFORMED else belief
         if not last.same_boot or last.belief is not self._rules.belief:
             await self._note(self._rules.belief)
 
     async def accept(self) -> None:
         """Record that an operator accepts this log although it may be incomplete. It never overrides another log."""
-        await self._note(Belief.ACCEPTED)
-        self._rules.belief = Belief.ACCEPTED
+        await self._note(LogTrust.ACCEPTED)
+        self._rules.belief = LogTrust.ACCEPTED
 
     @property
     def whole(self) -> bool:
         """Whether the log is known to have every entry that this replica acknowledged."""
-        return self._rules.belief is Belief.WHOLE
+        return self._rules.belief is LogTrust.WHOLE
 
     @property
     def parted(self) -> bool:
         """Whether the log has diverged from the group's history."""
-        return self._rules.belief is Belief.PARTED
+        return self._rules.belief is LogTrust.PARTED
 
     def part(self, at: StoredEntryId) -> Callable[[], Awaitable[None]]:
         """Mark the log as diverged at the committed entry `at`. Return a function that persists this."""
-        self._rules.belief, self._parted_at = Belief.PARTED, at
-        return partial(self._note, Belief.PARTED)
+        self._rules.belief, self._parted_at = LogTrust.PARTED, at
+        return partial(self._note, LogTrust.PARTED)
 
     def prove(self) -> Callable[[], Awaitable[None]]:
         """Clear the doubt once a leader has committed an entry of its term here. Return a function that saves this."""
-        self._rules.belief = Belief.WHOLE
-        return partial(self._note, Belief.WHOLE)
+        self._rules.belief = LogTrust.WHOLE
+        return partial(self._note, LogTrust.WHOLE)
 
-    async def _note(self, belief: Belief) -> None:
+    async def _note(self, belief: LogTrust) -> None:
         async with self._one_at_a_time:
-            parted_at = self._parted_at if belief is Belief.PARTED else None
-            await record_incarnation(self._fs, self._boot_id, belief, parted_at)
+            diverged_at = self._parted_at if belief is LogTrust.PARTED else None
+            await record_incarnation(self._fs, self._boot_id, belief, diverged_at)
 
 
 class TrustRefused(ReplicatorError):

@@ -43,7 +43,7 @@ class Checker:
         """The commit index of each running replica."""
         self.barriers: dict[tuple[str, int], int] = {}
         """For each pending read barrier, the commit index when it was requested."""
-        self.unauthenticated: set[str] = set()
+        self.diverged: set[str] = set()
         """The replicas that are allowed to find that their log has diverged."""
 
     def started(self, node: str, core: RaftCore) -> None:
@@ -121,7 +121,7 @@ class Checker:
 
     def parted(self, node: str, why: str) -> None:
         """Check a replica's report of divergence, which is only valid if committed entries were discarded."""
-        self._require(node in self.unauthenticated, "S4", f"{node} parts from the group: {why}")
+        self._require(node in self.diverged, "S4", f"{node} parts from the group: {why}")
 
     def requested(self, node: str, token: int) -> None:
         """Record that a read barrier was requested."""
@@ -135,7 +135,7 @@ class Checker:
     def _durable_majority(self, entry: EntryId, voters: Iterable[str], disks: Mapping[str, Disk]) -> None:
         voters = tuple(voters)
         # A copy that was corrupted after its acknowledgement still counts. Its replica is suspect until repaired.
-        holding = [v for v in voters if disks[v].holds(entry.index, entry.crc) or entry.crc in disks[v].rotted]
+        holding = [v for v in voters if disks[v].holds(entry.index, entry.crc) or entry.crc in disks[v].corrupted]
         enough = len(holding) * 2 > len(voters)
         self._require(enough, "S11", f"{entry} committed, but durable only on {holding} of {voters}")
 

@@ -113,7 +113,7 @@ class Disk:
         self.hard = hard or HardState()
         self.dropped = 0
         """How many of the first entries retention has deleted."""
-        self.rotted: set[int] = set()
+        self.corrupted: set[int] = set()
         """CRCs of entries that were durable and then lost to corruption."""
         self.queue: deque[AppendBatch] = deque()
         self.steps_done = 0
@@ -155,7 +155,7 @@ class Disk:
 
     def rot(self, count: int) -> None:
         """Lose the last `count` entries although they had been synced."""
-        self.rotted.update(entry.crc for entry in self.entries[-count:])
+        self.corrupted.update(entry.crc for entry in self.entries[-count:])
         del self.entries[-count:]
 
     def install(self, source: Disk, end: int) -> None:

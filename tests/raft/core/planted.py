@@ -138,7 +138,7 @@ class TruncatesEagerly(RaftCore):
 
     def _on_append(self, request: AppendRequest) -> None:
         behind = request.prev.index < self.log.last.index and request.entries
-        if request.term >= self.term and self.health == Health.OK and behind and self._agrees(request):
+        if request.term >= self.term and self.health == Health.OK and behind and self._prev_matches(request):
             self._follow(request.term, request.sender)
             kept = self.log.truncate_after(request.prev.index)
             self.memberships.truncated_after(request.prev.index)
@@ -151,7 +151,7 @@ class TruncatesEagerly(RaftCore):
 class DoesNotCheckPrev(RaftCore):
     """Entries are accepted although the preceding entry has a different term."""
 
-    def _agrees(self, request: AppendRequest) -> bool:
+    def _prev_matches(self, request: AppendRequest) -> bool:
         return self.log.entry_id(request.prev.index) is not None
 
 

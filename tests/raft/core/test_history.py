@@ -52,7 +52,7 @@ def test_a_request_below_commit_is_acknowledged_as_far_as_it_proves() -> None:
 
 def test_another_entry_in_the_place_of_a_committed_one_ends_its_part() -> None:
     cluster, b = committed(*"vwxyz")
-    cluster.checker.unauthenticated.add("b")
+    cluster.checker.diverged.add("b")
     assert invoke(b, entry(b, 3), [seal(entry(b, 3), 9, "other")]) == []
     assert b.core.parted.startswith("entry 4 is of term 1 here")
     assert b.core.last.index == 6

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from broker.replication.master_slave.rules import GroupRules, grants_needed, next_epoch, reached_by
 from broker.replication.membership import GroupDetail
-from broker.store.identity import Belief
+from broker.store.identity import LogTrust
 from raft.core.membership import Memberships
 from raft.core.messages import AppendReply, VoteRequest
 from raft.core.rules import CoreView, VoteResult
@@ -42,7 +42,7 @@ class View:
     campaign: Campaign = Campaign.ELECTION
     transfer_from: str = ""
     gone: set[str] = field(default_factory=set)
-    unheard: frozenset[str] = frozenset()
+    unresponsive: frozenset[str] = frozenset()
     last: EntryId = field(default_factory=lambda: EntryId(20, 256, 0, 0))
     before: Membership | None = None
     index: int = 1
@@ -134,7 +134,7 @@ def test_a_promotion_waits_for_whoever_can_answer_and_ends_with_a_refusal() -> N
 
 def test_only_an_order_does_without_the_word_of_whoever_cannot_answer() -> None:
     made, votes = rules(), {"n1": True, "n2": True}
-    for silent in ({"gone": {"n0"}}, {"unheard": frozenset({"n0"})}):
+    for silent in ({"gone": {"n0"}}, {"unresponsive": frozenset({"n0"})}):
         view = View(membership("sync"), id="n1", role=Role.CANDIDATE, **silent)
         assert vote(view, made, votes) is VoteResult.PENDING, "a master that comes back asks on"
         view.campaign = Campaign.ORDERED
@@ -165,18 +165,18 @@ def test_a_returning_master_goes_on_alone_where_it_has_all_it_acknowledged() -> 
     assert vote(two, rules(), alone, over=True) is VoteResult.WON
     unflushed = View(membership("sync", count=2, flush=False), role=Role.CANDIDATE)
     assert vote(unflushed, rules(), alone, over=True) is VoteResult.WON
-    assert vote(unflushed, rules(belief=Belief.DOUBTED), alone, over=True) is VoteResult.LOST, "its log may be short"
-    assert vote(unflushed, rules(belief=Belief.DOUBTED), {"n0": True, "n1": True}) is VoteResult.WON
+    assert vote(unflushed, rules(belief=LogTrust.DOUBTED), alone, over=True) is VoteResult.LOST, "its log may be short"
+    assert vote(unflushed, rules(belief=LogTrust.DOUBTED), {"n0": True, "n1": True}) is VoteResult.WON
     single = View(membership("sync", count=1, flush=False), role=Role.CANDIDATE)
-    assert vote(single, rules(belief=Belief.DOUBTED), alone) is VoteResult.WON, "nobody has more"
+    assert vote(single, rules(belief=LogTrust.DOUBTED), alone) is VoteResult.WON, "nobody has more"
 
 
 def test_a_slave_gives_up_what_only_the_masters_own_epoch_has() -> None:
     """It yields only what the returning master was writing when killed, and only if that log is trusted."""
     back = View(membership("sync"), role=Role.CANDIDATE, term=512, vote="n0")
     assert rules().resumes(back.core)
-    assert not rules(belief=Belief.DOUBTED).resumes(back.core)
-    assert not rules(belief=Belief.ACCEPTED).resumes(back.core), "an operator's word does not outweigh a slave's log"
+    assert not rules(belief=LogTrust.DOUBTED).resumes(back.core)
+    assert not rules(belief=LogTrust.ACCEPTED).resumes(back.core), "an operator's word does not outweigh a slave's log"
     assert not rules().resumes(replace(back, vote="").core), "it has heard of a newer epoch"
     assert not rules().resumes(replace(back, campaign=Campaign.ORDERED).core)
     assert not rules().resumes(replace(back, id="n1", vote="n1").core)

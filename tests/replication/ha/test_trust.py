@@ -11,7 +11,7 @@ from broker.replication.master_slave.rules import GroupRules
 from broker.replication.master_slave.suspect_log import Trust
 from broker.store.commit_log import CommitLog, LogCondition
 from broker.store.fs_memory import MemoryFileSystem
-from broker.store.identity import Belief
+from broker.store.identity import LogTrust
 from tests.replication.small import memory_fs
 
 pytestmark = pytest.mark.trio
@@ -35,17 +35,17 @@ async def test_a_process_that_dies_costs_nothing_a_machine_may() -> None:
     assert (await started(fs, "1", LogCondition.UNFORMED))[0].whole
     assert (await started(fs, "1", LogCondition.CRASH))[0].whole
     assert (await started(fs, "2", LogCondition.NORMAL))[0].whole, "a clean stop has synced everything"
-    assert (await started(fs, "3", LogCondition.CRASH))[1].belief is Belief.DOUBTED
-    assert (await started(fs, "", LogCondition.CRASH))[1].belief is Belief.DOUBTED, "nobody knows"
+    assert (await started(fs, "3", LogCondition.CRASH))[1].belief is LogTrust.DOUBTED
+    assert (await started(fs, "", LogCondition.CRASH))[1].belief is LogTrust.DOUBTED, "nobody knows"
 
 
 async def test_doubt_stays_until_a_leader_ends_it() -> None:
     fs = memory_fs("trust")
     await started(fs, "1", LogCondition.UNFORMED)
     await started(fs, "2", LogCondition.CRASH)
-    assert (await started(fs, "2", LogCondition.CRASH))[1].belief is Belief.DOUBTED, "a restart brings nothing back"
+    assert (await started(fs, "2", LogCondition.CRASH))[1].belief is LogTrust.DOUBTED, "a restart brings nothing back"
     trust, rules = await started(fs, "2", LogCondition.NORMAL)
-    assert rules.belief is Belief.DOUBTED, "nor does a clean stop"
+    assert rules.belief is LogTrust.DOUBTED, "nor does a clean stop"
     await trust.prove()()
     assert trust.whole
     assert (await started(fs, "2", LogCondition.CRASH))[0].whole
@@ -55,6 +55,6 @@ async def test_an_operators_word_is_remembered_as_one() -> None:
     fs = memory_fs("trust")
     trust, rules = await started(fs, "1", LogCondition.UNFORMED)
     await trust.accept()
-    assert rules.belief is Belief.ACCEPTED
-    assert (await started(fs, "1", LogCondition.CRASH))[1].belief is Belief.ACCEPTED
-    assert (await started(fs, "2", LogCondition.CRASH))[1].belief is Belief.DOUBTED, "it did not know of this stop"
+    assert rules.belief is LogTrust.ACCEPTED
+    assert (await started(fs, "1", LogCondition.CRASH))[1].belief is LogTrust.ACCEPTED
+    assert (await started(fs, "2", LogCondition.CRASH))[1].belief is LogTrust.DOUBTED, "it did not know of this stop"

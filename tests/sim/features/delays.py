@@ -137,11 +137,11 @@ class Delays(Feature):
 
     def validate(self) -> list[str]:
         counts = Counter(message.id for message in self.found)
-        early, unauthenticated = [], []
+        early, phantoms = [], []
         for message in self.found:
             sent = self.sent.get(message.id)
             if sent is None:
-                unauthenticated.append(message.id)
+                phantoms.append(message.id)
             elif message.stored_ms < self._due_ms(message, sent):
                 early.append(f"{message.id} by {self._due_ms(message, sent) - message.stored_ms} ms")
         return [
@@ -155,7 +155,7 @@ class Delays(Feature):
                 "cancelled", [i for i, s in self.sent.items() if s.recalled and counts[i]], "were cancelled and came"
             ),
             *self.missing("early", early, "came before their time"),
-            *self.missing("phantom", unauthenticated, "came and nobody sent them"),
+            *self.missing("phantom", phantoms, "came and nobody sent them"),
         ]
 
     def _due_ms(self, message: Received, sent: Sent) -> int:

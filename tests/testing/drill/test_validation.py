@@ -105,7 +105,7 @@ def test_exit_status_names_violation_before_invalidity() -> None:
 
 def test_the_loss_window_counts_to_the_blow_that_lost_the_message() -> None:
     history, value, late = DrillHistory(), Value(1, 0), Value(1, 1)
-    history.blows_at = [10.0, 14.0]
+    history.faults_at = [10.0, 14.0]
     history.acked_at = {value: 9.8, late: 10.02}
     assert _before_fault_ms(history, value) == 200.0
     assert _before_fault_ms(history, late) == 0.0, "the victim's last answer, taken in behind the blow"

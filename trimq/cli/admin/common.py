@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.cli.output import echo, fail, print_json, run_async
+from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.admin.session import Outcome

@@ -8,7 +8,6 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.admin.consumers import Member, running_info_at
-from trimq.admin.plural import plural
 from trimq.admin.session import in_parallel
 from trimq.admin.times import utc
 from trimq.cli.admin.common import (
@@ -19,6 +18,7 @@ from trimq.cli.admin.common import (
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import retry_topic
+from trimq.plural import plural
 from trimq.wire.body.running import ConsumerRunningInfo
 
 __all__ = ["consumer_connection", "consumer_status", "producer_connection", "producers"]

@@ -26,7 +26,6 @@ from trimq.admin.consumers import (
     whole_progress,
 )
 from trimq.admin.history import Savepoint
-from trimq.admin.plural import plural
 from trimq.admin.session import in_parallel, leaders
 from trimq.admin.topics import topic_kind
 from trimq.cli.admin.common import (
@@ -53,6 +52,7 @@ from trimq.message.names import (
     dlq_topic,
 )
 from trimq.message.retry import Exponential, RetryPolicy
+from trimq.plural import plural
 from trimq.wire.body.retry import GroupRetryPolicy, read_policy
 
 __all__ = [

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.admin.times import utc
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
 from trimq.errors import RecordError
 from trimq.message import names, properties
 from trimq.message.record import Record, unpack_records
+from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq import Queue

@@ -13,7 +13,6 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.admin.dead_letters import DeadLetterMessage, Edit
-from trimq.admin.plural import plural
 from trimq.cli.admin.common import (
     with_admin,
 )
@@ -30,6 +29,7 @@ from trimq.cli.output import (
 )
 from trimq.errors import BadRequest
 from trimq.message.names import QUARANTINE_GROUP
+from trimq.plural import plural
 from trimq.typed_text import decode
 
 __all__ = ["dlq", "letter_fields"]

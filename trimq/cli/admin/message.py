@@ -16,7 +16,6 @@ import trimq
 from trimq.admin.api import Admin
 from trimq.admin.history import Schedule
 from trimq.admin.messages import UNTRACKABLE, Track, known_queue
-from trimq.admin.plural import plural
 from trimq.admin.times import utc
 from trimq.cli.admin.browse import fields, stamp
 from trimq.cli.admin.common import (
@@ -35,6 +34,7 @@ from trimq.cli.output import (
 )
 from trimq.errors import NoRoute
 from trimq.message.trace import TRACE_TOPIC
+from trimq.plural import plural
 
 __all__ = [
     "fields",

@@ -9,13 +9,13 @@ import trio
 
 from trimq.admin.api import Admin
 from trimq.admin.placement import Drain, Placement, even_shares, not_drained
-from trimq.admin.plural import plural
 from trimq.cli.admin.common import (
     cluster_option,
     with_admin,
 )
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.errors import BadRequest, NoRoute
+from trimq.plural import plural
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
 
 __all__ = ["drain", "remove", "topic"]

@@ -9,7 +9,6 @@ import msgspec
 
 from trimq.admin.api import Admin
 from trimq.admin.placement import not_drained
-from trimq.admin.plural import plural
 from trimq.admin.session import in_parallel, leaders
 from trimq.admin.times import utc
 from trimq.admin.topics import known_route, permission_text, topic_kind
@@ -25,6 +24,7 @@ from trimq.cli.output import echo, json_option, namesrv_option, print_json, prin
 from trimq.client.model import Queue, to_ms
 from trimq.message.allocation import Averagely
 from trimq.message.names import LOGICAL_GROUP
+from trimq.plural import plural
 
 __all__ = [
     "allocate",

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster, invoke, report, visible
 from trimq.cli.output import echo, print_json, print_table, yes_option
+from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin

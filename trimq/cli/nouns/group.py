@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import (
     ago,
@@ -24,6 +23,7 @@ from trimq.cli.nouns.common import (
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, yes_option
 from trimq.errors import BadRequest
 from trimq.message.names import is_derived
+from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster, invoke
 from trimq.cli.output import echo, print_json, print_table, read_time, yes_option
+from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import (
     ago,
@@ -25,6 +24,7 @@ from trimq.cli.nouns.common import (
 )
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
 from trimq.errors import BadRequest
+from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin

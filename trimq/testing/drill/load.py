@@ -124,7 +124,7 @@ class DrillHistory:
     """Number of sends that a master stored without the required slaves."""
     acked_at: dict[Value, float] = field(default_factory=dict)
     """The time of each acknowledgement (`trio.current_time()`)."""
-    blows_at: list[float] = field(default_factory=list)
+    faults_at: list[float] = field(default_factory=list)
     """The time at which each round's fault was injected."""
     first_errors: list[str] = field(default_factory=list)
 

@@ -2,8 +2,8 @@
 
 `trimq cluster drill` calls `run_drill`.
 
-The rounds cycle through the replica groups, and the victim is the group's ready leader. `strike` injects the fault and
-`repair` undoes it. `strike` returns the time just before the signal was sent (for `restart`, just before the last
+The rounds cycle through the replica groups, and the victim is the group's ready leader. `inject` injects the fault and
+`repair` undoes it. `inject` returns the time just before the signal was sent (for `restart`, just before the last
 process was restarted), from which the failover time is measured.
 
 Signals work on any local cluster. `kernel-partition` needs each node in its own network namespace
@@ -56,7 +56,7 @@ from trimq.testing.local_cluster import STATE_FILE, LocalCluster, node_names
 from trimq.testing.namespaces import NamespaceError, enter, open_namespaces
 from trimq.testing.status import wait_ready_blocking
 
-__all__ = ["PATTERNS", "Injection", "repair", "strike"]
+__all__ = ["PATTERNS", "Injection", "inject", "repair"]
 
 
 QUEUES_PER_GROUP = 4
@@ -175,8 +175,8 @@ class Drill:
         await trio.sleep(self.rng.uniform(0.1, 0.6))  # vary the time since the last repair
         prober = self.probers[group]
         await prober.sender.busy()  # inject the fault during a write
-        injection: Injection = await strike(self.cluster, self.fault, leader, number)
-        self.history.blows_at.append(injection.at)
+        injection: Injection = await inject(self.cluster, self.fault, leader, number)
+        self.history.faults_at.append(injection.at)
         prober.watch(trio.current_time())
         with trio.move_on_after(_ROUND_DEADLINE_S) as waiting:
             async with trio.open_nursery() as nursery:
@@ -251,7 +251,7 @@ class Injection:
     """The blocked links, as (from, to)."""
 
 
-async def strike(cluster: LocalCluster, fault: Fault, leader: str, number: int) -> Injection:
+async def inject(cluster: LocalCluster, fault: Fault, leader: str, number: int) -> Injection:
     """Inject the fault for round `number` (from 0). Does not wait for a killed leader to exit."""
     at = trio.current_time()
     match fault:

@@ -106,9 +106,9 @@ class DrillResult:
 def _before_fault_ms(history: DrillHistory, value: Value) -> float:
     """Return the time from a value's acknowledgement to the next fault, or 0 if it arrived just after a fault."""
     at = history.acked_at.get(value, 0.0)
-    if any(0 <= at - fault <= LATE_ACK_S for fault in history.blows_at):
+    if any(0 <= at - fault <= LATE_ACK_S for fault in history.faults_at):
         return 0.0
-    return round(min((fault - at for fault in history.blows_at if fault >= at), default=0.0) * 1000, 1)
+    return round(min((fault - at for fault in history.faults_at if fault >= at), default=0.0) * 1000, 1)
 
 
 def validate(history: DrillHistory) -> DrillResult:

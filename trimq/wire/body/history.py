@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from trimq.wire.body.base import I64, Body
 
-__all__ = ["CutRow", "Places", "RestoredCut"]
+__all__ = ["Places", "RestoredSavepoint", "SavepointRow"]
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list or dict of its own)
 
 
-class CutRow(Body, frozen=True, kw_only=True):
+class SavepointRow(Body, frozen=True, kw_only=True):
     """A savepoint, as listed in the response to 9056 and as stored in the log."""
 
     name: str
@@ -20,10 +20,10 @@ class CutRow(Body, frozen=True, kw_only=True):
     """The replica groups that were requested to create the savepoint."""
 
 
-class RestoredCut(Body, frozen=True, kw_only=True):
+class RestoredSavepoint(Body, frozen=True, kw_only=True):
     """The request of 9074."""
 
-    cut: CutRow
+    cut: SavepointRow
     topics: list[str]
     ends: list[tuple[str, int, I64]]
     """(topic, queue, offset) rows. The other queues of `topics` were empty."""
