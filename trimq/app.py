@@ -18,7 +18,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -43,6 +43,7 @@ from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
 from trimq.client.timing import open_background
+from trimq.client.unawaited import Calls, checking_calls, recording, require_awaited
 from trimq.errors import BadRequest, NoRoute
 from trimq.escape import escape
 from trimq.message.allocation import AllocationStrategy
@@ -64,8 +65,7 @@ R = TypeVar("R", bound=Callable[[], AsyncIterator[object]])
 
 STOP_POLL_S = 0.1
 
-_Calls: TypeAlias = list[Coroutine[Any, Any, object]]
-_thread_calls: ContextVar[_Calls | None] = ContextVar("thread_calls", default=None)
+_thread_calls: ContextVar[Calls | None] = ContextVar("thread_calls", default=None)
 """In the thread of a plain handler, the coroutines that it has created through `app.mq`."""
 
 
@@ -322,7 +322,8 @@ class App:
             arguments = [read(message) for read in readers[topic].positional]
             named = {name: read(message) for name, read in readers[topic].named.items()}
             if not inspect.iscoroutinefunction(function):
-                return await _call_in_thread(partial(function, *arguments, **named), threads)
+                with checking_calls(message):
+                    return await _call_in_thread(partial(function, *arguments, **named), threads)
             result = await function(*arguments, **named)
             return await result if inspect.iscoroutine(result) else result
 
@@ -359,52 +360,34 @@ async def _open_portal() -> AsyncIterator[anyio.from_thread.BlockingPortal]:
         yield await tasks.start(serve)
 
 
-# A coroutine that is never awaited does nothing. Python only warns about it, and the message would be acknowledged.
-
-
 async def _call_middleware(middleware: Middleware, call_next: CallNext, message: Received) -> object:
-    calls: _Calls = []
-    result = await middleware(message, _recording(call_next, calls))
-    _require_awaited(calls, "a middleware did not await call_next: write `return await call_next(message)`")
+    calls: Calls = []
+    result = await middleware(message, recording(call_next, calls))
+    require_awaited(calls, "a middleware did not await call_next: write `return await call_next(message)`")
     return result
 
 
 async def _call_in_thread(handler: Callable[[], object], threads: anyio.CapacityLimiter) -> object:
-    def call(calls: _Calls) -> object:
+    def call(calls: Calls) -> object:
         _thread_calls.set(calls)  # in the thread's copy of the context
         return handler()
 
-    calls: _Calls = []
+    calls: Calls = []
     result = await as_async(call, threads)(calls)
-    _require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
+    require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
     return result
 
 
 class _RecordingClient:
     """A proxy for `app.mq` in a handler's thread, where calls only work through `anyio.from_thread.run`."""
 
-    def __init__(self, client: Client, calls: _Calls) -> None:
+    def __init__(self, client: Client, calls: Calls) -> None:
         self._client = client
         self._calls = calls
 
     def __getattr__(self, name: str) -> object:
         found = getattr(self._client, name)
-        return _recording(found, self._calls) if inspect.iscoroutinefunction(found) else found
-
-
-def _recording(function: Callable[..., Any], calls: _Calls) -> Callable[..., Any]:
-    def call(*arguments: object, **named: object) -> object:
-        calls.append(coroutine := function(*arguments, **named))
-        return coroutine
-
-    return call
-
-
-def _require_awaited(calls: _Calls, mistake: str) -> None:
-    if forgotten := [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]:
-        for call in forgotten:
-            call.close()
-        raise TypeError(mistake)
+        return recording(found, self._calls) if inspect.iscoroutinefunction(found) else found
 
 
 def _declared_topic(group: _Group, message: Received) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio  # noqa: TID251
 import functools
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import anyio
 import pytest
@@ -265,6 +265,52 @@ def test_a_call_that_is_never_awaited_does_not_acknowledge_the_message(mq_app) -
     assert "use app.blocking" in reasons.pop(b"forgotten")
     assert "did not await call_next" in reasons.pop(b"middleware")
     assert not reasons
+
+
+@pytest.mark.trimq(raises=TypeError)
+@pytest.mark.parametrize("pop", [False, True])
+def test_a_plain_handler_fails_if_it_does_not_await_a_call_on_its_message(mq_app, pop: bool) -> None:
+    app, seen = App(), []
+
+    @app.on("jobs", group="workers", pop=pop, retry=trimq.RetryPolicy(max_attempts=1))
+    def work(message: trimq.Received):
+        seen.append((repr(message).partition("(")[0], replace(message, tag="copy").body == message.body))
+        if message.text == "from_thread":
+            anyio.from_thread.run(message.dead_letter, "from_thread")
+        elif message.text == "returned":
+            return message.dead_letter("returned")
+        elif message.text != "done":
+            getattr(message, message.text)()
+        return None
+
+    service = mq_app(app)
+    for how in ("done", "from_thread", "returned", "retry", "release", "dead_letter"):
+        service.send("jobs", how)
+    reasons = {letter.body.decode(): letter.reason for letter in service.dead_letters("workers")}
+    assert (reasons.pop("from_thread"), reasons.pop("returned")) == ("from_thread", "returned")
+    assert reasons.keys() == {"retry", "release", "dead_letter"}
+    assert all("cannot await the message's methods" in reason for reason in reasons.values())
+    assert set(seen) == {("Received", True)}
+
+
+@pytest.mark.trimq(raises=TypeError)
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+def test_run_does_not_acknowledge_a_message_whose_retry_was_not_awaited(mq: BrokerThread, backend, mode) -> None:
+    async def main() -> list[str]:
+        async with trimq.connect(mq.namesrv) as client:
+            await client.send("jobs", "one")
+            async with getattr(client, mode)("jobs", group="workers", start=trimq.Start.FIRST, max_attempts=1) as jobs:
+
+                def work(message: trimq.Received) -> None:
+                    message.retry()
+                    anyio.from_thread.run_sync(jobs.stop)
+
+                await jobs.run(work)
+            async with client.admin.dead_letters("workers") as letters:
+                return [letter.error_type async for letter in letters.read()]
+
+    assert anyio.run(main, backend=backend) == ["TypeError"]
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])

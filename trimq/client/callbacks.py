@@ -12,7 +12,7 @@ import anyio.to_thread
 
 from trimq.errors import BadRequest
 
-__all__ = ["as_async", "failure_observers", "refuse_generator", "report_failure", "report_recovery"]
+__all__ = ["as_async", "failure_observers", "is_async", "refuse_generator", "report_failure", "report_recovery"]
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -44,7 +44,7 @@ def as_async(
     """
     refuse_generator(function)
     limiter = anyio.CapacityLimiter(concurrency) if isinstance(concurrency, int) else concurrency
-    threads = None if _is_async(function) else limiter
+    threads = None if is_async(function) else limiter
 
     async def call(argument: A) -> R:
         if threads is None:
@@ -69,7 +69,7 @@ def refuse_generator(function: Callable[..., object]) -> None:
         )
 
 
-def _is_async(function: Callable[..., object]) -> bool:
+def is_async(function: Callable[..., object]) -> bool:
     """Return whether the function is async, looking through partials, decorators and callable objects."""
     while isinstance(function, partial):
         function = function.func

@@ -16,7 +16,6 @@ import anyio
 import anyio.abc
 
 from trimq.client.admin_requests import ConsumerStats
-from trimq.client.callbacks import as_async
 from trimq.client.connection import Instance
 from trimq.client.encoding import DELAY_LEVELS_S, delay_level
 from trimq.client.model import Queue, Received
@@ -25,6 +24,7 @@ from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
 from trimq.client.timing import EventLoop
+from trimq.client.unawaited import as_handler
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
@@ -54,7 +54,7 @@ async def run_handlers(
     task_status: anyio.abc.TaskStatus[None],
 ) -> None:
     """Call `handler` inside the block of each message, up to `concurrency` at a time, until `messages` ends."""
-    handle = as_async(handler, concurrency)
+    handle = as_handler(handler, concurrency)
 
     async def worker() -> None:
         async for message in messages:

@@ -25,7 +25,6 @@ import anyio.abc
 
 from trimq.client.acks import ACK_GRACE_S, AckBatcher, AckPipeline
 from trimq.client.admin_requests import AdminRequests
-from trimq.client.callbacks import as_async
 from trimq.client.connection import Instance
 from trimq.client.delivery import InProcess, ReadyQueue, check_concurrency, run_handlers
 from trimq.client.encoding import decode_record, tags_of
@@ -34,12 +33,13 @@ from trimq.client.model import Filter, Queue, Received, Start
 from trimq.client.options import DEFAULT_ATTEMPTS, INVISIBLE_MAX_S, PopOptions
 from trimq.client.prefetch import Prefetch
 from trimq.client.push_consumer import describe
-from trimq.client.refusals import Refusals
+from trimq.client.refusals import FailureStreak
 from trimq.client.request_reply import send_reply
 from trimq.client.requests import BrokerApi, PopApi
 from trimq.client.retries import Retries, after_last_attempt
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import Backoff, EventLoop, open_background
+from trimq.client.unawaited import as_handler
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
@@ -472,7 +472,7 @@ class PopConsumer:
         `run` returns only when all acknowledgements are committed.
         """
         check_concurrency(concurrency)
-        call, pipelines = as_async(handler, concurrency), dict[str, AckPipeline]()
+        call, pipelines = as_handler(handler, concurrency), dict[str, AckPipeline]()
 
         async def handle(message: Received) -> None:
             await call(message)
@@ -556,7 +556,10 @@ class PopConsumer:
     async def _begin_at(self, topic: str, group: str, since_ms: int) -> None:
         """Commit the offsets at `since_ms` for queues that the group has never read. A pop cannot start at a time."""
         for queue in (await self._instance.routes.route(topic)).read_queues:
-            if queue.group in (group, LOGICAL_GROUP) and (await self._broker.stands(self.group, queue))[0] is None:
+            if (
+                queue.group in (group, LOGICAL_GROUP)
+                and (await self._broker.group_position(self.group, queue))[0] is None
+            ):
                 await self._broker.commit(self.group, queue, await self._broker.offset_at(queue, since_ms))
 
     def _route_changed(self, topic: str) -> None:
@@ -579,7 +582,7 @@ class PopConsumer:
     async def _poll(self, topic: str, group: str, wanted: Filter) -> None:
         """Pop one topic from one replica group whenever there is demand."""
         backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
-        start, refusals = self._options.start, Refusals()
+        start, refusals = self._options.start, FailureStreak()
         attempt, tries, yielded = self._new_attempt(), 0, False
         while True:
             await self._offered.demand.wait()

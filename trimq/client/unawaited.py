@@ -1,0 +1,88 @@
+"""Detection of async calls that a handler never awaits.
+
+Such a call does nothing. Python only warns about it, so the handler would succeed and its message would be
+acknowledged. The mistake is easiest to make in a plain `def` handler, which cannot use `await` at all.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, TypeAlias
+
+from trimq.client.callbacks import as_async, is_async
+from trimq.client.model import Received
+
+__all__ = ["Calls", "as_handler", "checking_calls", "recording", "require_awaited"]
+
+Calls: TypeAlias = list[Coroutine[Any, Any, object]]
+
+_message_calls: ContextVar[Calls] = ContextVar("message_calls")
+"""The coroutines that the current handler has created by calling its message's methods."""
+
+
+def recording(function: Callable[..., Any], calls: Calls) -> Callable[..., Any]:
+    """Wrap an async function so that it appends the coroutines that it creates to `calls`."""
+
+    def call(*arguments: object, **named: object) -> object:
+        calls.append(coroutine := function(*arguments, **named))
+        return coroutine
+
+    return call
+
+
+def require_awaited(calls: Calls, mistake: str) -> None:
+    """Raise `TypeError(mistake)` if one of the coroutines was never started."""
+    if forgotten := [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]:
+        for call in forgotten:
+            call.close()
+        raise TypeError(mistake)
+
+
+def _recorded(method: Callable[..., Any]) -> Any:  # Any: it overrides a method of any signature
+    return property(lambda self: recording(method.__get__(self), _message_calls.get([])))
+
+
+class _RecordingMessage(Received):
+    """A message whose async methods record their calls. `ack` is exempt, because returning acknowledges too."""
+
+    __slots__ = ()
+    __qualname__ = "Received"  # for `repr`
+
+    retry = _recorded(Received.retry)
+    release = _recorded(Received.release)
+    dead_letter = _recorded(Received.dead_letter)
+    extend = _recorded(Received.extend)
+    reply = _recorded(Received.reply)
+
+
+@contextmanager
+def checking_calls(message: Received) -> Iterator[None]:
+    """Raise `TypeError` at the end of the block if it called an async method of `message` without awaiting it."""
+    # Changing the class for the duration keeps the message's identity, and costs async handlers nothing.
+    calls: Calls = []
+    token = _message_calls.set(calls)
+    object.__setattr__(message, "__class__", _RecordingMessage)
+    try:
+        yield
+    finally:
+        object.__setattr__(message, "__class__", Received)
+        _message_calls.reset(token)
+    require_awaited(
+        calls,
+        "a plain `def` handler cannot await the message's methods: raise trimq.Retry, Suspend or DeadLetter, "
+        "call anyio.from_thread.run(message.reply, body), or write `async def`",
+    )
+
+
+def as_handler(function: Callable[[Received], object], concurrency: int) -> Callable[[Received], Awaitable[object]]:
+    """Wrap a message handler as `as_async` does, and check the calls of a plain one."""
+    call: Callable[[Received], Awaitable[object]] = as_async(function, concurrency)
+
+    async def checked(message: Received) -> object:
+        with checking_calls(message):
+            return await call(message)
+
+    return call if is_async(function) else checked
