@@ -407,7 +407,7 @@ def test_unsupported_declarations_raise(url: str, queue: Queue, named: str) -> N
         ({"transport_options": {"visibility_timeout": 0}}, "visibility_timeout"),
         ({"transport_options": {"tls": False}, "ssl": True}, "both"),
         ({"ssl": {"server_hostname": "other"}}, "server_hostname"),
-        ({"ssl": {"ca_certs": "/missing.pem"}}, "cannot be used"),
+        ({"ssl": {"ca_certs": "/missing.pem"}}, "cannot load a file in broker_use_ssl"),
     ],
 )
 def test_unsupported_settings_raise_without_retries(url: str, settings: dict[str, Any], named: str) -> None:
@@ -416,7 +416,7 @@ def test_unsupported_settings_raise_without_retries(url: str, settings: dict[str
 
 
 def test_a_missing_broker_is_a_connection_error() -> None:
-    with pytest.raises(OperationalError, match="no name server"):
+    with pytest.raises(OperationalError, match="cannot reach any name server"):
         Connection(f"trimq://127.0.0.1:{free_port()}").ensure_connection(max_retries=0)
 
 

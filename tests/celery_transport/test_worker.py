@@ -86,7 +86,7 @@ def test_accounts_need_no_admin_and_a_worker_runs_with_the_rights_of_the_first_r
         with running_worker(url, tmp_path, "-P", "solo") as worker, make_app(url) as app:
             app.send_task("note", ["old"], countdown=0.1)
             until(lambda: notes(tmp_path) == ["old"])
-            assert "runs without remote control" in worker.log
+            assert "remote control or events are disabled" in worker.log
             with pytest.raises(Denied):
                 app.control.revoke("anything")
             with pytest.raises(Denied, match="PRIORITY"):

@@ -45,7 +45,8 @@ def test_a_group_is_reset_skipped_and_cloned_by_commands(namesrv: str, fresh: Na
     assert result.stdout.split()[-4:] == [topic, "solo", "0", "0"]
     result = run(consumer, namesrv, "skip", *where, "--json")
     assert json.loads(result.stdout)[0]["offset"] == 5
-    assert "stands where" in run(consumer, namesrv, "clone", "-s", group, "-d", copy).stdout
+    result = run(consumer, namesrv, "clone", "-s", group, "-d", copy)
+    assert f"copied the offsets of {group} to {copy}" in result.stdout
     result = run(consumer, namesrv, "reset", "-g", copy, "-t", topic, "--to", "first", "--only-back", "--json")
     assert json.loads(result.stdout)[0]["offset"] == 0
     assert json.loads(run(consumer, namesrv, "where", *where, "--json").stdout) == {}
@@ -66,7 +67,7 @@ def test_what_was_stored_before_a_refused_message_is_told(namesrv: str, fresh: N
     result = CliRunner().invoke(send, [fresh("t"), "small", "x" * 5_000_000, "-n", namesrv])
     assert result.exit_code == 1
     assert result.stdout.startswith("stored ")
-    assert result.stderr.startswith("trimq: the body has 5,000,000 bytes")
+    assert result.stderr.startswith("trimq: the body is 5,000,000 bytes")
 
 
 def test_wrong_places_are_refused_with_what_to_write(namesrv: str, fresh: Names) -> None:
@@ -77,8 +78,8 @@ def test_wrong_places_are_refused_with_what_to_write(namesrv: str, fresh: Names)
         ([*where, "--to", "soon"], 2, "a time like"),
         ([*where, "--to", "3"], 2, "-q BROKER:NUMBER"),
         ([*where, "--to", "3", "-q", "solo"], 2, "broker-a:0"),
-        ([*where, "--to", "9", "-q", "solo:0"], 1, "holds 0 to 5"),
-        (["-g", fresh("none"), "-t", topic, "--to", "first"], 1, "does not exist here"),
+        ([*where, "--to", "9", "-q", "solo:0"], 1, "has offsets 0 to 5"),
+        (["-g", fresh("none"), "-t", topic, "--to", "first"], 1, "does not exist on this broker"),
     ):
         result = run(consumer, namesrv, "reset", *arguments)
         assert (result.exit_code, words in result.stderr) == (status, True), result.stderr
@@ -97,6 +98,6 @@ def test_messages_are_shown_found_and_tracked_by_commands(namesrv: str, fresh: N
         result = run(message, namesrv, "track", "-i", receipt.id, "-t", topic, "--json")
         assert json.loads(result.stdout) == [{"group": group, "track": track, "detail": ""}]
     missing = run(message, namesrv, "show", "-i", "F" * 32, "-t", topic)
-    assert (missing.exit_code, "no message with the id" in missing.stderr) == (1, True)
+    assert (missing.exit_code, f"message {'F' * 32} not found" in missing.stderr) == (1, True)
     nobody = run(message, namesrv, "consume", "-i", receipts[0].id, "-t", topic, "-g", group, "-c", "nobody")
     assert (nobody.exit_code, "not online" in nobody.stderr) == (1, True)

@@ -98,7 +98,7 @@ def test_a_handler_that_has_begun_may_end(mq: BrokerThread) -> None:
 
 
 def test_without_running_there_is_no_client() -> None:
-    with pytest.raises(RuntimeError, match="does not run"):
+    with pytest.raises(RuntimeError, match="is not running"):
         App("127.0.0.1:1").mq  # noqa: B018
 
 
@@ -137,7 +137,7 @@ def test_handlers_that_cannot_share_a_group_are_refused() -> None:
     app.on("orders", group="billing")(print)
     with pytest.raises(trimq.errors.BadRequest, match="has a handler for 'orders'"):
         app.on("orders", group="billing", filter=trimq.Tag("paid"))(print)
-    with pytest.raises(trimq.errors.BadRequest, match="with other options"):
+    with pytest.raises(trimq.errors.BadRequest, match="with different options"):
         app.on("refunds", group="billing", ordered=True)(print)
 
 
@@ -350,7 +350,7 @@ def test_a_handler_that_could_never_run_is_refused(mq: BrokerThread) -> None:
         async with app.open():
             pass
 
-    with pytest.raises(BadRequest, match="cannot be decoded into Event"):
+    with pytest.raises(BadRequest, match="cannot decode JSON into Event"):
         anyio.run(main, undecodable)
     with blocking.connect(mq.namesrv) as client, client.subscribe("orders", group="billing") as orders:
         for handler in (generates, functools.partial(plain_generates)):

@@ -28,7 +28,7 @@ def test_a_topic_comes_and_goes_while_the_consumer_runs(backend: str, namesrv: s
                 await mq.send(second, b"refund", tag="paid")
                 await mq.send(second, b"not wanted", tag="open")
                 await until(lambda: got == [b"refund"])
-                with pytest.raises(BadRequest, match="another filter"):
+                with pytest.raises(BadRequest, match="a different filter"):
                     await consumer.subscribe(second)
                 await consumer.unsubscribe(second)
                 assert {queue.topic for queue in consumer.assignment} == {first, f"%RETRY%{group}"}

@@ -91,10 +91,10 @@ def test_a_broadcast_member_keeps_its_place_on_its_disk(
                             got.append(message.body)
             assert sorted(got) == sorted(b"%d" % number for number in range(12)), "each once, over three lives"
             file.write_text("{")
-            with pytest.raises(BadRequest, match="does not hold the offsets"):
+            with pytest.raises(BadRequest, match="cannot load the offsets"):
                 async with mq.subscribe(topic, group=group, mode="broadcast", offsets_file=file):
                     pass
-            with pytest.raises(BadRequest, match="offsets_file is for"):
+            with pytest.raises(BadRequest, match="offsets_file requires"):
                 async with mq.subscribe(topic, group=group, offsets_file=file):
                     pass
 
@@ -290,7 +290,7 @@ def test_threads_have_the_same_options(namesrv: str, fresh: Names, tmp_path: Pat
 
 @pytest.mark.parametrize("wrong", ["messages", "bytes", "span", "per_second", "process_s"])
 def test_limits_are_above_zero(wrong: str) -> None:
-    with pytest.raises(BadRequest, match="above 0"):
+    with pytest.raises(BadRequest, match="must be positive"):
         trimq.Limits(**{wrong: 0})
 
 

@@ -128,8 +128,8 @@ def test_dead_letters_by_command_and_from_threads(namesrv: str, fresh: Names) ->
     shown = admin("show", "-i", first, "--json")
     assert isinstance(shown, dict)
     assert (shown["id"], shown["properties"]["colour"]) == (first, "red")
-    assert "no dead letter with the id NOPE" in str(admin("redrive", "-i", "NOPE", status=1))
-    assert "say --all, or which" in str(admin("redrive", status=2))
+    assert "no dead letter with id NOPE" in str(admin("redrive", "-i", "NOPE", status=1))
+    assert "specify either --all or -i" in str(admin("redrive", status=2))
     edited = admin("edit", "-i", first, "--body", "new", "--set", "colour=", "--to", "topic", "--json")
     assert isinstance(edited, list)
     assert [row["ok"] for row in edited] == [True]

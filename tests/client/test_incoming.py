@@ -78,7 +78,7 @@ def test_compressed_bodies_are_expanded() -> None:
 def test_a_body_that_cannot_be_expanded_is_delivered_as_it_is(caplog: pytest.LogCaptureFixture) -> None:
     (got,) = decode(record(0, b"no zlib", sys_flag=1))
     assert got.body == b"no zlib"
-    assert "cannot be expanded" in caplog.text
+    assert "cannot decompress" in caplog.text
 
 
 def test_damaged_answers_raise() -> None:
@@ -98,5 +98,5 @@ def test_read_messages_cannot_be_handed_back() -> None:
 
     (got,) = decode(record(0))
     assert anyio.run(_leave, got, None)
-    with pytest.raises(BadRequest, match="cannot be handed back"):
+    with pytest.raises(BadRequest, match="cannot be retried"):
         anyio.run(_leave, got, ValueError("failed"))

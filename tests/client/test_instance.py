@@ -23,7 +23,7 @@ def test_a_frozen_broker_loses_its_connections() -> None:
             link.channel.submit(encode(held), held.opaque, lambda _reply: closed.set())
             with anyio.fail_after(5.5):
                 await closed.wait()
-            assert "no sign of life" in link.channel.close_reason
+            assert "did not respond to a ping" in link.channel.close_reason
 
     run("trio", body)
 
@@ -141,7 +141,7 @@ def test_a_topic_that_is_just_being_created_is_waited_for() -> None:
 
             tasks.start_soon(create)
             assert len((await mq.instance.routes.route("t")).read_queues) == 2
-            with pytest.raises(NoRoute, match="no broker has the topic 'u'"):
+            with pytest.raises(NoRoute, match="topic 'u' does not exist on any broker"):
                 await mq.instance.routes.route("u")
 
     run("trio", body)

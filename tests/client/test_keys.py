@@ -73,7 +73,7 @@ async def test_a_compacted_topic_with_messages_stays_in_its_replica_groups(sim: 
         await trio.sleep(1)
         assert set((await mq.admin.create_topic("empty", queues=2, compacted=True)).queues) == {A, B}
         assert set((await mq.admin.create_topic("prices", queues=2, compacted=True)).queues) == {A}
-        with pytest.raises(BadRequest, match=f"stays in {A}"):
+        with pytest.raises(BadRequest, match=f"cannot move out of {A}"):
             await mq.admin.create_topic("prices", queues=2, compacted=True, groups=[A, B])
 
 
@@ -87,4 +87,4 @@ async def test_a_broker_does_not_join_a_compacted_topic_with_messages(sim: Simul
         await trio.sleep(35)
         header = CreateTopicHeader(topic="prices", read_queue_nums=2, write_queue_nums=2, perm=6, attributes=attributes)
         response = await mq.instance.call(B, Command(code=RequestCode.UPDATE_AND_CREATE_TOPIC, ext=header.to_ext()))
-        assert f"has keys in {A}" in response.remark
+        assert f"its keys in {A} must stay" in response.remark

@@ -112,12 +112,12 @@ async def test_a_wrong_handler_fails_with_advice(sim: Simulation, warned: Warned
 @pytest.mark.parametrize(
     ("fields", "reported"),
     [
-        ({"delay": 5}, "delay is int, not timedelta"),
-        ({"at": 1.5}, "at is float, not datetime"),
-        ({"keys": [42]}, "a key is int"),
-        ({"keys": 42}, "a key is int"),
-        ({"order_key": 42}, "order_key is int"),
-        ({"properties": {"price": 15}}, "'price' is int"),
+        ({"delay": 5}, "delay must be timedelta, got int"),
+        ({"at": 1.5}, "at must be datetime, got float"),
+        ({"keys": [42]}, "a key must be str, got int"),
+        ({"keys": 42}, "a key must be str, got int"),
+        ({"order_key": 42}, "order_key must be str, got int"),
+        ({"properties": {"price": 15}}, "'price' must be str, got int"),
     ],
 )
 def test_a_field_of_the_wrong_type_is_named(fields: dict[str, Any], reported: str) -> None:
@@ -139,7 +139,7 @@ def test_an_async_handler_without_an_event_loop_is_refused(mq: BrokerThread) -> 
     with (
         blocking.connect(mq.namesrv) as client,
         client.subscribe("orders", group="billing") as orders,
-        pytest.raises(BadRequest, match="nobody would await"),
+        pytest.raises(BadRequest, match="the blocking client cannot await"),
     ):
         orders.run(bill)
 

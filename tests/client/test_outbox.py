@@ -226,7 +226,7 @@ def test_a_locked_database_is_not_called_one_without_tables(tmp_path: Path) -> N
     path = tmp_path / "shop.db"
     with closing(shop(path)) as other, closing(sqlite3.connect(path, timeout=0)) as db:
         other.execute("BEGIN IMMEDIATE")
-        with pytest.raises(BadRequest, match=r"database is locked \(nothing was written: roll back and repeat"):
+        with pytest.raises(BadRequest, match=r"database is locked \(nothing was written: roll back and retry"):
             outbox.put(db, trimq.Message(topic="t", body=b""))
 
 
@@ -400,8 +400,8 @@ def test_rows_for_an_unknown_topic_wait_without_blocking_others(tmp_path: Path, 
 @pytest.mark.parametrize(
     ("address", "error"),
     [
-        ("host=127.0.0.1 dbname=shop password=secret", "needs psycopg"),
-        ("sslmode=require dbname = shop", "needs psycopg"),
+        ("host=127.0.0.1 dbname=shop password=secret", "requires psycopg"),
+        ("sslmode=require dbname = shop", "requires psycopg"),
         ("postgresql+psycopg://shop:secret@127.0.0.1/shop", "neither an SQLite file"),
         ("sqlite:///shop.db", "neither an SQLite file"),
         (":memory:", "neither an SQLite file"),

@@ -41,9 +41,9 @@ def test_a_key_may_hold_any_blank_but_the_one_that_separates_keys() -> None:
 @pytest.mark.parametrize("field", ["tag", "keys", "order_key"])
 def test_what_is_no_character_is_refused_alone(field: str) -> None:
     name = b"caf\xe9.txt".decode(errors="surrogateescape")  # as the operating system gives such a file name
-    with pytest.raises(BadRequest, match="no character of UTF-8"):
+    with pytest.raises(BadRequest, match="cannot be encoded as UTF-8"):
         prepare(Message(topic="t", body=b"", **{field: name}), 4096)
-    with pytest.raises(BadRequest, match="no character of UTF-8"):
+    with pytest.raises(BadRequest, match="cannot be encoded as UTF-8"):
         prepare(Message(topic="t", body=b"", properties={"file": name}), 4096)
 
 
@@ -78,7 +78,7 @@ def test_delayed_messages_do_not_share_requests() -> None:
     ("message", "declared"),
     [
         (Message(topic="t", body=bytes(BODY_BYTES_MAX + 1)), "4,194,305 bytes"),
-        (Message(topic="t", body="text"), "str, not bytes"),  # type: ignore[arg-type]  # a caller's mistake
+        (Message(topic="t", body="text"), "be bytes, got str"),  # type: ignore[arg-type]  # a caller's mistake
         (Message(topic="t", body=b"", tag="a|b"), "separates tags"),
         (Message(topic="t", body=b"", tag="a\x01b"), "tag"),
         (Message(topic="t", body=b"", keys=("a b",)), "space"),
@@ -86,8 +86,8 @@ def test_delayed_messages_do_not_share_requests() -> None:
         (Message(topic="t", body=b"", properties={"a": ""}), "empty"),
         (Message(topic="t", body=b"", properties={"a": "\x02"}), "property"),
         (Message(topic="t", body=b"", properties={"a": "é" * 16384}), "32767"),
-        (Message(topic="t", body=b"", delay_level=-1), "levels begin at 1"),
-        (Message(topic="t", body=b"", delay=timedelta(1), at=datetime.now(UTC)), "either a delay, a time"),
+        (Message(topic="t", body=b"", delay_level=-1), "delay_level must be at least 1"),
+        (Message(topic="t", body=b"", delay=timedelta(1), at=datetime.now(UTC)), "cannot be combined"),
     ],
 )
 def test_mistakes_are_named_and_refused(message: Message, declared: str) -> None:

@@ -151,7 +151,7 @@ def test_extending_by_hand_and_too_late(backend: str, namesrv: str, fresh: Names
             (late,) = await jobs.receive()
             (again,) = await jobs.receive(wait=5)
             assert (again.body, again.attempt) == (b"late", 2)
-            with pytest.raises(BadRequest, match="not ours any more"):
+            with pytest.raises(BadRequest, match="invisible time has expired"):
                 await late.extend(timedelta(seconds=1))
             assert not await late.ack()
             assert await again.ack()

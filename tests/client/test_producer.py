@@ -501,7 +501,7 @@ def test_a_batch_is_one_request_with_consecutive_offsets(backend: str) -> None:
             receipts = await producer.send_batch([message(n) for n in range(5)])
             assert [receipt.offset for receipt in receipts] == list(range(5))
             assert len(cluster.sends) == 1
-            with pytest.raises(BadRequest, match="one topic"):
+            with pytest.raises(BadRequest, match="the same topic"):
                 await producer.send_batch([message(0), Message(topic="u", body=b"")])
 
     run(backend, body)
@@ -549,7 +549,7 @@ def test_a_stream_reports_what_failed_together(backend: str) -> None:
                     for number in range(3):
                         await stream.send(message(number))
 
-            with pytest.raises(ExceptionGroup, match="3 messages") as caught:
+            with pytest.raises(ExceptionGroup, match="3 of the stream's messages") as caught:
                 await send_three()
             assert len(caught.value.exceptions) == 3
 
@@ -561,7 +561,7 @@ def test_missing_links_are_named() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         cluster.kill(NAMESRV)
         async with client_of(cluster) as mq:
-            with pytest.raises(NoRoute, match=r"no name server answers: .*refused"):
+            with pytest.raises(NoRoute, match=r"cannot reach any name server: .*refused"):
                 await mq.send("t", b"x")
 
     run("trio", body)

@@ -107,7 +107,7 @@ async def test_a_position_in_the_deleted_topic_is_not_committed(sim: Simulation)
         uid = (await reader.read_stored(queue, 0, uid=0)).uid
         await create(site)
         await send(mq, "new", 4)
-        with pytest.raises(TrimqError, match="earlier topic"):
+        with pytest.raises(TrimqError, match="earlier, deleted topic"):
             await site.api.commit("g", queue, 2, uid=uid)
         assert await reader.committed(queue) is None
 
@@ -122,7 +122,7 @@ async def test_a_table_raises_instead_of_mixing_two_topics(sim: Simulation, call
             await table.put("old", "1")
             await create(site, compacted=True)
             await mq.send("T", "1", keys=["new"])
-            with pytest.raises(BadRequest, match="its topic was deleted"):
+            with pytest.raises(BadRequest, match=r"the topic of .* was deleted and recreated"):
                 await (table.sync() if call == "sync" else table.put("more", "1"))
             assert dict(table) == {"old": b"1"}
 

@@ -170,7 +170,7 @@ async def test_a_message_that_may_wait_for_a_retry_is_tracked_with_that_doubt(si
         [sent] = await one_queue(mq, b"bad")
         async with consume(mq, "push") as consumer:
             await take(consumer, 1, trimq.Retry(after=timedelta(seconds=5)))
-        assert "waits for a retry" in await detail()
+        assert "waiting for a retry" in await detail()
         async with consume(mq, "push") as consumer:
             assert attempts(await take(consumer, 1)) == [(b"bad", 2)]
         assert await detail() == ""

@@ -49,7 +49,7 @@ def test_delayed_messages_come_at_their_time_and_recalled_ones_never(backend: st
             with pytest.raises(BadRequest, match="timerMaxDelaySec"):
                 await producer.send(trimq.Message(topic=topic, body=b"", delay=timedelta(days=5000)))
             plain = await producer.send(trimq.Message(topic=topic, body=b""))
-            with pytest.raises(BadRequest, match="cannot be recalled"):
+            with pytest.raises(BadRequest, match="cannot recall message"):
                 await producer.recall(plain)
 
     run(backend, body)

@@ -104,19 +104,19 @@ def test_misuse_of_transactions_is_refused(backend: str, namesrv: str, fresh: Na
         topic = fresh("bookings")
         async with trimq.connect(namesrv) as mq:
             async with mq.producer(fresh("plain")) as producer:
-                with pytest.raises(BadRequest, match="cannot say what became"):
+                with pytest.raises(BadRequest, match="has no transaction check"):
                     producer.transaction(trimq.Message(topic=topic, body=b""))
-            with pytest.raises(BadRequest, match="a producer group of their own"):
+            with pytest.raises(BadRequest, match="a dedicated producer group"):
                 async with mq.producer(check=Ledger().check):
                     pass
             async with mq.producer(fresh("booker"), check=Ledger().check) as producer:
                 tx = producer.transaction(trimq.Message(topic=topic, body=b""))
-                with pytest.raises(BadRequest, match="has not begun"):
+                with pytest.raises(BadRequest, match="has not started"):
                     await tx.commit()
                 async with tx:
                     await tx.rollback()
                     await tx.rollback()
-                    with pytest.raises(BadRequest, match="cannot become"):
+                    with pytest.raises(BadRequest, match="cannot change the transaction's outcome"):
                         await tx.commit()
 
     run(backend, body)

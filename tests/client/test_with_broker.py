@@ -563,13 +563,13 @@ def test_a_request_gets_the_reply_of_whoever_consumes_it(backend: str, namesrv: 
 def test_a_request_that_nobody_answers_ends_and_says_so(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         async with trimq.connect(namesrv, default_timeout=0.5) as mq, mq.pull() as reader:
-            with pytest.raises(trimq.errors.NoReply, match="nobody answered"), own_time():
+            with pytest.raises(trimq.errors.NoReply, match="timed out waiting for a reply"), own_time():
                 await mq.request(fresh("quotes"), b"?")
             topic = fresh("t")
             receipt = await mq.send(topic, b"no request")
             (plain,) = (await reader.read(receipt.queue, 0)).messages
             assert not plain.wants_reply
-            with pytest.raises(trimq.errors.BadRequest, match="nobody waits"):
+            with pytest.raises(trimq.errors.BadRequest, match="is not a request"):
                 await plain.reply(b"!")
 
     run(backend, body)
@@ -625,7 +625,7 @@ def test_a_running_consumer_is_reset_skipped_and_cloned(backend: str, namesrv: s
                 await mq.admin.clone(group, copy)
                 lag = await mq.admin.lag(copy)
                 assert [each.consumer_offset for each in lag.queues if each.queue == queue] == [10]
-                with pytest.raises(trimq.errors.BrokerError, match="outside queue"):
+                with pytest.raises(trimq.errors.BrokerError, match="is out of range: queue"):
                     await mq.admin.reset(group, topic, to=99, queue=queue)
             tasks.cancel_scope.cancel()
 
@@ -703,7 +703,7 @@ def test_topics_cluster_and_lag(backend: str, namesrv: str, fresh: Names) -> Non
             assert only.leader is not None
             with pytest.raises(NoRoute, match="no such replica group: nowhere"):
                 await mq.admin.create_topic(topic, groups=["nowhere"])
-            with pytest.raises(NoRoute, match="no broker has the topic"):
+            with pytest.raises(NoRoute, match="not found on any broker"):
                 await mq.admin.route(fresh("missing"))
             async with mq.subscribe(topic, group=group):
                 await mq.send(topic, b"x")
@@ -728,7 +728,7 @@ def test_the_producer_chooses_how_bodies_are_compressed(backend: str, method: st
                 for sent, wanted in ((receipt, text), (largest, whole)):
                     (message,) = (await reader.read(sent.queue, sent.offset, max=1)).messages
                     assert message.body == wanted
-            with pytest.raises(BadRequest, match="more than 4,194,304"):
+            with pytest.raises(BadRequest, match="exceeds the limit of 4,194,304"):
                 await producer.send(trimq.Message(topic=topic, body=whole + b"x"))
             with pytest.raises(BadRequest, match="unknown compression"):
                 async with mq.producer(compression="rar"):  # type: ignore[arg-type]

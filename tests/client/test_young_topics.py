@@ -106,7 +106,7 @@ def test_a_group_that_stored_messages_and_does_not_register_is_an_error_not_a_ga
                 await mq.send("t", str(number))
             cluster.topics["t"] = 4
             cluster.without["t"] = {"b"}
-            with pytest.raises(NoRoute, match="b has stored messages of it"):
+            with pytest.raises(NoRoute, match="it lacks b, which has stored messages"):
                 await reader.queues("t")
 
     run("trio", body)
@@ -122,7 +122,7 @@ async def test_a_first_send_waits_for_brokers_that_start_later(sim: Simulation) 
         await node.kill()
     await anyio.sleep(1)
     async with sim.client(default_timeout=30) as mq:
-        with pytest.raises(NoRoute, match="no broker leads"), anyio.fail_after(5):
+        with pytest.raises(NoRoute, match="no replica group has a leader"), anyio.fail_after(5):
             await mq.send("orders", b"too early")
         sim.nursery.start_soon(start_later)
         assert (await mq.send("orders", b"first")).offset == 0
@@ -132,6 +132,6 @@ async def test_a_first_send_waits_for_brokers_that_start_later(sim: Simulation) 
 async def test_a_topic_that_running_brokers_do_not_create_is_refused_soon(sim: Simulation) -> None:
     async with sim.client(default_timeout=30) as mq:
         began = anyio.current_time()
-        with pytest.raises(NoRoute, match="none creates topics"):
+        with pytest.raises(NoRoute, match="auto-creation is disabled"):
             await mq.send("odrers", b"x")
         assert anyio.current_time() - began < 3

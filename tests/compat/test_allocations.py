@@ -129,7 +129,7 @@ def test_a_stranger_gets_nothing_and_every_queue_has_one_owner() -> None:
 
 def test_a_room_that_nobody_knows_is_an_error_that_says_so() -> None:
     nearby = MachineRoomNearby(lambda queue: "", lambda member: "east")
-    with pytest.raises(BadRequest, match="no machine room"):
+    with pytest.raises(BadRequest, match="cannot determine the machine room"):
         nearby.allocate([Queue("t", "b", 0)], ["m"], "m")
 
 

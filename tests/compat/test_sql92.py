@@ -54,5 +54,5 @@ def test_every_expression_gives_rocketmqs_answers() -> None:
 )
 def test_what_rocketmq_silently_ignores_is_refused_here(expression: str) -> None:
     """RocketMQ ignores the text after `a`, so the consumer waits for messages that never match."""
-    with pytest.raises(SqlError, match="unexpected"):
+    with pytest.raises(SqlError, match="expected AND, OR, a comparison or the end of the expression, found "):
         compile_sql(expression)

@@ -88,8 +88,8 @@ def test_a_stored_account_may_do_what_it_might(archive: Path, tmp_path: Path) ->
 
 
 @pytest.mark.trio
-async def test_the_file_of_98b72c1_closes_a_replica_until_its_tables_know_the_accounts() -> None:
-    """That version's marks do not record accounts, and the entry that created them may be far below the marks."""
+async def test_a_legacy_accounts_file_enforces_access_control_until_the_replica_catches_up() -> None:
+    """Marks written by older versions do not record accounts, whose entry may be far below the marks."""
     access, caught_up = Access({}), trio.Event()
     last = SimpleNamespace(index=9)
     store: Any = SimpleNamespace(

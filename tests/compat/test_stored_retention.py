@@ -37,7 +37,7 @@ async def test_what_was_purged_stays_away_and_the_rest_is_there(archive: Path, s
     unpack(archive, tmp_path)
     async with open_standalone(tmp_path / store, configure=CONFIG) as server:
         if store == "restored":
-            assert "2 delayed ones" in await declared(server.namesrv, "restore", tmp_path / "backup")
+            assert "2 delayed messages" in await declared(server.namesrv, "restore", tmp_path / "backup")
         for topic in TOPICS:
             assert "1MiB" in await declared(server.namesrv, "admin", "topicRetention", topic)
             lines = (await declared(server.namesrv, "admin", "printMsg", topic)).splitlines()

@@ -36,7 +36,7 @@ async def test_all_are_there_and_a_backup_holds_them(archive: Path, tmp_path: Pa
             async with mq.pop(f"{topic}*", group=topic) as consumer:
                 assert [(await anext(consumer)).priority for _ in range(2)] == [1, 0]
         saved = await trio.to_thread.run_sync(run, "backup", tmp_path / "backup", "-n", server.namesrv)
-        assert "with 2 schedules, 2 cuts" in saved.stdout
+        assert "with 2 schedules, 2 savepoints" in saved.stdout
 
 
 async def fill(store: Path, archive: Path) -> None:

@@ -281,7 +281,7 @@ async def give_up_a_tail(cluster: LocalCluster) -> Tail:
         looks=looks,
         served=len(served & set(tail)),
         compared_bytes=compare_logs(cluster, group, "n0", "n1", end),
-        reopened="goes another way" in declared,
+        reopened="the log conflicts with the master's" in declared,
     )
 
 

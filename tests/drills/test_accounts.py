@@ -126,7 +126,7 @@ async def change_under_load(cluster: LocalCluster, certificates: Path, responses
         trio.open_nursery() as nursery,
     ):
         admin = User(client, where[0])
-        await until(lambda: "accounts made" in "".join(map(partial(log_lines, cluster), cluster.nodes)), "an admin")
+        await until(lambda: "accounts created" in "".join(map(partial(log_lines, cluster), cluster.nodes)), "an admin")
         preferred = partial(log_lines, cluster, cluster.nodes[0])  # eventually leads, whichever node led first
         await until(lambda: "leader is ready" in preferred(), "the preferred leader", within_s=90)
         for account in (STAYS, RENEWS, LEAVES):

@@ -119,7 +119,7 @@ CASES: dict[str, tuple[Callable[[Patient], None], bool, str]] = {
     "body in the active segment": (rot_active_body, False, "damaged"),
     "header in the active segment": (rot_active_header, True, "damaged"),
     "header of the last entry": (rot_last_entry, True, ""),
-    "one copy of the hard state": (rot_one_copy_of_the_hard_state, True, "mended from the other one"),
+    "one copy of the hard state": (rot_one_copy_of_the_hard_state, True, "repaired from the other"),
     "every copy of the hard state": (rot_every_copy_of_the_hard_state, True, "rebuilt from the peers"),
 }
 """For each case: what to corrupt, whether the follower is killed or stopped cleanly, and the expected log message."""

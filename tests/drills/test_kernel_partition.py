@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -56,7 +57,7 @@ def assert_says_what_is_missing(done: subprocess.CompletedProcess[bytes]) -> Non
     assert done.returncode == 2
     lines = done.stderr.decode().strip().splitlines()
     assert len(lines) == 1, lines
-    assert lines[0].startswith("drill: no network namespaces: ")
+    assert re.match("drill: cannot (create|set up) network namespaces: ", lines[0])
     assert "--fault partition" in lines[0]
     assert not done.stdout
 
@@ -73,7 +74,7 @@ def test_partitions_by_the_kernel_lose_nothing_or_say_what_is_missing(tmp_path: 
     assert result["rounds_hit"] == ROUNDS
     assert result["acked"] > 300
     assert not any(result[name] for name in ("lost", "duplicates", "reordered", "phantom", "disagree", "two_leaders"))
-    assert "kernel-partition (leader cut off)" in done.stderr.decode()
+    assert "kernel-partition (leader isolated)" in done.stderr.decode()
     assert result["failover_ms"]["max"] > 150, "nobody had to be elected: nothing was cut"
     assert left_behind(tmp_path) == []
 

@@ -52,7 +52,7 @@ def test_an_assertion_in_the_block_of_a_message_is_not_swallowed(tmp_path: Path)
     done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "b'lamp' == b'chair'" in done.stdout
-    assert "handed the message back" in done.stdout
+    assert "where trimq caught it" in done.stdout
 
 
 RAISING = """

@@ -46,7 +46,7 @@ def test_lines_before_bytes_of_another_encoding_are_read(size: int) -> None:
             found.extend(reader.feed(data[at : at + size]))
         reader.end()
 
-    with pytest.raises(ValueError, match="it has bytes that are no text in utf-8"):
+    with pytest.raises(ValueError, match="it contains bytes that are not valid utf-8"):
         read()
     assert found == ["один".encode(), "два".encode()]
 

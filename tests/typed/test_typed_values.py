@@ -91,7 +91,7 @@ def test_values(parser: Parser, text: str, value: object) -> None:
     ("parser", "text", "advice"),
     [
         (HOURS, "1,024", "write the digits without separators"),
-        (HOURS, "90m", "that is 1.5, no whole number"),
+        (HOURS, "90m", "that is 1.5, which is not a whole number"),
         (HOURS, "2w", "such as 48, 48h or 2d"),
         (SIZE, "1024*1024", "such as 1048576 or 1MiB"),
         (values.networks(), "10.0.0.7/16", "has host bits set"),
@@ -103,5 +103,5 @@ def test_values(parser: Parser, text: str, value: object) -> None:
 def test_what_would_be_a_guess_is_refused_with_what_to_write(parser: Parser, text: str, advice: str) -> None:
     with pytest.raises(ConfigError) as refused:
         parser.parse("key", text)
-    assert str(refused.value).startswith(f"key = {text!r}: allowed is ")
+    assert str(refused.value).startswith(f"key = {text!r}: expected ")
     assert advice in str(refused.value)

@@ -33,4 +33,4 @@ def test_status_tells_healthy_unknown_and_unhealthy_apart(tmp_path: Path) -> Non
         assert (code, state) == (1, "unknown")
         assert "the request is not signed" in error
         cluster.kill(*cluster.processes)
-        assert status(cluster) == (1, "unhealthy", "trimq: the name server does not respond; broker-a has no leader")
+        assert status(cluster) == (1, "unhealthy", "trimq: the name server is not responding; broker-a has no leader")

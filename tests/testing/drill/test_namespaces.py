@@ -61,7 +61,7 @@ def test_a_cluster_found_again_knows_its_addresses_but_starts_no_node_in_the_wro
     found = LocalCluster.load(tmp_path)
     assert found.hosts == created.hosts
     assert found.namesrv_address == created.namesrv_address
-    with pytest.raises(ClusterError, match="namespace of n0 ended"):
+    with pytest.raises(ClusterError, match="namespace of n0 was removed"):
         found.command("n0")
 
 
