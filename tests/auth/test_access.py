@@ -235,7 +235,10 @@ async def test_the_first_account_is_an_admin_made_at_the_machine(autojump_clock:
         async with open_user(world, replica.address, host="10.0.0.1") as near:
             common = body({"username": "me", "password": "s3cret-me"})
             refused = await near.request(Code.AUTH_CREATE_USER, {}, common)
-            assert (refused.code, "must be an admin" in refused.remark) == (ResponseCode.INVALID_PARAMETER, True)
+            assert (refused.code, "must be an enabled admin" in refused.remark) == (
+                ResponseCode.INVALID_PARAMETER,
+                True,
+            )
             assert (await far.send("t", b"still open")).code == 0
             assert (await near.request(Code.AUTH_CREATE_USER, {}, first)).code == 0
             assert (await near.send("t", b"x")).code == ResponseCode.NO_PERMISSION

@@ -83,13 +83,13 @@ def test_a_denied_action_does_not_hide_what_another_shows() -> None:
 @pytest.mark.parametrize(
     ("policy", "words"),
     [
-        (Policy("Topic", ("Pub",)), "no resource"),
-        (Policy("Topic:", ("Pub",)), "no resource"),
-        (Policy("Queue:t", ("Pub",)), "no resource"),
-        (Policy("Cluster:*", ("Update",)), "needs an admin"),
+        (Policy("Topic", ("Pub",)), "invalid resource"),
+        (Policy("Topic:", ("Pub",)), "invalid resource"),
+        (Policy("Queue:t", ("Pub",)), "invalid resource"),
+        (Policy("Cluster:*", ("Update",)), "requires an admin"),
         (Policy("Namespace:a%b", ("Pub",)), "cannot contain %"),
-        (Policy("Topic:t", ("Publish",)), "no action"),
-        (Policy("Topic:t", ()), "no action"),
+        (Policy("Topic:t", ("Publish",)), "invalid action"),
+        (Policy("Topic:t", ()), "has no actions"),
         (Policy("Topic:t", ("Pub",), ("10.0.0.999",)), "10.0.0.999"),
     ],
 )
@@ -147,17 +147,20 @@ def test_the_file_that_rocketmq_ships_is_taken_over() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("accounts:\n- accessKey: someone\n  secretKey: short", "account someone: a secret has"),
-        ("accounts:\n- accessKey: someone\n  secretKey: 1234567\n  topicPerms:\n  - t", "no name=PUB"),
+        ("accounts:\n- accessKey: someone\n  secretKey: short", "account someone: a secret must have"),
+        ("accounts:\n- accessKey: someone\n  secretKey: 1234567\n  topicPerms:\n  - t", "expected name=PUB"),
         ("accounts:\n- accessKey: someone\n  secretKey: 1234567\n  topicPerms: [t=PUBB]", "'PUBB' for Topic:t"),
         ("accounts:\n\t- accessKey: x", "line 2: "),
         ("accounts: *all", "line 1: "),
         ("accounts:\n  - a\n x: y", "line 3"),
-        ("what is this", "no keys with values"),
-        ("accounts:\n\n- accessKey: someone\n  topicPerms: t=PUB", "line 3: account someone: topicPerms is no list"),
-        ("accounts:\n  accessKey: someone", "accounts is no list"),
-        ("accounts:\n- accessKey: someone\n  secretKey: *short", "line 3: .* needs quotes"),
-        ("accounts:\n- accessKey: someone\n  secretKey: !short 1", "line 3: .* needs quotes"),
+        ("what is this", "must contain keys with values"),
+        (
+            "accounts:\n\n- accessKey: someone\n  topicPerms: t=PUB",
+            "line 3: account someone: topicPerms must be a list",
+        ),
+        ("accounts:\n  accessKey: someone", "accounts must be a list"),
+        ("accounts:\n- accessKey: someone\n  secretKey: *short", "line 3: .* must be quoted"),
+        ("accounts:\n- accessKey: someone\n  secretKey: !short 1", "line 3: .* must be quoted"),
     ],
 )
 def test_a_file_that_is_wrong_says_where(text: str, words: str) -> None:
@@ -187,7 +190,7 @@ def test_a_file_is_read_as_editors_save_it(encoding: str, secret: str, declared:
     else:
         found = read_plain_acl(data)
         assert found.accounts[0].secrets[0].text == secret
-        assert found.notices == ["someone is an admin: its lists do not restrict it"]
+        assert found.notices == ["someone is an admin, so its topic and group permissions do not restrict it"]
 
 
 def test_all_files_that_rocketmq_reads_are_taken_over(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def test_a_file_becomes_accounts_and_programs_log_in_with_them(address: str, run
     file.write_text(FILE)
     secrets = dict(re.findall(r"user (\w+)\s+secret (\w+)", run("apply", str(file), "--yes")))
     assert set(secrets) == {"shop", "billing", "ops"}
-    assert run("apply", str(file)) == "nothing differs\n"
+    assert run("apply", str(file)) == "no changes\n"
     run("test", "shop", "send", "bills-2026")
     run("test", "shop", "read", "orders", status=1)
 
@@ -82,7 +82,7 @@ def test_a_file_becomes_accounts_and_programs_log_in_with_them(address: str, run
 
     trio.run(use)
     file.write_text(FILE.replace(', "bills*"', ""))
-    assert "take from shop Pub Topic:bills*" in run("apply", str(file), "--yes")
+    assert "revoke Pub Topic:bills* from shop" in run("apply", str(file), "--yes")
     run("test", "shop", "send", "bills-2026", status=1)
 
 
@@ -103,7 +103,7 @@ def test_accounts_one_by_one(address: str, run: Run, monkeypatch: pytest.MonkeyP
     run("test", "shop", "send", "orders", status=1)
     run("disable", "shop", "--undo")
     run("rotate", "shop")
-    assert "an older secret" in run("show", "shop")
+    assert "old secret created" in run("show", "shop")
     run("rotate", "shop", "--finish")
     run("remove", "shop")
     assert "shop" not in run("list")
@@ -136,7 +136,7 @@ def imported(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Calla
 
 def test_an_import_revokes_what_was_removed_from_the_file(run: Run, imported: Callable[[str], str]) -> None:
     imported("admin: true, defaultTopicPerm: PUB, topicPerms: [contracts=SUB], groupPerms: [g=SUB]")
-    assert "not in the file, left as they are: root" in imported("")
+    assert "not in the file, left unchanged: root" in imported("")
     for right in (("send", "any"), ("read", "contracts"), ("use", "g")):
         run("test", "reporting", *right, status=1)
 

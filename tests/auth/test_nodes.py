@@ -122,9 +122,9 @@ async def test_a_master_takes_no_slave_without_the_required_key(autojump_clock: 
 
 
 async def test_a_key_is_required_where_there_is_one_and_it_is_one_for_the_process() -> None:
-    with pytest.raises(ConfigError, match="needs innerClientAuthenticationCredentials"):
+    with pytest.raises(ConfigError, match="requires innerClientAuthenticationCredentials"):
         raft_config(0, peers_proven=True).check()
     one = raft_config(0, peers_proven=True, inner_account=BROKERS)
-    with pytest.raises(StartError, match="equal in all files"):
+    with pytest.raises(StartError, match="the same in all configuration files"):
         async with open_broker([one, raft_config(0, group=1, inner_account=BROKERS)], World().env()):
             pass

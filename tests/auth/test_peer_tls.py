@@ -105,7 +105,7 @@ async def test_plain_text_works_until_tls_is_required_on_either_side(
             assert heard == b"first words"
     async with met(plain[0], required[1]) as (_, _, heard):
         assert heard == b"no TLS"
-    assert "connection refused: this port takes TLS only" in [record.message for record in caplog.records]
+    assert "connection rejected: this port requires TLS" in [record.message for record in caplog.records]
     assert await refused(required[0], plain[1])
 
 

@@ -37,7 +37,7 @@ def test_a_retry_topic_in_the_list_of_topics_stands_for_its_group() -> None:
 
 
 def test_a_star_is_no_pattern() -> None:
-    with pytest.raises(ValueError, match="names are exact"):
+    with pytest.raises(ValueError, match="does not support wildcards"):
         read_plain_acl(f"{ENTRY}  topicPerms: [pay*=SUB]\n")
 
 
@@ -112,15 +112,15 @@ async def test_account_test_agrees_with_the_broker(autojump_clock: MockClock) ->
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("accounts:\n- accessKey: someone\n  secretKey: 012345670\n", "line 3: .* needs quotes"),
-        ("accounts:\n- accessKey: someone\n  secretKey: 1_000_000_0\n", "line 3: .* needs quotes"),
-        ("accounts:\n- accessKey: someone\n  secretKey: 12345678.50\n", "line 3: .* needs quotes"),
+        ("accounts:\n- accessKey: someone\n  secretKey: 012345670\n", "line 3: .* put it in quotes"),
+        ("accounts:\n- accessKey: someone\n  secretKey: 1_000_000_0\n", "line 3: .* put it in quotes"),
+        ("accounts:\n- accessKey: someone\n  secretKey: 12345678.50\n", "line 3: .* put it in quotes"),
         (ENTRY.replace("accounts", "Accounts"), r"Accounts .* \(did you mean accounts\?\)"),
         (f"{ENTRY}  accessKey: second\n  secretKey: s3cret-second\n", "line 4: accessKey .* dash"),
         (f"{ENTRY}{ENTRY}", "line 4: accounts "),
         (f"{ENTRY}  topicPerm: [pay=DENY]\n", r"topicPerm .* \(did you mean topicPerms\?\)"),
-        (f"{ENTRY}topicPerms: [pay=DENY]\n", "topicPerms is no key"),
-        (f"{ENTRY}  admin: maybe\n", "admin: true or false"),
+        (f"{ENTRY}topicPerms: [pay=DENY]\n", "topicPerms is not a valid key"),
+        (f"{ENTRY}  admin: maybe\n", "admin must be true or false"),
         (ENTRY + ENTRY.removeprefix("accounts:\n"), "line 4: account reporting .* twice"),
     ],
 )

@@ -129,6 +129,6 @@ async def test_nor_can_it_in_two_files_of_one_process() -> None:
         )
         for name in "ab"
     ]
-    with pytest.raises(StartError, match=r"chief .* different secrets"):
+    with pytest.raises(StartError, match="different secrets for account chief"):
         async with open_broker(configs, World().env()):
             pass

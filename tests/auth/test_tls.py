@@ -78,7 +78,7 @@ async def test_a_server_of_another_authority_is_not_believed(files: Path) -> Non
 async def test_plain_text_is_refused_where_tls_is_required(files: Path) -> None:
     async with name_server(files, "tls.server.mode=enforcing") as address:
         assert await requested(address, f"{files}/ca.pem") == 0
-        with pytest.raises(TrimqError, match=r"takes TLS only \(trimq: tls="):
+        with pytest.raises(TrimqError, match=r"requires TLS \(trimq: tls="):
             await requested(address, None)
 
 
@@ -137,7 +137,7 @@ async def test_a_half_finished_handshake_costs_one_connection(files: Path) -> No
 
 
 async def test_the_files_must_fit(files: Path) -> None:
-    with pytest.raises(ValueError, match="cannot be used together"):
+    with pytest.raises(ValueError, match="must be matching PEM files"):
         ServerTls(f"{files}/127.0.0.1.pem", f"{files}/other/127.0.0.1.key").context()
     assert NamesrvConfig().tls is None
 
@@ -226,7 +226,7 @@ async def test_without_openssl_the_log_says_why_tls_fails(
             patch.setenv("PATH", str(tmp_path))
             with pytest.raises(NoRoute):
                 await requested(servers.namesrv, unverified())
-        assert any("openssl did not generate" in vars(each).get("reason", "") for each in caplog.records)
+        assert any("openssl failed to generate" in vars(each).get("reason", "") for each in caplog.records)
         assert await requested(servers.namesrv, None) == 1
         assert await requested(servers.namesrv, unverified()) == 1
 

@@ -348,7 +348,7 @@ async def test_a_consumer_is_asked_and_its_answer_passed_on(autojump_clock: Mock
         assert requested[1].ext["brokerName"] == "broker-a"
         assert b"the message" in requested[1].body
         for bad, why in (
-            ("nonsense", "'nonsense' is no offset"),
+            ("nonsense", "'nonsense' is not an offset"),
             (f"{message_id[:16]}{1:016}", "no message at position 1"),
         ):
             refused = await user.request(Code.CONSUME_MESSAGE_DIRECTLY, {**ext, "msgId": bad})

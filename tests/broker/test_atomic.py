@@ -53,11 +53,11 @@ async def test_several_topics_go_into_one_entry(autojump_clock: MockClock) -> No
 @pytest.mark.parametrize(
     ("body", "words"),
     [
-        (b"", "not CBOR"),
+        (b"", "not a CBOR array"),
         (b"\x80", "1 to 1024 messages"),
-        (encode_atomic([AtomicMessage("A", 70_000, 0, 0, b"", b"")]), "is no [topic"),
-        (encode_atomic([AtomicMessage("A", 0, 0, 0, b"DELAY\x013\x02", b"")]), "cannot hold delayed"),
-        (encode_atomic([AtomicMessage("A", 0, 0, 0, b"TRAN_MSG\x01TRUE\x02", b"")]), "cannot hold delayed"),
+        (encode_atomic([AtomicMessage("A", 70_000, 0, 0, b"", b"")]), "is not a valid [topic"),
+        (encode_atomic([AtomicMessage("A", 0, 0, 0, b"DELAY\x013\x02", b"")]), "cannot contain delayed"),
+        (encode_atomic([AtomicMessage("A", 0, 0, 0, b"TRAN_MSG\x01TRUE\x02", b"")]), "cannot contain delayed"),
     ],
 )
 async def test_what_cannot_be_stored_is_refused_with_the_reason(

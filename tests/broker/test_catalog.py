@@ -170,7 +170,7 @@ async def test_secrets_are_sealed_and_only_for_admins(autojump_clock: MockClock)
             with pytest.raises(ProtocolError, match="not sealed with this account's secret"):
                 await read(admin, secret=looker.secret, challenge="3")
             assert [each.name for each in await read(user)] == [""]
-            with pytest.raises(BrokerError, match="needs an admin"):
+            with pytest.raises(BrokerError, match="use an admin account"):
                 await read(user, secret=looker.secret, challenge="4")
             with pytest.raises(BrokerError, match="needs an admin"):
                 await merge(user, accounts)

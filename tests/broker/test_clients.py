@@ -129,6 +129,6 @@ def test_unregister_names_the_group_that_changed() -> None:
 def test_an_expression_that_cannot_be_evaluated_is_kept_with_its_problem() -> None:
     subscription = DeclaredSubscription.of("T", "||", "TAG", 1)
     assert subscription.filter is None
-    assert "names no tag" in subscription.problem
+    assert "contains no tags" in subscription.problem
     later = DeclaredSubscription.of("T", "a > 1", "SQL92", 1)
     assert (later.filter, later.problem) == (None, ""), "compiled by the first pull"

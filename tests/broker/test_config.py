@@ -114,14 +114,14 @@ def test_peer_hosts_may_contain_hyphens_and_brackets() -> None:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"enableDLegerCommitLog": "true"}, "dLegerPeers is missing"),
+        ({"enableDLegerCommitLog": "true"}, "dLegerPeers is required"),
         ({"enableDLegerCommitLog": "true", "dLegerPeers": "n0-a:1", "dLegerSelfId": "n9"}, "dLegerSelfId"),
         (
             {"enableDLegerCommitLog": "true", "dLegerPeers": "n0-a:1", "dLegerSelfId": "n0", "dLegerGroup": "other"},
             "dLegerGroup",
         ),
-        ({"brokerRole": "SLAVE"}, "brokerId above 0"),
-        ({"useTLS": "true"}, "TLS needs a certificate"),
+        ({"brokerRole": "SLAVE"}, "brokerId greater than 0"),
+        ({"useTLS": "true"}, "to require TLS, set tls.server.certPath"),
         ({"enableControllerMode": "true"}, "controller mode"),
     ],
 )
@@ -134,14 +134,14 @@ def test_the_letter_case_of_keys_does_not_count() -> None:
     loaded = parse_settings({"BrokerName": "b", "LISTENPORT": "1234", "MapedFileSizeCommitLog": "64MiB"})
     assert (loaded.config.broker_name, loaded.config.listen_port, loaded.config.segment_bytes) == ("b", 1234, 64 << 20)
     assert loaded.notices == ()
-    with pytest.raises(ConfigError, match="TLS needs a certificate"):
+    with pytest.raises(ConfigError, match=r"to require TLS, set tls\.server\.certPath"):
         parse_settings({"UseTls": "true"})
 
 
 def test_values_that_rocketmq_takes_and_we_do_in_part_say_so() -> None:
     loaded = parse_settings({"maxMessageSize": "8388608", "traceOn": "false"})
     assert loaded.config.max_message_bytes == 4 << 20
-    assert loaded.notices == ("maxMessageSize = 8388608: 4194304 bytes is the most here; larger messages are refused",)
+    assert loaded.notices == ("maxMessageSize = 8388608: capped at 4194304 bytes; larger messages are rejected",)
     assert not loaded.config.trace_on
 
 
@@ -197,18 +197,18 @@ def test_a_file_means_the_same_however_it_was_saved(form: str, tmp_path: Path) -
     [
         (
             "# a\nbrokerName=经纪人\n".encode("gbk"),
-            "line 2: brokerName has letters in a code page .* save the file as UTF-8",
+            "line 2: brokerName has characters in an unknown code page: save the file as UTF-8",
         ),
         (b"listenPort=10,911\n", "line 1: listenPort = '10,911': .*write the digits without separators"),
         (b"\nfileReservedTime=90m\n", r"line 2: fileReservedTime = '90m': .* such as 48, 48h or 2d \(that is 1.5"),
         (b"diskMaxUsedSpaceRatio=0.75", r"line 1: diskMaxUsedSpaceRatio = '0.75': .* \(write 75\)"),
-        (b"deleteWhen=04:30", "line 1: deleteWhen = '04:30': .*04:30 is no full hour"),
+        (b"deleteWhen=04:30", "line 1: deleteWhen = '04:30': .*04:30 is not on the hour"),
         (b"namesrvAddr=http://a:8080/nsaddr", "line 1: namesrvAddr = .* is an address page: set fetchNamesrvAddrBy"),
-        (b"storePathRootDir=\n", "line 1: storePathRootDir = '': .*without this line it is ~/store"),
-        (b"storePathRootDir=/a  # b\n", "line 1: storePathRootDir = .* remark on a line of its own"),
+        (b"storePathRootDir=\n", "line 1: storePathRootDir = '': .*omit this line to use ~/store"),
+        (b"storePathRootDir=/a  # b\n", "line 1: storePathRootDir = .* comment on its own line"),
         (b'storePathRootDir="/a\n', "line 1: storePathRootDir = .*one of the quotes is missing"),
-        (b"x=1\nbrokername=a b\n", "line 2: brokername = 'a b': allowed is a name"),
-        (b"x=1\nbrokerRole=SLAVE\n", "line 2: brokerRole = 'SLAVE': needs brokerId above 0"),
+        (b"x=1\nbrokername=a b\n", "line 2: brokername = 'a b': expected a name"),
+        (b"x=1\nbrokerRole=SLAVE\n", "line 2: brokerRole = 'SLAVE': requires a brokerId greater than 0"),
         (b"a=b\0", "is not a text file"),
     ],
 )
@@ -224,7 +224,7 @@ def test_a_key_that_stands_twice_and_a_file_without_settings_are_told(tmp_path: 
     (tmp_path / "b.conf").write_text("brokername=a\n\nbrokerName=b\n")
     loaded = load_config(tmp_path / "b.conf")
     assert loaded.config.broker_name == "b"
-    assert loaded.notices == ("brokerName stands on line 1 and again on line 3, which counts",)
+    assert loaded.notices == ("brokerName is set on line 1 and again on line 3, which takes precedence",)
     (tmp_path / "b.conf").write_text("")
     assert load_config(tmp_path / "b.conf").notices == ("the file has no settings: every key has its default",)
 
@@ -254,7 +254,7 @@ def test_a_variable_that_is_not_set_is_refused(tmp_path: Path) -> None:
 
 def test_what_the_environment_says_wrongly_is_not_blamed_on_the_file(tmp_path: Path) -> None:
     (tmp_path / "b.conf").write_text("brokerName=a\n")
-    with pytest.raises(ConfigError, match=r"namesrvAddr = 'a': .* \(from the environment: the file does not set it\)"):
+    with pytest.raises(ConfigError, match=r"namesrvAddr = 'a': .* \(from the environment; the file does not set it\)"):
         load_config(tmp_path / "b.conf", defaults={"namesrvAddr": "a"})
     (tmp_path / "b.conf").write_text("NamesrvAddr=a:1\n")
     assert load_config(tmp_path / "b.conf", defaults={"namesrvAddr": "a"}).config.namesrv == ("a:1",)
@@ -278,7 +278,7 @@ def test_toml_gives_the_same_keys() -> None:
     assert config.listen_port == 10911
     assert not config.auto_create_topic
     assert config.namesrv == ("a:1", "b:2")
-    with pytest.raises(ConfigError, match="without tables"):
+    with pytest.raises(ConfigError, match="tables are not supported"):
         read_toml("[broker]\nx = 1\n")
 
 
@@ -295,8 +295,8 @@ def test_toml_is_decoded_as_every_file(encoding: str, tmp_path: Path) -> None:
     ("text", "message"),
     [
         ("a = 1\nbrokerName = broker-a\n", """line 2: 'brokerName = broker-a' is not TOML: .* write key = "text\""""),
-        ("brokerName =\u00a0'a'", "line 1: .* it has an invisible character"),
-        ("\nlistenPort = 70000", "line 2: listenPort = '70000': allowed is"),
+        ("brokerName =\u00a0'a'", "line 1: .* it contains an invisible character"),
+        ("\nlistenPort = 70000", "line 2: listenPort = '70000': expected a whole number from 0 to 65535"),
     ],
 )
 def test_a_mistake_in_toml_names_the_line_and_what_to_write(text: str, message: str, tmp_path: Path) -> None:

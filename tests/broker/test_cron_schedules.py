@@ -154,19 +154,19 @@ async def test_what_cannot_repeat_is_refused(sim: Simulation, monkeypatch: pytes
         for wrong, declared in (
             ({"cron": "hourly"}, "the fields are"),
             ({"cron": "61 * * * *"}, "minute"),
-            ({"cron": "0 0 */31 * 1#5"}, "never comes"),
+            ({"cron": "0 0 */31 * 1#5"}, "never matches"),
             ({"cron": "1," * 200}, "at most 256"),
-            ({"zone": "Berlin"}, "no time zone"),
-            ({"zone": "Europe"}, "no time zone"),
-            ({"zone": ""}, "no time zone"),
+            ({"zone": "Berlin"}, "unknown time zone"),
+            ({"zone": "Europe"}, "unknown time zone"),
+            ({"zone": ""}, "unknown time zone"),
             ({"name": "a b"}, "schedule name"),
             ({"name": "second"}, "the limit"),
-            ({"delay": timedelta(seconds=1)}, "neither a delay"),
+            ({"delay": timedelta(seconds=1)}, "cannot have a delay"),
             ({"properties": {"big": "x" * 20_000}}, "at most 16384"),
         ):
             with pytest.raises(BadRequest, match=declared):
                 await mq.repeat("ticks", "x", **good | wrong)
-        with pytest.raises(BadRequest, match="belongs to the system"):
+        with pytest.raises(BadRequest, match="is a system topic"):
             await mq.repeat("SCHEDULE_TOPIC_XXXX", "x", **good)
 
 

@@ -13,8 +13,8 @@ from broker.metadata.clients import DuplicateClientIds, differences
 from tests.broker.support import open_local, open_user
 from trimq.wire.codes import RequestCode, ResponseCode
 
-DIFFERENT = "members of one consumer group subscribe differently"
-TWICE = "one client id is used by several clients"
+DIFFERENT = "members of a consumer group have different subscriptions"
+TWICE = "several clients use the same client id"
 
 
 def declared(caplog: pytest.LogCaptureFixture, words: str) -> int:

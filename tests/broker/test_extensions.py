@@ -92,7 +92,7 @@ async def test_every_way_in_is_refused_and_other_sends_go_on(outcome: object, au
             await test_atomic.send(user, test_atomic.messages(("T", 0), ("U", 0)), 0),
         ):
             assert response.code == ResponseCode.MESSAGE_ILLEGAL
-            assert response.remark.startswith(f"extension picky {'refuses' if outcome is NO else 'failed'}")
+            assert response.remark.startswith(f"extension picky {'rejected' if outcome is NO else 'failed'}")
             assert "private" not in response.remark
         await trio.sleep(2)
         assert (await user.send("T", b"after")).ext["queueOffset"] == "1"
@@ -107,7 +107,7 @@ async def test_a_message_for_a_retry_topic_is_checked_as_one_of_its_real_topic(a
         await user.request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=b'{"groupName":"g"}')
         assert (await user.send("%RETRY%g", b"edited")).code == ResponseCode.SUCCESS
         response = await user.send("%RETRY%g", b"edited", props={"RETRY_TOPIC": "T"})
-        assert response.remark.startswith("extension picky refuses")
+        assert response.remark.startswith("extension picky rejected")
 
 
 @pytest.mark.trio
@@ -148,7 +148,7 @@ async def test_a_refused_message_holds_up_its_queue_alone_and_comes_later(cold: 
             await user.request(Code.CONSUME_MESSAGE_DIRECTLY, {**ext, "msgId": free[1].offset_message_id}),
         ):
             assert (response.code, response.body) == (ResponseCode.SYSTEM_ERROR, b"")
-            assert "message 1 in queue 0 of T is refused" in response.remark
+            assert "message 1 in queue 0 of T was rejected" in response.remark
         RULES.clear()
         assert [each.body for each in await popper.pop()] == [b"b", b"c"]
         assert [each.body for each in await drained(user, "T", 0, 3, start=1)] == [b"b", b"c"]
@@ -211,11 +211,11 @@ async def test_a_login_ends_when_an_extension_says_so_but_not_that_of_brokers(au
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("absent", "no installed packages offer 'absent'"),
-        ("broken", "cannot be started: AttributeError"),
+        ("absent", "no installed package provides 'absent'"),
+        ("broken", "cannot start broken: AttributeError"),
         ("misspelt", "before_delivery"),
-        ("waiting", "without async"),
-        ("door", "needs aclEnable=true"),
+        ("waiting", "none of them async"),
+        ("door", "requires aclEnable=true"),
     ],
 )
 async def test_an_extension_that_cannot_work_stops_the_start(name: str, words: str, autojump_clock: object) -> None:

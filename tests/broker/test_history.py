@@ -110,15 +110,15 @@ async def test_a_cut_under_load_divides_no_atomic_send_and_outlives_its_leader(s
         await trio.sleep(3)
         await sim.leader(B).kill()
         assert await mq.admin.offsets_at("again", began) == offsets
-        with pytest.raises(BadRequest, match="name a new group"):
+        with pytest.raises(BadRequest, match="use a new group name"):
             await mq.admin.replay("again", offsets)
         with pytest.raises(BadRequest, match="already"):
             await mq.admin.create_savepoint("noon")
         await mq.instance.call(B, Command(code=Code.DELETE_CUT, ext={"name": "noon"}))
-        with pytest.raises(BadRequest, match="lacks broker-b"):
+        with pytest.raises(BadRequest, match="is missing from broker-b"):
             await mq.admin.savepoint_offsets("noon")
         assert await mq.admin.delete_savepoint("noon")
-        with pytest.raises(BadRequest, match="no cut noon"):
+        with pytest.raises(BadRequest, match="savepoint noon does not exist"):
             await mq.admin.savepoint_offsets("noon")
 
 
@@ -147,14 +147,14 @@ async def test_what_retention_took_is_refused(sim: Simulation) -> None:
         await api.commit("g", busy, 11)
         assert await mq.admin.offsets_at("g", recent, "idle") == {idle: 1}
         for group, at, declared in (
-            ("g", old, "deleted the log of that time"),
-            ("g", recent, "where g stood in queue 0 of busy"),
-            ("g", recent + timedelta(hours=1), "yet to come"),
+            ("g", old, "the log for that time was deleted"),
+            ("g", recent, "the offset of g in queue 0 of topic busy"),
+            ("g", recent + timedelta(hours=1), "in the future"),
             ("nobody", recent, "had no offsets"),
         ):
             with pytest.raises(BadRequest, match=declared):
                 await mq.admin.offsets_at(group, at)
-        with pytest.raises(BadRequest, match="messages of busy@broker-a:0 that the replay needs are deleted"):
+        with pytest.raises(BadRequest, match=r"cannot replay busy@broker-a:0: it no longer has the first \d+ messages"):
             await mq.admin.replay("again", await mq.admin.savepoint_offsets("old"))
         assert not (await mq.admin.lag("again")).queues
 
@@ -175,7 +175,7 @@ def test_logical_queues_that_move() -> None:
         await admin.replay("again", await admin.offsets_at("g", after))
         async with site.mq.subscribe("T", group="again") as consumer:
             assert [(await anext(consumer)).offset for _ in range(3)] == [2, 3, 4]
-        with pytest.raises(BadRequest, match="logical queues of T were changed"):
+        with pytest.raises(BadRequest, match="logical queues of topic T have changed"):
             await admin.offsets_at("g", before)
 
     run(test)

@@ -45,12 +45,12 @@ async def test_bodies_and_properties(autojump_clock: MockClock) -> None:
     async with open_local(max_message_bytes=1000) as (_, user, _):
         responses = [await user.send("T", bytes(size)) for size in (999, 1000, 1001)]
         assert [response.code for response in responses] == [0, 0, ResponseCode.MESSAGE_ILLEGAL]
-        assert responses[2].remark == "body of 1001 bytes is over maxMessageSize, 1000"
+        assert responses[2].remark == "body of 1001 bytes exceeds maxMessageSize (1000)"
 
         room = properties.MAX_BYTES - len("name\x01\x02")
         refused = await user.send("T", b"", props={"name": "x" * (room + 1)})
         assert refused.code == ResponseCode.MESSAGE_ILLEGAL
-        assert "over the limit of 32767" in refused.remark
+        assert "exceed the limit of 32767" in refused.remark
 
 
 @pytest.mark.trio
@@ -79,7 +79,7 @@ async def test_pulls_that_wait(autojump_clock: MockClock) -> None:
         await trio.sleep(1)
         refused = await user.pull("T", 0, 1, hold_ms=15_000)
         assert refused.code == ResponseCode.SYSTEM_BUSY
-        assert "16 of all (pullThreadPoolQueueCapacity)" in refused.remark
+        assert "16 in total (pullThreadPoolQueueCapacity)" in refused.remark
         nursery.cancel_scope.cancel()
 
 
@@ -122,8 +122,8 @@ def test_pulls_and_pops_that_wait_on_one_connection() -> None:
     assert all(table.add(pull(reply, number, 10.0)) for number in range(PER_LINK_MAX))
     assert not table.add(pull(reply, 0, 10.0))
     assert table.add(pull(Reply(), 0, 10.0))
-    assert "8,192 requests of one connection" in table.full
-    assert "4,096 requests of one connection" in waits.PopWaits(total_max=100_000).full
+    assert "8,192 per connection" in table.full
+    assert "4,096 per connection" in waits.PopWaits(total_max=100_000).full
 
 
 @pytest.mark.trio
@@ -133,7 +133,7 @@ async def test_filters(autojump_clock: MockClock) -> None:
         for length, code in ((LENGTH_MAX, 0), (LENGTH_MAX + 1, ResponseCode.SUBSCRIPTION_PARSE_FAILED)):
             response = await user.pull("T", 0, 0, tags="a IS NULL".ljust(length), kind="SQL92")
             assert response.code == code, response.remark
-        assert "8193 characters, at most 8192" in response.remark
+        assert "8193 characters, over the limit of 8192" in response.remark
 
 
 @pytest.mark.trio
@@ -162,7 +162,7 @@ def test_messages_that_wait_for_the_disk(more: int, monkeypatch: pytest.MonkeyPa
     if more <= 0:
         replica.put()
         return
-    with pytest.raises(Overloaded, match="too much is waiting"):
+    with pytest.raises(Overloaded, match="replication backlog is full"):
         replica.put()
     replica.flush()
     replica.put()
@@ -294,7 +294,7 @@ async def test_further_heartbeats_pass_no_limit_of_a_connection(autojump_clock: 
         assert "at most 255 characters" in (await join("p" * 256)).remark
         assert "at most 32768 characters" in (await user.heartbeat("c", "g", {"T": "t||" * 11_000})).remark
         assert (await user.heartbeat("c", "g", {"T": "x" * (2 << 20)}, kind="SQL92")).code == 0
-        assert "characters of filters" in (await user.heartbeat("c", "h", {"T": "*"})).remark
+        assert "characters of filter expressions" in (await user.heartbeat("c", "h", {"T": "*"})).remark
         for _ in range(2):
             assert (await join(*(f"p{number}" for number in range(999)))).code == 0
         assert "at most 1000 groups" in (await join("one more")).remark

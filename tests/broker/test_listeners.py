@@ -79,7 +79,7 @@ async def test_a_vip_port_in_use_stops_the_start_and_a_gateway_port_does_not(aut
     world = World()
     neighbour = local_config(listen_port=10909, broker_name="b", store_dir="b", web_socket=False)
     async with open_broker([neighbour], world.env()):
-        with pytest.raises(StartError, match=r"vipChannelEnable needs port 10909 \(listenPort - 2\)"):
+        with pytest.raises(StartError, match=r"cannot bind port 10909 \(listenPort - 2\) for vipChannelEnable"):
             async with open_broker([local_config(vip_channel=True)], world.env()):
                 pass
     neighbour = local_config(listen_port=10915, broker_name="b", store_dir="b", web_socket=False)

@@ -194,7 +194,7 @@ async def test_topics_are_not_created_where_that_is_off(autojump_clock: MockCloc
 
 async def test_a_read_only_broker_refuses_sends(autojump_clock: MockClock) -> None:
     async with open_local(permission=4) as (_, user, _world):
-        await refused(await user.send("T", b""), ResponseCode.NO_PERMISSION, "read only")
+        await refused(await user.send("T", b""), ResponseCode.NO_PERMISSION, "read-only")
 
 
 async def test_pulls_are_refused_with_rocketmqs_codes(autojump_clock: MockClock) -> None:
@@ -203,7 +203,7 @@ async def test_pulls_are_refused_with_rocketmqs_codes(autojump_clock: MockClock)
         await refused(await user.pull("nope", 0, 0), ResponseCode.TOPIC_NOT_EXIST, "does not exist")
         await refused(await user.pull("T", 99, 0), ResponseCode.INVALID_PARAMETER, "out of range")
         await refused(await user.pull("T", 0, 0, own=False), ResponseCode.SUBSCRIPTION_NOT_EXIST, "heartbeat")
-        await refused(await user.pull("T", 0, 0, tags="||"), ResponseCode.SUBSCRIPTION_PARSE_FAILED, "names no tag")
+        await refused(await user.pull("T", 0, 0, tags="||"), ResponseCode.SUBSCRIPTION_PARSE_FAILED, "contains no tags")
         await user.heartbeat("c1", "g", {"other": "*"})
         await refused(await user.pull("T", 0, 0, own=False), ResponseCode.SUBSCRIPTION_NOT_EXIST, "does not subscribe")
 
@@ -223,7 +223,7 @@ async def test_unknown_codes_bad_headers_and_configuration_writes(autojump_clock
         await refused(
             await user.request(RequestCode.UPDATE_BROKER_CONFIG, {}, b"x=1"),
             ResponseCode.NO_PERMISSION,
-            "change its file",
+            "edit the configuration file",
         )
 
 
@@ -493,7 +493,7 @@ async def test_topics_are_created_changed_listed_and_deleted(autojump_clock: Moc
         await refused(
             await user.request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "TBW102"}),
             ResponseCode.INVALID_PARAMETER,
-            "belongs to the system",
+            "is a system topic",
         )
 
 

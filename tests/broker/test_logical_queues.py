@@ -279,22 +279,25 @@ async def test_tools_see_the_last_time_of_a_moved_queue_and_where_it_went(site: 
     assert await shown_to_java() == []
     assert await last_time(C) == [stored] != [0]
     await site.request(A, RequestCode.PURGE_TOPIC, {"topic": "T"})
-    assert "1 logical queues forgot" in (await site.request(C, RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE, {})).remark
+    assert (
+        "expired mapping items were dropped: 1"
+        in (await site.request(C, RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE, {})).remark
+    )
 
 
 @simulated
 async def test_only_a_drained_group_is_removed_and_the_others_go_on(site: Site) -> None:
     await site.place(B)
     await site.send([0])
-    with pytest.raises(BrokerError, match="first group of this process"):
+    with pytest.raises(BrokerError, match="first replica group of this process"):
         await remove_group(site.session, A)
     with pytest.raises(BadRequest, match="queue 0 moves"):
         await remove_group(site.session, B)
     await (await Drain.of(site.session, B)).close(preview=False)
-    with pytest.raises(BadRequest, match="1 messages"):
+    with pytest.raises(BadRequest, match="T: 1 message of"):
         await remove_group(site.session, B)
     await site.api.commit("G", Q, 1)
-    assert "leave its -c file out" in (await remove_group(site.session, B))[0]
+    assert "omit its -c file" in (await remove_group(site.session, B))[0]
     assert sorted(await site.session.leaders()) == [A, C]
     assert await site.send([1]) == [1]
     assert await site.read() == [(1, 1)]
@@ -390,7 +393,7 @@ def test_the_next_leader_finishes_a_move_that_was_broken_off(monkeypatch: pytest
             patch.setattr(Moves, "_hand_over", unreachable)
             with pytest.raises(BrokerError, match="is being moved"):
                 await site.place(B)
-            with pytest.raises(NoRoute, match="are being moved"):
+            with pytest.raises(NoRoute, match="a move is in progress"):
                 await site.place(C)
             leader = site.sim.leader(A)
             assert leader is not None
@@ -410,7 +413,7 @@ async def test_an_mqadmin_that_is_broken_off_hides_nothing_for_good(site: Site) 
     await site.as_mqadmin(A, *chain)
     assert await site.send([1]) == [-1]
     assert await site.read() == [(0, 0)]
-    with pytest.raises(BrokerError, match="does not fit"):
+    with pytest.raises(BrokerError, match="conflicts with the stored one"):
         await site.as_mqadmin(B, chain[0], msgspec.structs.replace(chain[1], logicOffset=0))
     await trio.sleep(31)
     assert await site.read() == [(0, 0), (10_000, 1)]
@@ -428,20 +431,20 @@ async def test_a_group_is_drained_only_when_everything_is_read(site: Site) -> No
     await site.api.commit("G", Q, 1)
     drain = await Drain.of(site.session, A)
     steps = await drain.close(preview=True)
-    assert steps[:2] == [f"T: queue 0 moves to {B}", f"PLAIN: is created in {B}"]
+    assert steps[:2] == [f"T: queue 0 moves to {B}", f"PLAIN: created in {B}"]
     catalog: list[str] = []
     assert await drain.close(preview=False, handed_over=catalog.extend) == steps
-    assert catalog == [f"{C}: gets subscription G on T"]
+    assert catalog == [f"{C}: receives subscription G on T"]
     assert [queue.group for queue in (await site.mq.admin.route("PLAIN")).write_queues] == [B]
     await site.send([3])
     assert await drain.left(release=True) == [
-        f"T: 2 messages of queues now in {B} not read by G",
-        "PLAIN: 1 messages not read by any consumer group",
+        f"T: 2 messages of queues now in {B} not consumed by G",
+        "PLAIN: 1 message not read by any consumer group",
     ]
     assert len(await site.read()) == 4
     await site.api.commit("G", Q, 3)
     await site.api.commit("G", receipt.queue, 1)
-    assert "old routes" in (await drain.finish(0))[0]
+    assert "stale routes" in (await drain.finish(0))[0]
     assert await drain.finish(60) == []
     assert (await Drain.of(site.session, B)).others == [C]
     await site.request(A, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
@@ -474,12 +477,17 @@ async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
     send = foreign(0)
     resize = CreateTopicHeader(topic="T", read_queue_nums=8, write_queue_nums=8, perm=6)
     for code, ext, body, why in (
-        (send.code, send.ext | {"i": "TIMER_DEL_UNIQKEY\x01x\x02"}, b"0", "recall it"),
-        (send.code, send.ext | {"pid": "1", "pe": "0", "ps": "0", "pf": "0"}, b"0", "upgrade it"),
+        (send.code, send.ext | {"i": "TIMER_DEL_UNIQKEY\x01x\x02"}, b"0", "recall the message"),
+        (send.code, send.ext | {"pid": "1", "pe": "0", "ps": "0", "pf": "0"}, b"0", "upgrade the producer"),
         (send.code, send.ext | {"e": "1"}, b"0", "logical queues 0 to 0"),
         (RequestCode.UPDATE_AND_CREATE_TOPIC, resize.to_ext(), b"", "topic spread"),
         (RequestCode.MOVE_QUEUES, {}, b'{"topic":"T","queues":[0],"to":"nowhere"}', "not registered"),
-        (RequestCode.HAND_OVER_QUEUES, {}, b'{"topic":"T","chains":{"0":[]},"readers":{},"settings":{}}', "a chain is"),
+        (
+            RequestCode.HAND_OVER_QUEUES,
+            {},
+            b'{"topic":"T","chains":{"0":[]},"readers":{},"settings":{}}',
+            "a chain must consist of",
+        ),
     ):
         with pytest.raises(BrokerError, match=why):
             await site.request(A, code, ext, body)

@@ -90,7 +90,7 @@ def test_a_port_in_use_stops_the_start(tmp_path: Path) -> None:
         port = taken.getsockname()[1]
         reason = stopped(["-c", str(config_file(tmp_path, listenPort=port))])
     assert f"port {port} (listenPort)" in reason
-    assert "is in use: stop what listens there" in reason
+    assert "is in use: stop the process that uses it" in reason
     assert "\n" not in reason
 
 
@@ -119,4 +119,4 @@ def test_an_installation_without_compiled_loops_is_told_once(
     monkeypatch.setattr("broker.__main__.COMPILED", False)
     warn_if_not_compiled()
     (record,) = caplog.records
-    assert "install a C compiler and the headers of Python" in record.message
+    assert "install a C compiler and the Python headers" in record.message

@@ -201,7 +201,7 @@ async def test_running_brokers_take_a_new_group_and_have_it_again_after_a_restar
         assert (await take(cluster.nodes[0])).ext["addr"] == addresses[0], "asked again: nothing happens"
         refused = await take(cluster.nodes[0], "broker-y", "n0-10.0.0.9:1;n1-10.0.0.2:40911")
         assert refused.code == ResponseCode.INVALID_PARAMETER
-        assert "must have this process's own peer address" in refused.remark
+        assert "must have the peer address of this process" in refused.remark
         for node in cluster.nodes:
             await node.stop()
         for node in cluster.nodes:

@@ -205,7 +205,7 @@ async def test_a_master_with_an_empty_disk_does_not_begin_a_second_history(
         await old.start()
         await trio.sleep(10)
         assert cluster.leader() is None
-        assert any("n1 holds this group's data and has no master: promote it" in r.getMessage() for r in caplog.records)
+        assert any("has no master, but its data is on n1: promote" in r.getMessage() for r in caplog.records)
         await replicator(slave).promote()
         await until(lambda: len(in_sync(cluster)) == 2, 20)
         await equal(cluster)
@@ -222,7 +222,7 @@ async def test_a_second_slave_with_the_same_id_is_refused(
         await twin.start()
         await trio.sleep(3)
         assert in_sync(cluster) == ("n0", "n1")
-        assert any("every replica of a group needs a brokerId of its own" in r.getMessage() for r in caplog.records)
+        assert any("every replica of a group needs a unique brokerId" in r.getMessage() for r in caplog.records)
         await twin.stop()
 
 

@@ -232,4 +232,4 @@ def test_a_dead_letter_with_full_properties_is_logged_and_can_be_redriven(size, 
                 assert len(again.properties["p"]) == size
 
     run(test)
-    assert "is now a dead letter" in caplog.text
+    assert "dead-lettered a message" in caplog.text

@@ -401,7 +401,7 @@ async def test_who_has_too_many_out_is_told_and_goes_on_with_the_next_acknowledg
         for _ in range(2):
             nothing = await consumer.request(hold_ms=1_000)
             assert (nothing.code, nothing.ext["unacknowledged"]) == (210, "32"), nothing
-        (warning,) = [each for each in caplog.records if "not acknowledged" in each.getMessage()]
+        (warning,) = [each for each in caplog.records if "too many unacknowledged messages" in each.getMessage()]
         assert (warning.group, warning.topic, warning.queue, warning.unacknowledged) == ("g", "T", 0, 32)  # type: ignore[attr-defined]  # extra fields
         begun = trio.current_time()
         async with trio.open_nursery() as nursery:

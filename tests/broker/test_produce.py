@@ -112,18 +112,22 @@ async def grpc(site: Site, case: Case) -> str:
 
 RequestKind = Callable[[Site, Case], Awaitable[str]]
 ENTRANCES: list[RequestKind] = [send, compiled, batch, atomic, reply, schedule, grpc]
-EXPIRY = {"schedule": "no time to live"}
+EXPIRY = {"schedule": "cannot have a time to live"}
 CASES: dict[tuple[str, str], Case] = {
-    ("_writable", "broker"): Case("read only", config={"permission": 4}),
-    ("_writable", "topic"): Case("read only", perm=4),
+    ("_writable", "broker"): Case("read-only", config={"permission": 4}),
+    ("_writable", "topic"): Case("read-only", perm=4),
     ("_writable", "disk"): Case("nearly full", disk_full=True),
-    ("_target", "reserved"): Case("the system", topic="SCHEDULE_TOPIC_XXXX"),
-    ("_target", "name"): Case("bad topic name", topic="a b", otherwise={"schedule": "no topic", "grpc": "contains"}),
+    ("_target", "reserved"): Case(
+        "the system", topic="SCHEDULE_TOPIC_XXXX", otherwise={"schedule": "is a system topic"}
+    ),
+    ("_target", "name"): Case(
+        "invalid topic name", topic="a b", otherwise={"schedule": "does not exist", "grpc": "contains"}
+    ),
     ("_size", "body"): Case(
         "maxMessageSize", body=bytes(2000), config={"max_message_bytes": 1024}, otherwise={"schedule": "at most"}
     ),
     ("_key", "missing"): Case("key is missing", attributes=COMPACTED, otherwise={"schedule": "is compacted"}),
-    ("_expiry", "invalid"): Case("is no time", props={properties.EXPIRES: "soon"}, otherwise=EXPIRY),
+    ("_expiry", "invalid"): Case("is not a Unix time", props={properties.EXPIRES: "soon"}, otherwise=EXPIRY),
     ("_expiry", "compacted"): Case(
         "older value", props={properties.EXPIRES: f"{START_MS}", "KEYS": "k"}, attributes=COMPACTED, otherwise=EXPIRY
     ),
@@ -171,7 +175,7 @@ async def test_the_brokers_own_properties_are_removed(entrance: RequestKind, aut
     async with open_site(case) as site:
         refusal = await entrance(site, case)
         if entrance is grpc:
-            assert "meaning of its own" in refusal
+            assert "is reserved" in refusal
             return
         (message, *_) = [each for queue in range(3) for each in await read(site, queue)]
         assert message.properties.keys() & case.props.keys() == {"mine"}

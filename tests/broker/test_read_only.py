@@ -28,7 +28,7 @@ async def test_a_send_is_refused(entrance, raw, autojump_clock):
     async with open_local() as (_, user, _):
         await user.request(RequestCode.UPDATE_AND_CREATE_TOPIC, permission("T", 4))
         response = await user.client.invoke(user.address, entrance(Drawn(b"x", raw, 0, 0, 1, 0), "T"))
-        assert (response.code, "read only" in response.remark) == (ResponseCode.NO_PERMISSION, True)
+        assert (response.code, "read-only" in response.remark) == (ResponseCode.NO_PERMISSION, True)
 
 
 @pytest.mark.trio
@@ -52,7 +52,7 @@ async def test_a_running_producer_turns_to_another_group_until_none_is_writable(
     await site.request(A, RequestCode.UPDATE_AND_CREATE_TOPIC, permission("plain", 4))
     assert {(await site.mq.send("plain", "x")).queue.group for _ in range(4)} == {B}
     await site.request(B, RequestCode.UPDATE_AND_CREATE_TOPIC, permission("plain", 4))
-    with pytest.raises(Denied, match="read only"):
+    with pytest.raises(Denied, match="read-only"):
         await site.mq.send("plain", "x")
 
 

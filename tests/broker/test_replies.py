@@ -89,7 +89,7 @@ async def test_a_client_that_refuses_or_is_silent_did_not_get_its_reply(autojump
         async with open_asker(world, replica.address, code=-1):
             began = trio.current_time()
             silent = await reply(user)
-            assert (silent.code, "did not take it" in silent.remark) == (ResponseCode.SYSTEM_ERROR, True)
+            assert (silent.code, "no response within" in silent.remark) == (ResponseCode.SYSTEM_ERROR, True)
             assert 1.9 < trio.current_time() - began < 2.5, "before the replier's own 3 s are over"
         async with open_asker(world, replica.address, code=ResponseCode.SYSTEM_BUSY):
             refused = await reply(user)

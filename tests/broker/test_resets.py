@@ -103,9 +103,9 @@ async def test_bad_resets_are_refused_with_rocketmqs_codes(autojump_clock: MockC
         await commit(user, 3)
         for fields, code, words in (
             ({"topic": "none"}, ResponseCode.TOPIC_NOT_EXIST, "create it"),
-            ({"group": "none"}, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, "first heartbeat"),
+            ({"group": "none"}, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, "start a consumer"),
             ({"queue_id": 99}, ResponseCode.INVALID_PARAMETER, "read queues 0 to"),
-            ({"offset": 11}, ResponseCode.INVALID_PARAMETER, "holds 0 to 10"),
+            ({"offset": 11}, ResponseCode.INVALID_PARAMETER, "has offsets 0 to 10"),
         ):
             response = await reset(user, **fields)
             assert (response.code, words in response.remark) == (code, True), response.remark

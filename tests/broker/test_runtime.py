@@ -44,9 +44,9 @@ async def test_a_port_in_use_is_one_clear_sentence(autojump_clock: MockClock) ->
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"strategy": Strategy.SYNC, "broker_id": 1}, "brokerId = 1: allowed is 0 for brokerRole ASYNC_MASTER"),
-        ({"strategy": Strategy.AUTO, "broker_role": BrokerRole.SLAVE}, "needs brokerId above 0"),
-        ({"strategy": Strategy.RAFT}, "dLegerPeers is missing"),
+        ({"strategy": Strategy.SYNC, "broker_id": 1}, "brokerId = 1: must be 0 for brokerRole ASYNC_MASTER"),
+        ({"strategy": Strategy.AUTO, "broker_role": BrokerRole.SLAVE}, "requires a brokerId greater than 0"),
+        ({"strategy": Strategy.RAFT}, "dLegerPeers is required"),
     ],
 )
 async def test_what_is_not_built_or_contradicts_stops_the_start(

@@ -60,7 +60,7 @@ async def test_readers_of_old_messages_hear_of_an_outage_and_miss_nothing(fault:
             await user.request(Code.QUERY_MESSAGE, QUERY),
             await user.request(Code.SEARCH_OFFSET_BY_TIMESTAMP, {"topic": "T", "queueId": "0", "timestamp": "1"}),
         ):
-            assert (response.code, "is away" in response.remark) == (ResponseCode.SYSTEM_ERROR, True), response
+            assert (response.code, "is unavailable" in response.remark) == (ResponseCode.SYSTEM_ERROR, True), response
         with trio.fail_after(0.1):
             await user.send("T", b"new")
             assert [each.body for each in await drained(user, "T", 0, 25, start=23)] == [BODIES[23], b"new"]
@@ -162,5 +162,5 @@ async def keeps_its_promises(objects: ObjectStore) -> None:
 @pytest.mark.trio
 async def test_a_folder_keeps_objects_and_is_away_without_its_root(tmp_path: Path) -> None:
     await keeps_its_promises(Folder(tmp_path))
-    with pytest.raises(OSError, match="no such folder"):
+    with pytest.raises(OSError, match="the directory does not exist"):
         await Folder(tmp_path / "unmounted").get("a", 0, 1)

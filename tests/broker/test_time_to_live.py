@@ -75,12 +75,12 @@ async def test_another_attempt_gets_no_more_time(sim: Simulation, kind: str) -> 
 async def test_a_time_that_cannot_be_meant_is_refused(sim: Simulation) -> None:
     async with sim.client() as mq:
         for declared in ("30000", "1700000000", "soon", "9" * 5_000):
-            with pytest.raises(BadRequest, match="milliseconds since 1970"):
+            with pytest.raises(BadRequest, match="Unix time in milliseconds"):
                 await mq.send("T", "x", properties={"TIMER_EXPIRE_MS": declared})
         for fields in ({"ttl": -SHORT}, {"ttl": SHORT, "delay": LONG}):
             with pytest.raises(BadRequest, match="before it is due"):
                 await mq.send("T", "x", **fields)
-        with pytest.raises(BadRequest, match="ttl is int, not timedelta"):
+        with pytest.raises(BadRequest, match="ttl must be timedelta, got int"):
             await mq.send("T", "x", ttl=30)
         await mq.admin.create_topic("T")
         with pytest.raises(BadRequest, match=r"time to live|ttl"):

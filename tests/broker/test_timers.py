@@ -128,8 +128,12 @@ async def test_a_delay_level_comes_before_a_time(autojump_clock: MockClock) -> N
     ("props", "code", "words"),
     [
         ({"TIMER_DELAY_SEC": "99999999999"}, ResponseCode.MESSAGE_ILLEGAL, "timerMaxDelaySec of 157680000 s"),
-        ({"TIMER_DELIVER_MS": "tomorrow"}, ResponseCode.MESSAGE_ILLEGAL, "no number of milliseconds since 1970"),
-        ({"TIMER_DELAY_MS": "--5"}, ResponseCode.MESSAGE_ILLEGAL, "no number of milliseconds"),
+        (
+            {"TIMER_DELIVER_MS": "tomorrow"},
+            ResponseCode.MESSAGE_ILLEGAL,
+            "must be a whole number of milliseconds since 1970",
+        ),
+        ({"TIMER_DELAY_MS": "--5"}, ResponseCode.MESSAGE_ILLEGAL, "must be a whole number of milliseconds"),
     ],
 )
 async def test_times_that_cannot_be_kept_are_refused(
@@ -204,7 +208,7 @@ async def test_a_recalled_message_is_not_delivered(autojump_clock: MockClock) ->
         assert (await recall(user, far)).code == 0
         again = await recall(user, far)
         assert again.code == ResponseCode.ILLEGAL_OPERATION
-        assert "does not wait" in (again.remark or "")
+        assert "is not pending" in (again.remark or "")
         await trio.sleep(30)
         assert [message.body for message in await drained(user, "T", 0, 1)] == [b"stays"]
         assert waiting_end(replica, "T") == 1
@@ -319,7 +323,7 @@ async def test_a_recall_that_comes_too_late_is_told_so(autojump_clock: MockClock
         for bad in ("", "!!", "djEgYQ=="):
             assert (await recall(user, bad)).code != 0
         other = await recall(user, handle, topic="Other")
-        assert "not of Other here" in (other.remark or "")
+        assert "not for Other on this broker" in (other.remark or "")
 
 
 @asynchronous
@@ -332,7 +336,7 @@ async def test_a_send_may_cancel_too(autojump_clock: MockClock) -> None:
             assert response.code == 0, response
         again = await user.send("T", b"", props={"TIMER_DEL_UNIQKEY": "U0", "TIMER_DELAY_SEC": "5"})
         assert again.code == ResponseCode.MESSAGE_ILLEGAL
-        assert "does not wait" in (again.remark or "")
+        assert "is not pending" in (again.remark or "")
         await trio.sleep(8)
         assert waiting_end(replica, "T") == 0
 

@@ -85,10 +85,8 @@ async def test_limits_that_cannot_hold_or_come_from_anybody_are_refused(autojump
     async with open_local(admin_allow=OPERATORS) as (_, user, _):
         assert "raise fileReservedTime" in (await limit(user, "+reserve.time=73")).remark
         for wrong in ("+reserve.time=0", "+reserve.bytes=0", "+reserve.bytes=much", "+reserve.time=-5h"):
-            assert "allowed is" in (await limit(user, wrong)).remark
-        assert (
-            "belongs to the system" in (await user.request(Code.PURGE_TOPIC, {"topic": "SCHEDULE_TOPIC_XXXX"})).remark
-        )
+            assert ": expected a" in (await limit(user, wrong)).remark
+        assert "is a system topic" in (await user.request(Code.PURGE_TOPIC, {"topic": "SCHEDULE_TOPIC_XXXX"})).remark
     async with open_local(admin_allow=()) as (_, unknown, _):
         assert (await limit(unknown, "+reserve.time=-1")).code == 0
         assert "adminAllowFrom" in (await limit(unknown, "+reserve.time=1s")).remark
@@ -105,7 +103,7 @@ async def test_a_purge_holds_on_every_replica_through_crashes_and_restarts(autoj
             ext = {"topic": "T", "before": str(LoopClock().wall_ms() - 500)}
             away = cluster.followers()[0]
             await away.kill()
-            assert "is down or of a version without" in (await user.request(Code.PURGE_TOPIC, ext)).remark
+            assert "is down or runs a version without" in (await user.request(Code.PURGE_TOPIC, ext)).remark
             await away.start()
             await trio.sleep(5)
             assert (await user.request(Code.PURGE_TOPIC, ext)).ext == {"deleted": "2"}

@@ -114,13 +114,13 @@ async def test_an_end_that_is_repeated_changes_nothing_and_a_contradiction_is_to
         assert [again.ext[name] for name in place] == [first.ext[name] for name in place]
         refused = await end(user, half, ROLLBACK)
         assert refused.code == ResponseCode.SYSTEM_ERROR
-        assert "was committed before" in (refused.remark or "")
+        assert "was already committed" in (refused.remark or "")
         assert replica.store.queues.next_offset(replica.state.topics.by_name[b"T"].tid << 16 | 1) == 1
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
-    [({"group": "other"}, "of another group"), ({"shift": 1}, "queue offset 0, not 1")],
+    [({"group": "other"}, "belongs to another producer group"), ({"shift": 1}, "queue offset 0, not 1")],
 )
 async def test_an_end_must_fit_its_half_message(
     autojump_clock: MockClock, change: dict[str, object], words: str
@@ -172,7 +172,7 @@ async def test_after_the_last_check_it_is_given_up_and_can_be_resumed(autojump_c
         (copy,) = await drained(user, "TRANS_CHECK_MAX_TIME_TOPIC", 0, 1)
         assert (copy.body, copy.properties["TRANSACTION_CHECK_TIMES"]) == (b"never", "3")
         late = await end(user, half, COMMIT)
-        assert "was given up" in (late.remark or "")
+        assert "was already given up" in (late.remark or "")
         resume = ResumeCheckHeader(msg_id=offset_message_id(copy.store_host, copy.position))
         assert (await user.request(RequestCode.RESUME_CHECK_HALF_MESSAGE, resume.to_ext())).code == 0
         await trio.sleep(2)

@@ -22,25 +22,25 @@ WORDS = "NOT|AND|OR|BETWEEN|IN|IS|NULL|TRUE|CONTAINS|a|b|5|3.5|'x'|''|(|)|,|=|<>
         ("  ", 2, "empty"),
         ("price >", 7, "expected a property, a value"),
         ("price > 10 AND", 14, "expected a property, a value"),
-        ("price > 'ten'", 8, "numbers and properties only"),
-        ("price != 10", 6, "write <> for not equal"),
-        ("price > 10 && a = 1", 11, "write AND"),
+        ("price > 'ten'", 8, "only numbers and properties"),
+        ("price != 10", 6, "use <> for not equal"),
+        ("price > 10 && a = 1", 11, "use AND"),
         ('colour = "red"', 9, "single quotes"),
         ("colour = 'red", 9, "close it with '"),
         ("colour = NULL", 9, "IS NULL"),
-        ("colour IN (1, 2)", 11, "strings only"),
+        ("colour IN (1, 2)", 11, "only strings"),
         ("colour IN ('a' 'b')", 15, "',' or ')'"),
-        ("5 IN ('5')", 0, "property on its left"),
+        ("5 IN ('5')", 0, "left side of IN must be a property"),
         ("(price > 10", 11, "')'"),
-        ("price BETWEEN 10 AND 1", 14, "must not be above"),
-        ("price BETWEEN 10", 16, "AND between"),
+        ("price BETWEEN 10 AND 1", 14, "must not exceed"),
+        ("price BETWEEN 10", 16, "AND after the lower bound"),
         ("price IS 5", 9, "NULL or NOT NULL"),
-        ("price * 2 > 10", 6, "no arithmetic"),
-        ("5", 0, "not a condition"),
+        ("price * 2 > 10", 6, "do not support arithmetic"),
+        ("5", 0, "expected a condition, found a value"),
         ("price > 99999999999999999999", 8, "64 bits"),
-        ("price > 1e999", 8, "write 0"),
+        ("price > 1e999", 8, "write zero as 0"),
         ("/* a = 5", 0, "close it with */"),
-        ("colour LIKE 'r%'", 7, "unexpected"),
+        ("colour LIKE 'r%'", 7, "or the end of the expression, found"),
     ],
 )
 def test_an_error_says_where_and_what_to_write(expression: str, at: int, advice: str) -> None:
@@ -117,7 +117,7 @@ def test_a_filter_reads_property_bytes_as_they_are_stored() -> None:
 def test_kinds_of_filters() -> None:
     assert parse_filter("A || B").codes
     assert parse_filter("*").test is None
-    with pytest.raises(FilterError, match="TAG and SQL92"):
+    with pytest.raises(FilterError, match="TAG or SQL92"):
         parse_filter("a > 1", "XPATH")
 
 

@@ -147,7 +147,7 @@ async def test_a_decision_reaches_its_group_through_the_name_server_and_no_other
         recall = pb.RecallMessageRequest(topic={"name": "t"}, recall_handle=timed.recall_handle)
         for name, request in {"EndTransaction": end, "RecallMessage": recall}.items():
             [refused], [taken] = await at_a.request(name, request), await given.request(name, request)
-            assert refused.status.message.startswith("the message lies at broker-b")
+            assert refused.status.message.startswith("the message is stored in broker-b")
             assert taken.status.code == Code.OK
         assert taken.message_id == "C"
         _, [got] = await at_b.receive()
@@ -155,7 +155,7 @@ async def test_a_decision_reaches_its_group_through_the_name_server_and_no_other
         assert cluster.nodes[0].replica(0).state.transactions.open
         end.transaction_id = "0-0@nobody"
         [unknown] = await given.request("EndTransaction", end)
-        assert unknown.status.message.startswith("nobody does not answer")
+        assert unknown.status.message.startswith("the name server cannot reach nobody")
         [unregister] = await given.request("NotifyClientTermination", pb.NotifyClientTerminationRequest())
         assert unregister.status.code == Code.OK
 

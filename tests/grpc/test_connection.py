@@ -103,7 +103,7 @@ async def test_who_reads_no_answers_gets_no_room_for_requests_and_is_closed_when
         assert script.over == [("Wait", False)]
         assert script.closed == 1
         assert server.statistics().held_bytes == 0
-        assert "too many bytes held" in caplog.text
+        assert "buffer limit exceeded" in caplog.text
 
 
 @pytest.mark.trio

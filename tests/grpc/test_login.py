@@ -29,8 +29,13 @@ async def status_of(client, name, request):
     ("user", "secret", "code", "text"),
     [
         ("", "", Code.FORBIDDEN, "the request is not signed"),
-        ("orders", "wrong", Code.UNAUTHORIZED, "no account 'orders' with this secret"),
-        ("nobody", "s3cret-orders", Code.UNAUTHORIZED, "no account 'nobody' with this secret"),
+        ("orders", "wrong", Code.UNAUTHORIZED, "authentication failed for 'orders': unknown account, wrong secret"),
+        (
+            "nobody",
+            "s3cret-orders",
+            Code.UNAUTHORIZED,
+            "authentication failed for 'nobody': unknown account, wrong secret",
+        ),
         ("orders", "s3cret-orders", Code.OK, "OK"),
     ],
 )

@@ -142,7 +142,7 @@ async def test_a_read_only_replica_group_refuses_its_keys_of_a_compacted_topic(s
         await trio.sleep(1)
     async with sim.client() as mq:
         for key, owner in owners.items():
-            with pytest.raises(TrimqError, match="is read only") if owner == B else nullcontext():
+            with pytest.raises(TrimqError, match="is read-only") if owner == B else nullcontext():
                 await mq.send("T", "2", keys=[key])
-            with pytest.raises(AssertionError, match="is read only") if owner == B else nullcontext():
+            with pytest.raises(AssertionError, match="is read-only") if owner == B else nullcontext():
                 await send(sim, A, (key, "3"), fifo=False)

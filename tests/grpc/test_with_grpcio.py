@@ -104,7 +104,7 @@ async def test_response_headers_come_before_anything_is_said(port_and_script):
         ("Missing", b"", grpc.StatusCode.UNIMPLEMENTED, "unknown call /t.T/Missing: 100 % ünbekannt"),
         ("Unreadable", b"", grpc.StatusCode.INVALID_ARGUMENT, "no such field"),
         ("Bug", b"", grpc.StatusCode.INTERNAL, "internal error: see the server's log"),
-        ("Echo", bytes(5 << 20) + b"1", grpc.StatusCode.RESOURCE_EXHAUSTED, "a message of 5242881 bytes is over the"),
+        ("Echo", bytes(5 << 20) + b"1", grpc.StatusCode.RESOURCE_EXHAUSTED, "the message is 5242881 bytes, over the"),
     ],
 )
 async def test_what_cannot_be_answered_has_a_status_and_the_connection_lives_on(
@@ -223,6 +223,6 @@ async def test_calls_that_a_stopping_server_cannot_wait_for_are_told():
             until(lambda: script.waiting)
             trio.from_thread.run_sync(nursery.start_soon, server.drain)
             assert begun.code() is grpc.StatusCode.UNAVAILABLE
-            assert begun.details() == "the server stops"
+            assert begun.details() == "the server is shutting down"
 
         await calling(port, talk)

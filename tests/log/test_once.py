@@ -230,7 +230,7 @@ def test_a_foreign_repeat_is_answered_with_the_first_copy(replica: Replica, capl
     (record,) = replica.records()
     assert response.ext["dup"] == "1"
     assert place(response) == ("1", "0", record.position)
-    assert len([line for line in caplog.records if "repeated message" in line.message]) == 1
+    assert len([line for line in caplog.records if "dropped a duplicate message" in line.message]) == 1
     assert replica.admission.leader_term.statistics.duplicates == 1
 
 

@@ -55,14 +55,14 @@ def test_an_invalid_stored_limit_deletes_nothing() -> None:
 @pytest.mark.parametrize(
     ("known", "wanted", "reason"),
     [
-        (None, compacted(PRIORITY), "priorities would move it"),
+        (None, compacted(PRIORITY), "is compacted and cannot have priorities"),
         (None, compacted(LIMITED), "keeps each key"),
-        (compacted(), compacted(queues=3), "keeps its number of queues"),
+        (compacted(), compacted(queues=3), "its number of queues cannot change"),
         (compacted(), plain(), "unchangeable"),
         (plain(), compacted(), "unchangeable"),
         (compacted(), logical(), "one log"),
         (plain(), logical(), "has plain queues in a"),
-        (logical(), logical(PRIORITY), "one group compares"),
+        (logical(), logical(PRIORITY), "need all queues in one replica group"),
         (logical(), logical(queues=3), "topic spread"),
     ],
 )
