@@ -43,7 +43,7 @@ async def test_topics_groups_and_brokers(monkeypatch, autojump_clock):
 
         await admin.update_group("g", max_retries=3)
         assert [(each.name, each.max_retries, each.enabled) for each in await admin.list_groups()] == [("g", 3, True)]
-        with pytest.raises(NoRoute, match="not known"):
+        with pytest.raises(NoRoute, match="consumer group absent does not exist"):
             await admin.update_group("absent", enabled=False, create=False)
         lag = await admin.lag("g")
         assert (lag.messages, lag.topics, (await admin.all_lags())["g"].messages) == (2, ["T"], 2)
@@ -58,7 +58,7 @@ async def test_topics_groups_and_brokers(monkeypatch, autojump_clock):
         await admin.delete_group("g")
         await admin.delete_topic("T")
         assert not {"g", "T", "%DLQ%g", "%RETRY%g"} & await everything(admin)
-        with pytest.raises(NoRoute, match="there is no topic T"):
+        with pytest.raises(NoRoute, match=r"topic T .*does not exist"):
             await admin.delete_topic("T")
 
 
@@ -146,7 +146,7 @@ async def test_partial_results_name_the_gap_and_changes_still_fail(monkeypatch, 
             assert (await mq.admin.describe_topic("T")).messages == 2
             with pytest.raises(NoRoute, match="broker-a is down"):
                 await mq.admin.delete_topic("T")
-            with pytest.raises(ChangeFailed, match="done in broker-b, but not in broker-a"):
+            with pytest.raises(ChangeFailed, match="applied in broker-b, but not in broker-a"):
                 await mq.admin.update_group("g", enabled=False)
         assert "broker-a" in gaps
 

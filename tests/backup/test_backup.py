@@ -90,8 +90,8 @@ def test_a_restored_cluster_has_every_message_and_group_where_it_was(
     trio.run(fill, old, topic, group)
     saved = json.loads(run("backup", tmp_path / "b", "-n", old, "-t", topic, "--json").stdout)
     assert (saved["messages"], saved["topics"], saved["groups"], saved["expired"]) == (300, 1, 1, 0)
-    assert "300 messages of 1 topics" in run("backup", tmp_path / "b", "--check").stdout
-    assert "holds the backup of" in run("backup", tmp_path / "b", "-n", old, "-t", topic, status=1).output
+    assert "300 messages in 1 topic," in run("backup", tmp_path / "b", "--check").stdout
+    assert "already contains a backup from" in run("backup", tmp_path / "b", "-n", old, "-t", topic, status=1).output
     done = json.loads(run("restore", tmp_path / "b", "-n", new, "--json").stdout)
     assert (done["messages"], done["before"], done["offsets"]) == (300, 0, 3)
     before, after = trio.run(everything, old, topic, [group]), trio.run(everything, new, topic, [group])
@@ -140,7 +140,7 @@ def test_an_interrupted_backup_goes_on_with_the_messages_of_its_beginning(
             with pytest.raises(ZeroDivisionError):
                 await save.save(mq, tmp_path / "b", [topic], lambda _: lambda count: 1 // (count == 0))
             await mq.send(topic, b"later")
-            with pytest.raises(BadRequest, match="was not finished"):
+            with pytest.raises(BadRequest, match="is incomplete"):
                 await trio.to_thread.run_sync(save.check, tmp_path / "b", lambda _: None)
             manifest, again = await save.save(mq, tmp_path / "b", [topic], lambda _: lambda _: None)
             assert (manifest.messages, again) == (300, True)
@@ -176,7 +176,9 @@ def test_delayed_messages_wait_on_after_a_restore_and_come_once(
     trio.run(send)
     before = trio.run(waiting, old, "old", topic)
     assert {each[0] for each in before} == {b"near", b"far", b"level"}
-    assert "1 messages of 1 topics at old, 3 delayed ones" in run("backup", tmp_path, "-n", old, "-t", topic).stdout
+    saved = run("backup", tmp_path, "-n", old, "-t", topic).stdout
+    assert "backup of old from" in saved
+    assert "1 message in 1 topic, 3 delayed messages" in saved
     # Make one message fall due while it is in the backup.
     near = next(each for each in before if each[0] == b"near")
     path = archive.delayed_file(tmp_path, "old")
@@ -184,7 +186,7 @@ def test_delayed_messages_wait_on_after_a_restore_and_come_once(
     with path.open("wb") as file:
         write_chunk(file, replace(chunk, records=chunk.records.replace(near[3], b"1000000000000")))
     for _ in range(2):
-        assert "3 delayed ones" in run("restore", tmp_path, "-n", new).stdout
+        assert "3 delayed messages" in run("restore", tmp_path, "-n", new).stdout
         assert trio.run(waiting, new, "new", topic) == before - {near}
         queues = trio.run(everything, new, topic, []).values()
         assert sorted(message[1] for queue in queues for message in queue) == [b"near", b"now"]
@@ -197,7 +199,7 @@ def test_an_open_transaction_is_said_aloud(new: str, tmp_path: Path) -> None:
             assert (await user.send("T", b"x", props={"TRAN_MSG": "true", "PGROUP": "p"}, sys_flag=4)).code == 0
 
     trio.run(main)
-    assert "not in it: up to 1 messages of undecided transactions" in run("backup", tmp_path, "-n", new).stderr
+    assert "not included: up to 1 message in open transactions" in run("backup", tmp_path, "-n", new).stderr
 
 
 def test_limits_come_along_and_a_missing_file_is_noticed_first(
@@ -209,7 +211,7 @@ def test_limits_come_along_and_a_missing_file_is_noticed_first(
     run("backup", tmp_path, "-n", old, "-t", topic)
     path = tmp_path / "messages" / "old" / topic / "1.trimq"
     away = path.rename(tmp_path / "away")
-    assert "has 0 messages of 20" in run("restore", tmp_path, "-n", new, status=1).stderr
+    assert "has 0 messages, expected 20" in run("restore", tmp_path, "-n", new, status=1).stderr
     assert topic not in run("admin", "topicList", "-n", new).stdout
     away.rename(path)
     run("restore", tmp_path, "-n", new)
@@ -224,7 +226,7 @@ def test_a_damaged_byte_is_noticed_and_half_a_chunk_is_fetched_again(tmp_path: P
     assert [chunk.records for chunk in read_chunks(path)] == [record(0), record(10), record(20)]
     whole = path.read_bytes()
     path.write_bytes(whole[:-3])
-    with pytest.raises(BadInput, match="damaged, or ends in the middle"):
+    with pytest.raises(BadInput, match="corrupt or truncated"):
         list(read_chunks(path))
     assert resume(path, 0) == (20, 2)
     assert len(list(read_chunks(path))) == 2
@@ -239,16 +241,16 @@ def test_brokers_take_over_from_those_of_the_same_name_else_in_order_else_as_tol
     assert pair(["x", "y"], ["b", "a"], {}) == {"x": "a", "y": "b"}
     assert pair(["a", "b"], ["a", "c"], {"b": "c"}) == {"a": "a", "b": "c"}
     for source, there, chosen in ((["a", "b"], ["a"], {}), (["x", "y"], ["a"], {}), (["a", "b"], ["a"], {"b": "a"})):
-        with pytest.raises(BadRequest, match="takes over"):
+        with pytest.raises(BadRequest, match="no destination broker for"):
             pair(source, there, chosen)
-    with pytest.raises(BadRequest, match=r"from b, c: .* 3 are needed: add some with trimq broker create"):
+    with pytest.raises(BadRequest, match=r"for b, c; .* needs 3: add more with trimq broker create"):
         pair(["a", "b", "c"], ["a", "b"], {"c": "b"})
 
 
 def test_a_folder_with_other_files_is_left_alone(old: str, tmp_path: Path) -> None:
     (tmp_path / "mine").write_text("x")
-    assert "holds other files" in run("backup", tmp_path, "-n", old, status=1).output
-    assert "there is no backup" in run("restore", tmp_path, "-n", old, status=1).output
+    assert "contains other files" in run("backup", tmp_path, "-n", old, status=1).output
+    assert "no backup found" in run("restore", tmp_path, "-n", old, status=1).output
     assert archive.load(tmp_path) is None
 
 

@@ -148,6 +148,6 @@ def test_a_mirror_refuses_a_topic_that_was_created_again(
                 mq.send(topic, f"{number} of {count}")
         result = run("mirror", tmp_path / "m", "-f", old, "-n", new, "-t", topic, "--until-quiet", 1, status=status)
         run("admin", "deleteTopic", "-t", topic, "--yes", "-n", old)
-    assert "deleted and created again" in result.stderr
+    assert "deleted and recreated" in result.stderr
     with blocking.connect(new) as mq, mq.pull() as reader:
         assert [message.body for message in reader.iterate(topic)] == [b"0 of 3", b"1 of 3", b"2 of 3"]

@@ -33,7 +33,7 @@ def file(tmp_path: Path) -> Path:
     path.write_bytes(chunk(RECORDS))
     brokers = {"old": BrokerLayout(cluster="c", topics={"T": TopicConfig(topicName="T")})}
     archive.store(tmp_path, archive.Manifest(begun="1", finished="2", brokers=brokers, queues=[SPAN]))
-    assert "are whole" in run("backup", tmp_path, "--check").stdout
+    assert "verified backup" in run("backup", tmp_path, "--check").stdout
     return path
 
 
@@ -55,7 +55,7 @@ DAMAGE = {
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_a_chunk_must_match_its_header(file: Path, tmp_path: Path, damage: str) -> None:
     file.write_bytes(DAMAGE[damage])
-    assert "is damaged" in run("backup", tmp_path, "--check", status=1).stderr
+    assert "is corrupt" in run("backup", tmp_path, "--check", status=1).stderr
     assert archive.resume(file, 0) == (0, 0), "an interrupted backup fetches the chunk again"
 
 
@@ -63,7 +63,7 @@ def test_decompression_stops_at_the_declared_size(file: Path, tmp_path: Path) ->
     file.write_bytes(chunk(RECORDS, packed=zlib.compress(bytes(64 << 20), 1)))
     tracemalloc.start()
     try:
-        assert "is damaged" in run("backup", tmp_path, "--check", status=1).stderr
+        assert "is corrupt" in run("backup", tmp_path, "--check", status=1).stderr
         assert tracemalloc.get_traced_memory()[1] < 8 << 20
     finally:
         tracemalloc.stop()
@@ -73,14 +73,14 @@ def test_decompression_stops_at_the_declared_size(file: Path, tmp_path: Path) ->
 def test_an_inconsistent_manifest_is_damaged(file: Path, tmp_path: Path, change: dict[str, object]) -> None:
     path = tmp_path / "backup.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
-    assert "is damaged" in run("backup", tmp_path, "--check", status=1).stderr
+    assert "is corrupt" in run("backup", tmp_path, "--check", status=1).stderr
 
 
 def test_a_file_that_should_be_empty_is_checked_too(file: Path, tmp_path: Path) -> None:
     path = archive.delayed_file(tmp_path, "old")
     path.parent.mkdir()
     path.write_bytes(chunk(RECORDS))
-    assert "has 3 messages of 0" in run("backup", tmp_path, "--check", status=1).stderr
+    assert "has 3 messages, expected 0" in run("backup", tmp_path, "--check", status=1).stderr
 
 
 def test_text_from_the_manifest_is_escaped(file: Path, tmp_path: Path) -> None:

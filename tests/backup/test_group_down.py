@@ -47,7 +47,7 @@ def test_a_source_with_a_group_down_is_refused(old: str, new: str, tmp_path: Pat
         result = run(*command, status=1)
         assert "replica group lost is down" in result.stderr
         assert not result.stdout
-    assert "are whole" in run("backup", tmp_path / "b", "-n", new, "-t", "unaffected").stdout
+    assert "verified backup" in run("backup", tmp_path / "b", "-n", new, "-t", "unaffected").stdout
 
 
 def test_a_destination_with_a_group_down_is_refused(old: str, new: str, fresh: Names, tmp_path: Path) -> None:

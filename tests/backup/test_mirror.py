@@ -65,8 +65,8 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
 
     trio.run(main)
     result = run("mirror", tmp_path / "m", "--from", old, "-n", new, "-t", topic, "--until-quiet", "2")
-    assert "switch now" in result.stdout
-    assert " 0 to come" in result.stderr
+    assert "ready to cut over" in result.stdout
+    assert " 0 remaining" in result.stderr
     before = trio.run(everything_up_to, old, topic, [group, late])
     assert before == trio.run(everything_up_to, new, topic, [group, late])
     assert sum(len(queue) for key, queue in before.items() if isinstance(key, int)) == 300 + len(sent)
@@ -85,7 +85,7 @@ def test_what_the_source_deleted_before_it_was_copied_is_said_aloud(
     run("admin", "sendMessage", "-t", topic, "-p", "x", "-n", old)
     run("admin", "purgeTopic", "-t", topic, "--yes", "-n", old)
     result = run(*command, status=1)
-    assert "1 messages expired at the source" in result.stderr
+    assert "1 message expired at the source" in result.stderr
     assert '"behind": 0' in result.stdout, "also in queues that had nothing new"
 
 
@@ -96,7 +96,7 @@ def test_a_copy_that_got_no_answer_says_that_it_can_go_on(old: str, fresh: Names
         async with trimq.connect(old) as mq, mq.pull() as reader, mq.producer() as producer:
             queue = (await mq.send(topic, b"x")).queue
             records = unpack_records((await reader.read_stored(queue, 0, max=1, wait=10)).body)
-            with pytest.raises(trimq.errors.SendUnknown, match="it goes on where it stopped"):
+            with pytest.raises(trimq.errors.SendUnknown, match="run the command again to resume"):
                 await restore.QueueCopier(producer, trimq.Queue(topic, "gone", 0)).put(records)
 
     with patch.object(restore, "PATIENCE_S", 0.2):
@@ -143,4 +143,4 @@ def test_a_topic_that_has_messages_at_the_destination_is_left_alone(
 
     trio.run(both)
     result = run("mirror", tmp_path / "m", "--from", old, "-n", new, "-t", topic, "--until-quiet", "2", status=1)
-    assert "has messages already" in result.stderr
+    assert "is not empty" in result.stderr

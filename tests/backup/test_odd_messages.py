@@ -68,7 +68,7 @@ def test_a_delayed_message_without_a_valid_time_is_due_at_once(new: str, tmp_pat
     ]
     write_backup(tmp_path, [], records)
     for _ in range(2):
-        assert "5 delayed ones" in run("restore", tmp_path, "-n", new).stdout
+        assert "5 delayed messages" in run("restore", tmp_path, "-n", new).stdout
         assert [message[1] for message in trio.run(everything, new, "T", [])[0]] == [b"0", b"1", b"2", b"3"]
         assert [(each[0], each[4]) for each in trio.run(waiting, new, "new", "T")] == [(b"4", b"18")]
 
@@ -76,4 +76,4 @@ def test_a_delayed_message_without_a_valid_time_is_due_at_once(new: str, tmp_pat
 def test_a_time_that_the_destination_does_not_take_is_a_clear_error(new: str, tmp_path: Path) -> None:
     properties = b"UNIQ_KEY\x01far\x02REAL_TOPIC\x01T\x02TIMER_OUT_MS\x01" + b"9" * 18
     write_backup(tmp_path, [], [record(0, topic=TIMER, properties=properties)])
-    assert "does not take the message far" in run("restore", tmp_path, "-n", new, status=1).stderr
+    assert "rejected message far" in run("restore", tmp_path, "-n", new, status=1).stderr

@@ -47,7 +47,7 @@ def test_accounts_are_copied_once(secured: str, new: str, tmp_path: Path) -> Non
     first = run(*command)
     assert "3 accounts copied" in first.stderr
     assert "not copied" not in first.stderr
-    assert "0 accounts copied; left as they are at the destination: app, former, root" in run(*command).stderr
+    assert "0 accounts copied; left unchanged at the destination: app, former, root" in run(*command).stderr
     assert trio.run(accounts, new) == trio.run(accounts, secured)
 
 

@@ -137,9 +137,9 @@ async def test_topic_list_and_route(read: Read) -> None:
             {"topic": "T", "kind": "", "read_queues": 8, "write_queues": 8, "brokers": ["a", "b"]},
             {"topic": "TBW102", "kind": "system", "read_queues": 8, "write_queues": 8, "brokers": ["a", "b"]},
         ]
-        with pytest.raises(NoRoute, match="known clusters: C"):
+        with pytest.raises(NoRoute, match="available: C"):
             await call(topic.topic_list, namesrv, "other", True)
-        with pytest.raises(NoRoute, match="known clusters: C"):
+        with pytest.raises(NoRoute, match="available: C"):
             await call(broker.cluster_list, namesrv, "other", True)
         with pytest.raises(NoRoute, match="registered groups: a, b"):
             await call(group.list_groups, namesrv, "other", True)
@@ -161,9 +161,9 @@ async def test_update_topic_tells_every_leader_and_reports_each(read: Read) -> N
         assert [broker.created[0]["readQueueNums"] for broker in brokers.values()] == ["4", "4"]
         await update(namesrv, "New", "C", "b", True)
         assert [row["broker"] for row in read()] == ["b"]
-        with pytest.raises(NoRoute, match="known: a, b"):
+        with pytest.raises(NoRoute, match="available: a, b"):
             await update(namesrv, "New", None, "c", True)
-        with pytest.raises(NoRoute, match="known clusters: C"):
+        with pytest.raises(NoRoute, match="available: C"):
             await update(namesrv, "New", "D", None, True)
         with pytest.raises(BadName):
             await update(namesrv, "a b", None, None, True)
@@ -215,7 +215,7 @@ async def test_consumer_progress_and_group_list(read: Read) -> None:
         assert read() == [summary]
         await call(consumer.list_groups, namesrv, True)
         assert read() == [summary]
-        with pytest.raises(NoRoute, match="not known"):
+        with pytest.raises(NoRoute, match="consumer group stranger does not exist"):
             await call(consumer.consumer_progress, namesrv, "stranger", None, True)
 
 
@@ -228,7 +228,7 @@ async def test_the_second_name_server_is_asked_when_the_first_is_down() -> None:
 @pytest.mark.trio
 async def test_a_cluster_without_a_leader_says_so() -> None:
     async with namesrv_running() as namesrv, open_session(namesrv) as session:
-        with pytest.raises(NoRoute, match="no broker leads"):
+        with pytest.raises(NoRoute, match="no replica group has a leader"):
             await session.leaders()
 
 
@@ -254,6 +254,6 @@ async def test_a_server_that_does_not_answer_is_given_up(autojump_clock: object)
     async with trio.open_nursery() as nursery:
         await nursery.start(partial(serve_remoting, network, "h", 1, Silent({})))
         async with open_remoting_client(network) as client:
-            with pytest.raises(Disconnected, match="did not answer within 5 s"):
+            with pytest.raises(Disconnected, match="did not respond within 5 s"):
                 await Session(client, "h:1").request("h:1", 106)
         nursery.cancel_scope.cancel()

@@ -31,13 +31,14 @@ def test_messages_of_a_topic_or_of_one_queue_are_printed_as_they_were_sent(names
     odd = reported(namesrv, "printMsgByQueue", "-t", topic, "-a", "solo", "-i", "1")
     assert [(row["offset"], row["body"]) for row in odd] == [(0, "1"), (1, "3"), (2, "5")]
     assert reported(namesrv, "printMsgByQueue", "-t", topic, "-a", "solo", "-i", "1", "-b", "2999-01-01T00:00") == []
-    assert "there is no queue" in run(namesrv, "printMsgByQueue", "-t", topic, "-a", "x", "-i", "1", status=1).stderr
+    absent = run(namesrv, "printMsgByQueue", "-t", topic, "-a", "x", "-i", "1", status=1)
+    assert f"queue {topic}@x:1 does not exist" in absent.stderr
     lines = run(namesrv, "consumeMessage", "-t", topic, "-b", "solo", "-i", "0", "-o", "2", "-c", "1").stdout
     assert lines.startswith("solo:0@2 ")
     assert lines.endswith(" [a] 4\n")
     assert len(reported(namesrv, "consumeMessage", "-t", topic, "-c", "3")) == 3
     past = run(namesrv, "consumeMessage", "-t", topic, "-b", "solo", "-i", "0", "-o", "4", status=1).stderr
-    assert "it holds offsets 0 to 3" in past
+    assert "valid offsets are 0 to 3" in past
 
 
 def test_the_index_of_a_queue_has_each_of_its_messages(namesrv: str, fresh: Names) -> None:
@@ -48,7 +49,7 @@ def test_the_index_of_a_queue_has_each_of_its_messages(namesrv: str, fresh: Name
     assert [unit["offset"] for unit in found["units"]] == [1, 2, 3]
     places = [unit["position"] for unit in found["units"]]
     assert places == sorted(set(places))
-    assert "to before 5" in run(namesrv, "queryCq", "-t", topic, "-q", "0", "-i", "0").stdout
+    assert "max offset 5 (exclusive)" in run(namesrv, "queryCq", "-t", topic, "-q", "0", "-i", "0").stdout
 
 
 def test_sends_are_timed_and_counted(namesrv: str, fresh: Names) -> None:
@@ -115,15 +116,15 @@ def test_consumers_and_producers_tell_of_themselves(namesrv: str, fresh: Names) 
         (member,) = found["members"]
         assert (member["client"], found["warnings"]) == ("one", [])
         assert [(q["topic"], q["queue"]) for q in member["queues"] if q["topic"] == topic] == [(topic, 0)]
-        assert "1 members, which subscribe alike" in run(namesrv, "consumerStatus", "-g", group).stdout
+        assert "1 member, subscriptions are consistent" in run(namesrv, "consumerStatus", "-g", group).stdout
         assert topic in run(namesrv, "consumerStatus", "-g", group, "-i", "one").stdout
-        assert "connected now: one" in run(namesrv, "consumerStatus", "-g", group, "-i", "x", status=1).stderr
+        assert "connected members: one" in run(namesrv, "consumerStatus", "-g", group, "-i", "x", status=1).stderr
         rows = reported(namesrv, "producer")
         assert "one" in {row["client"] for row in rows if row["group"] == f"{group}-p"}
 
     def differ() -> None:
         result = run(namesrv, "consumerStatus", "-g", group, "--json", status=1)
-        assert "subscribe differently" in result.stderr
+        assert "have inconsistent subscriptions" in result.stderr
         assert {member["client"] for member in json.loads(result.stdout)["members"]} == {"one", "two"}
 
     trio.run(main)

@@ -29,7 +29,7 @@ async def site(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> As
 async def findings(site: Site, environment: Mapping[str, str | None] | None = None) -> list[str]:
     """Return only the findings about the catalog, since the site always has a group without consumers."""
     found = [each["what"] for each in json.loads((await site.run("doctor --json", environment)).stdout)]
-    return [what for what in found if not what.startswith(("g has no consumer", "whoever reaches"))]
+    return [what for what in found if not what.startswith(("g has no consumers", "anyone who can reach"))]
 
 
 async def run_all(site: Site, *lines: str) -> None:
@@ -57,11 +57,11 @@ async def test_doctor_reports_each_kind_of_difference_and_sync_adds_what_is_miss
         "admin updateTopic -t prices -b broker-b",
     )
     staying = [
-        "the topic prices is of different kinds",
+        "the kind of topic prices differs between replica groups",
         "broker-a still has account idle",
         "replica groups disagree on consumer group audit",
     ]
-    missing = ["broker-b does not have account shop", "broker-a does not have consumer group billing"]
+    missing = ["broker-b is missing account shop", "broker-a is missing consumer group billing"]
     assert sorted(await findings(site)) == sorted(staying + missing)
     assert "replica groups disagree on the accounts, consumer group audit" in await findings(site, login("watcher"))
     added = json.loads(await site.succeed("admin group sync --json"))
@@ -78,7 +78,7 @@ async def test_a_drained_replica_group_hands_over_what_was_not_deleted(site: Sit
         "admin deleteSubGroup -g gone -b broker-a --yes",
     )
     assert (
-        "broker-a: gets consumer group billing\n"
+        "broker-a: receives consumer group billing\n"
         in (await site.run("admin group drain -g broker-b --yes --wait 0")).stdout
     )
     groups = (await site.a.ready()).replica().state.groups
@@ -109,4 +109,4 @@ async def test_a_writable_topic_in_a_drained_replica_group_is_reported(site: Sit
     assert not [each for each in await findings(site) if "drained" in each]
     created = await site.run("admin updateTopic -t late")
     assert (created.exit_code, "broker-b is drained" in created.stderr) == (0, True)
-    assert "broker-b is drained, but takes messages of late" in await findings(site)
+    assert "broker-b is drained but still accepts messages for late" in await findings(site)

@@ -80,15 +80,15 @@ def test_a_missing_name_server_is_one_line_that_says_what_to_do() -> None:
     assert result.exit_code == 1
     lines = result.output.splitlines()
     assert len(lines) == 1
-    assert lines[0].startswith("trimq: no name server answers: cannot connect to 127.0.0.1:1: Connection refused")
+    assert lines[0].startswith("trimq: cannot reach any name server: cannot connect to 127.0.0.1:1: Connection refused")
     assert "-n HOST:PORT" in lines[0]
 
 
 def test_an_address_that_is_none_is_named() -> None:
     result = CliRunner().invoke(main, ["admin", "topicList", "-n", "nonsense"])
     assert result.exit_code == 1
-    assert "'nonsense' is no address: host:port is needed" in result.output
-    assert "check that it runs" not in result.output
+    assert "'nonsense' is not a valid address: expected host:port" in result.output
+    assert "check its address" not in result.output
 
 
 def test_errors_inside_nurseries_are_still_one_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -149,11 +149,14 @@ def test_the_version_is_the_packages(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--from", "12/18/2026"], "trimq: --from 12/18/2026: a time like 2031-05-01T12:00 is needed"),
-        (["--until", "1766016000"], "trimq: --until 1766016000: a number is the milliseconds since 1970, 13 digits"),
-        (["--sql", ""], "trimq: --sql is empty: give it a value, or leave it out"),
-        (["-t", " "], "trimq: --tag is empty"),
-        (["-t", "a|b"], "trimq: --tag a|b: two bars stand between tags, as in 'paid || sent'"),
+        (["--from", "12/18/2026"], "trimq: --from 12/18/2026: expected a time like 2031-05-01T12:00"),
+        (
+            ["--until", "1766016000"],
+            "trimq: --until 1766016000: a number must be milliseconds since 1970, with 13 digits",
+        ),
+        (["--sql", ""], "trimq: --sql must not be empty"),
+        (["-t", " "], "trimq: --tag must not be empty"),
+        (["-t", "a|b"], "trimq: --tag a|b: separate tags with two bars, such as 'paid || sent'"),
     ],
 )
 def test_what_consume_cannot_understand_is_wrong_usage(arguments: list[str], message: str) -> None:
@@ -165,7 +168,7 @@ def test_what_consume_cannot_understand_is_wrong_usage(arguments: list[str], mes
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--set", "colour"], "trimq: --set colour: NAME=VALUE is needed"),
+        (["--set", "colour"], "trimq: --set colour: expected NAME=VALUE"),
         (["--body", "@missing.txt"], "trimq: --body @missing.txt: No such file or directory"),
     ],
 )
@@ -193,7 +196,7 @@ def test_a_new_body_is_what_its_file_says_whatever_saved_it(saved: bytes, body: 
 def test_what_consume_understands_gets_as_far_as_the_name_server(arguments: list[str]) -> None:
     result = CliRunner().invoke(main, ["consume", "T", "-n", "127.0.0.1:1", "--no-follow", *arguments])
     assert result.exit_code == 1
-    assert "no name server answers" in result.output
+    assert "cannot reach any name server" in result.output
 
 
 class _Terminal(io.StringIO):

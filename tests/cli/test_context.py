@@ -37,7 +37,7 @@ def test_a_local_cluster_gets_the_login_of_its_own_context_only(file, tmp_path, 
         run(f"cluster status --dir {local.directory}", status=1)  # it is not running
     assert users == ["ops", None]
     file.write_text("{")
-    assert "no context is used" in run(f"cluster down --dir {local.directory}")
+    assert "ignoring the context" in run(f"cluster down --dir {local.directory}")
 
 
 SAVED = Contexts({"prod": Context("a:1;b:1", "ops", "s3cret", "/ca"), "dev": Context("d:1")}, "prod")
@@ -82,7 +82,7 @@ def test_contexts_are_saved_privately_and_secrets_are_never_shown(file):
     run("context update prod -n b:1")
     run("context use dev")
     assert Contexts.load().saved["prod"] == Context("b:1", "ops", "s3cret")
-    assert "add --yes" in run("context delete dev", 1, input="y\n")
+    assert "pass --yes" in run("context delete dev", 1, input="y\n")
     run("context delete dev --yes")
     assert [(each["name"], each["current"]) for each in json.loads(run("context list --json"))] == [("prod", False)]
 
@@ -93,7 +93,7 @@ def test_contexts_are_saved_privately_and_secrets_are_never_shown(file):
         ("context create x -n nonsense", "expected HOST:PORT"),
         ("context create x -n a:1 --user ops", "--secret-file"),
         ("context create x -n a:1 --ca missing.pem", "No such file"),
-        ("context create a/b -n a:1", "cannot be a context's name"),
+        ("context create a/b -n a:1", "invalid context name"),
     ],
 )
 def test_invalid_settings_are_not_saved(line, message, file):
@@ -106,12 +106,12 @@ def test_a_damaged_file_is_named_and_kept(content, file):
     file.parent.mkdir()
     file.write_text(content)
     for line in ("doctor", "context create x -n a:1"):
-        assert f"{file} cannot be used" in run(line, 1)
+        assert f"cannot use {file}" in run(line, 1)
     assert file.read_text() == content
 
 
 def test_an_unknown_context_is_not_replaced_by_the_default():
-    assert "there is no context prod" in run("--context prod doctor", 1)
+    assert "context prod does not exist" in run("--context prod doctor", 1)
 
 
 @pytest.mark.trio

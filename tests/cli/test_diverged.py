@@ -51,7 +51,7 @@ async def test_the_last_acknowledged_message_of_a_lost_leader_is_reported_saved_
 
         doctor = await site.run("doctor")
         assert doctor.exit_code == 1
-        assert f"{name} (broker-a) has messages that its group lost" in doctor.output
+        assert f"{name} (broker-a) has messages that its replica group lost" in doctor.output
         assert "messages that only this replica has were saved" in caplog.text
 
         await site.succeed(f"admin group trust-log -g broker-a -r {name} --accept-loss")
@@ -65,12 +65,12 @@ async def test_the_last_acknowledged_message_of_a_lost_leader_is_reported_saved_
         (listed,) = json.loads(await site.succeed(f"admin diverged list {file} --json"))
         assert (listed["id"], b64decode(listed["body_base64"])) == ("LOST", b"acknowledged \xff")
         assert "LOST" in await site.succeed(f"admin diverged list {file}")
-        assert "1 messages resent" in await site.succeed(f"admin diverged resend {file} -g broker-a")
+        assert "1 message resent" in await site.succeed(f"admin diverged resend {file} -g broker-a")
         assert await bodies(site) == [b"acknowledged \xff"]
 
         await disk.unlink(path)
         await trio.sleep(2)
-        assert "its group lost" not in (await site.run("doctor")).output
+        assert "its replica group lost" not in (await site.run("doctor")).output
 
         await trio.Path(file).write_bytes(b"not records")
         assert (await site.run(f"admin diverged list {file}")).exit_code == 1

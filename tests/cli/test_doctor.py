@@ -30,7 +30,7 @@ def test_a_healthy_cluster_has_no_finding_and_a_killed_node_is_one(tmp_path: Pat
     with local_cluster(tmp_path, groups=1) as cluster:
         assert declared(cluster.namesrv_address, 0) == []
         cluster.kill("n0")
-        assert "n0 of broker-a does not answer" in declared(cluster.namesrv_address, 1)
+        assert "n0 of broker-a is not responding" in declared(cluster.namesrv_address, 1)
 
 
 def replica(**fields: object) -> ReplicaStatus:
@@ -46,12 +46,12 @@ def of(**replicas: ReplicaStatus) -> list[str]:
 def test_what_ails_a_group_is_named() -> None:
     leader = replica(role="leader", lastPosition=LAG_BYTES + 1)
     assert of(n0=leader, n1=replica(lastPosition=1)) == []
-    assert of(n0=leader, n1=replica()) == ["n1 of broker-a is behind"]
-    assert of(n0=leader, n1=replica(detail="disk full: ...", lastPosition=1)) == ["n1 of broker-a is not well"]
-    assert of(n0=leader, n1=replica(pid=0, role="unknown")) == ["n1 of broker-a does not answer"]
-    assert of(n0=replica())[0] == "broker-a has no leader: nothing can be sent there"
+    assert of(n0=leader, n1=replica()) == ["n1 of broker-a is lagging"]
+    assert of(n0=leader, n1=replica(detail="disk full: ...", lastPosition=1)) == ["n1 of broker-a is unhealthy"]
+    assert of(n0=leader, n1=replica(pid=0, role="unknown")) == ["n1 of broker-a is not responding"]
+    assert of(n0=replica())[0] == "broker-a has no leader and cannot accept messages"
     nobody = GroupReport("broker-a", "c", ("10.0.0.1:10911",))
-    assert [finding.what for finding in of_group(nobody)] == ["no replica of broker-a answers"]
+    assert [finding.what for finding in of_group(nobody)] == ["no replica of broker-a is responding"]
 
 
 def test_consumer_groups_that_miss_messages_or_members_are_named() -> None:
@@ -59,6 +59,6 @@ def test_consumer_groups_that_miss_messages_or_members_are_named() -> None:
         return Summary(name, consumers, "CLUSTERING", 1, behind, ["broker-a"], list(warnings))
 
     assert not list(of_consumers([group(), group(behind=9), group(consumers=0), group("CID_RMQ_SYS_X", 0, 9)]))
-    assert [each.what for each in of_consumers([group(consumers=0, behind=9)])] == ["g has no consumer"]
+    assert [each.what for each in of_consumers([group(consumers=0, behind=9)])] == ["g has no consumers"]
     found = list(of_consumers([group("g", 2, 0, "members subscribe differently to T")]))
-    assert [each.what for each in found] == ["g gets only part of its messages"]
+    assert [each.what for each in found] == ["g receives only some of its messages"]

@@ -46,7 +46,9 @@ class Ward:
         self.world, self.cluster, self.session = world, cluster, session
 
     async def findings(self) -> list[Finding]:
-        return [each for each in await examine_with(self.session, LoopClock()) if "whoever reaches" not in each.what]
+        return [
+            each for each in await examine_with(self.session, LoopClock()) if "anyone who can reach" not in each.what
+        ]
 
     def client(self, name: str, host: str) -> AbstractAsyncContextManager[Client]:
         return open_client(NAMESRV, self.world.at(host), LoopClock(), random.Random(host), client_id=name)
@@ -93,7 +95,7 @@ async def test_a_clock_that_was_wrong_from_the_start_is_compared_with_the_others
         await node.start()
         await trio.sleep(5)
         (found,) = await here.findings()
-        assert (found.what, found.seen) == ("the clock of n2 (broker-a) is wrong", "it is 60 s ahead of the others")
+        assert (found.what, found.seen) == ("the clock of n2 (broker-a) is skewed", "it is 60 s ahead of the others")
 
 
 async def test_a_slow_disk_is_named_and_forgotten_a_minute_after_it_is_quick(autojump_clock: object) -> None:
@@ -122,7 +124,7 @@ async def test_brokers_of_two_versions_are_named(autojump_clock: object, monkeyp
         await node.start()
         await trio.sleep(5)
         (found,) = await here.findings()
-        assert found.what == "brokers run different versions"
+        assert found.what == "brokers are running different versions"
         assert f"{VERSION}+abc: n0 (broker-a)" in found.seen
 
 
@@ -139,8 +141,8 @@ async def test_a_pop_consumer_is_named_only_while_it_hangs(autojump_clock: objec
             assert await here.findings() == []
             await trio.sleep(90)
             (found,) = await here.findings()
-            assert found.what == "a consumer of g stands still"
-            assert "popping holds messages of 1 queues" in found.seen
+            assert found.what == "a consumer of g is stalled"
+            assert "popping holds messages from 1 queue " in found.seen
         assert await here.findings() == []
 
 
@@ -160,10 +162,10 @@ async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_wo
         assert await here.findings() == []
         await trio.sleep(120)
         (found,) = await here.findings()
-        assert found.what == "a consumer of g stands still"
-        assert "hanging holds messages of 1 queues" in found.seen
+        assert found.what == "a consumer of g is stalled"
+        assert "hanging holds messages from 1 queue " in found.seen
         assert "T broker-a:0" in found.seen
-        assert found.next.startswith("trimq group members g hanging")
+        assert found.next.endswith(" trimq group members g hanging --stacks")
         can_continue.set()
         await trio.sleep(10)
         assert await here.findings() == []
@@ -210,7 +212,7 @@ async def test_a_disk_that_fills_is_named_before_it_is_full(autojump_clock: obje
         disk.capacity = int((total - free) / 0.95)
         (found,) = await here.findings()
         assert found.what == "the disk of n2 (broker-a) is nearly full"
-        assert found.seen.startswith("95% are used")
+        assert found.seen.startswith("95% used")
 
 
 async def test_a_background_task_that_keeps_failing_is_named(autojump_clock: object, monkeypatch) -> None:
@@ -221,7 +223,7 @@ async def test_a_background_task_that_keeps_failing_is_named(autojump_clock: obj
         with monkeypatch.context() as patch:
             patch.setattr("broker.features.delay.DelayLevels._deliver_due", fails)
             await trio.sleep(20)
-            assert [each.what for each in await here.findings()] == ["a background task of n0 (broker-a) fails"]
+            assert [each.what for each in await here.findings()] == ["a background task of n0 (broker-a) is failing"]
         await trio.sleep(75)
         assert await here.findings() == []
 
@@ -249,7 +251,7 @@ async def test_lag_is_reported_only_while_it_grows(autojump_clock: object) -> No
         await trio.sleep(80)
         (found,) = await here.findings()
         assert found.what == "the lag of g in T is growing"
-        assert found.seen.endswith("4.0 messages a second arrived, and it finished 1.0")
+        assert found.seen.endswith("4.0 messages/s arrived and 1.0 messages/s were consumed")
         seconds_each = 0.22
         await trio.sleep(80)
         assert (await mq.admin.lag("g")).messages > 150
@@ -268,13 +270,13 @@ async def test_dead_letters_are_reported_until_they_are_redriven_or_old(autojump
                     break
         await trio.sleep(1)
         (found,) = await here.findings()
-        assert (found.what, found.seen) == ("g has new dead letters", "3 from the last hour, not redriven")
+        assert (found.what, found.seen) == ("g has new dead letters", "3 in the last hour, not redriven")
         later = SetClock()
         later.ahead_ms = 3_601_000
         assert not [each for each in await examine_with(here.session, later) if "dead" in each.what]
         async with mq.admin.dead_letters("g") as letters:
             second = [each async for each in letters.read()][1]
             assert [each.ok async for each in letters.redrive([second], mark=True)] == [True]
-            assert (await here.findings())[-1].seen.startswith("2 from")
+            assert (await here.findings())[-1].seen.startswith("2 in the last hour")
             assert [each.ok async for each in letters.redrive()] == [True, True]
         assert not [each for each in await here.findings() if "dead" in each.what]

@@ -23,7 +23,7 @@ async def findings(site: Site, environment: Mapping[str, str | None] | None = No
     text, as_json = await site.run("doctor", environment), await site.run("doctor --json", environment)
     found = {each["what"]: each["state"] for each in json.loads(as_json.stdout)}
     assert text.exit_code == as_json.exit_code == (1 if found else 0)
-    assert ("nothing is wrong" in text.stdout) == (not found)
+    assert ("no problems found" in text.stdout) == (not found)
     assert all(f"{state}: {what}\n" in text.stdout for what, state in found.items())
     return found
 
@@ -86,9 +86,9 @@ async def test_every_name_server_is_checked(monkeypatch: pytest.MonkeyPatch, aut
         second = "10.0.8.2:9876"
         both = {"NAMESRV_ADDR": f"{NAMESRV};{second}"}
         assert await findings(site, {"NAMESRV_ADDR": second}) == {"the cluster could not be checked": "unknown"}
-        assert await findings(site, both) == {f"name server {second} does not answer": "unhealthy"}
+        assert await findings(site, both) == {f"name server {second} is not responding": "unhealthy"}
         scope = await site.a.nursery.start(partial(_second_name_server, site))
-        assert await findings(site, both) == {f"name server {second} does not know broker-a, broker-b": "unhealthy"}
+        assert await findings(site, both) == {f"name server {second} is missing broker-a, broker-b": "unhealthy"}
         scope.cancel()
 
 

@@ -143,17 +143,19 @@ def test_certs_takes_long_names_and_wildcards_and_renews_with_the_same_authority
 @pytest.mark.parametrize("admin", ["", '{"username":"prometheus","password":"another secret"}'])
 def test_the_monitoring_account_needs_a_separate_admin(admin):
     monitoring = '{"username":"prometheus","password":"a long secret"}'
-    with pytest.raises(ConfigError, match="initMonitoringUser needs an admin"):
+    with pytest.raises(ConfigError, match="initMonitoringUser requires an admin"):
         parse_settings({"initMonitoringUser": monitoring, "initAuthenticationUser": admin})
 
 
 def test_node_needs_the_directory_of_one_machine(written, monkeypatch):
     monkeypatch.chdir(written[0])
     result = run("node", ".")
-    assert (result.exit_code, "one machine's directory" in result.stderr) == (2, True)
+    assert (result.exit_code, "a machine's directory" in result.stderr) == (2, True)
 
 
-@pytest.mark.parametrize(("content", "message"), [(None, "cannot read 127.0.0.1.key"), ("", "cannot be used together")])
+@pytest.mark.parametrize(
+    ("content", "message"), [(None, "cannot read 127.0.0.1.key"), ("", "must be matching PEM files")]
+)
 def test_a_node_names_the_key_that_it_cannot_use(content, message, tmp_path):
     assert run("init", "127.0.0.1", "127.0.0.2", "127.0.0.3", "--dir", tmp_path).exit_code == 0
     key = tmp_path / "127.0.0.1" / "127.0.0.1.key"

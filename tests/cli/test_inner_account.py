@@ -32,7 +32,7 @@ async def test_stranded_queues_are_reported_to_operators_and_consumers(
         site.environment = login("root")
         await trio.sleep(1)
         found = {each["what"]: each["next"] for each in json.loads((await site.run("doctor --json")).stdout)}
-        assert SETTING in found["logical queues of broker-a, broker-b cannot be read in full or moved"]
+        assert SETTING in found["logical queues of broker-a, broker-b cannot be fully read or moved"]
 
         async with site.connect() as mq:
             for consume in (mq.subscribe, mq.pop):
@@ -53,5 +53,5 @@ async def test_spread_changes_nothing_if_its_moves_would_be_refused(
         site.environment = login("root")
         refused = await site.run("admin topic spread -t L --queues 4 --yes")
         assert (refused.exit_code, SETTING in refused.stderr) == (1, True)
-        assert "there is no topic L" in (await site.run("admin topic spread -t L")).stderr
+        assert "topic L does not exist" in (await site.run("admin topic spread -t L")).stderr
         await site.succeed("admin topic spread -t L --queues 4 -g broker-a --yes")

@@ -37,7 +37,7 @@ async def test_topics(monkeypatch, autojump_clock):
             ("topic list --all", "%DLQ%g ... dead letters"),
             ("topic show T", "messages 4 ... broker-a 0 0 2 2 ... g 2"),
             ("topic create N -q 3 --age 2d", "created topic N with 3 queues each in broker-a broker-b"),
-            ("topic create N -q 1 --if-missing", "unchanged"),
+            ("topic create N -q 1 --if-missing", "already exists, nothing was changed"),
             ("topic update N --queues 4 --permission read", "queues 3 - 4"),
             ("topic retention N --queue-size 1MiB --yes", "queue size off - 1MiB"),
             ("topic show N", "queues 8 permission read retention 2d 1MiB per queue"),
@@ -78,7 +78,7 @@ async def test_consumer_groups(monkeypatch, autojump_clock):
             ("group show g", "lag 2 dead letters 2"),
             ("group reset g T --to first --yes", "broker-a 0 1 0 ... will replay 2 messages"),
             ("group reset g T --to 1 --queue broker-b:0 --yes", "will skip 1 message"),
-            ("group clone g a --yes", "a ... g"),
+            ("group clone g a --yes", "offsets of g to a"),
             ("group skip g T --yes", "will skip 3 messages"),
             ("group list --topic T", "a 3 ... g 0"),
         )
@@ -108,7 +108,7 @@ async def test_dead_letters_and_messages(monkeypatch, autojump_clock):
             (f"dlq edit g {second} --body fixed", "stored"),
             ("dlq list g --all", "redriven ... redriven"),
             ("message list %RETRY%g --contains fix", "fixed"),
-            ("dlq purge g --yes", "1 messages deleted"),
+            ("dlq purge g --yes", "1 message deleted"),
             ("message search T k", f"{site.message.id} ... waits"),
             (f"message show {site.message.id} --topic T", "body waits"),
             (f"message track {site.message.id} --topic T", "g NOT_ONLINE"),
@@ -127,7 +127,7 @@ async def test_the_group_that_records_redrives_is_no_finding(monkeypatch, autoju
     async with open_site(monkeypatch, autojump_clock) as site:
         await steps(site, ("dlq redrive g --all", "stored"), ("send %DLQ%g failed-again", "stored"))
         findings = [each["what"] for each in json.loads((await site.run("doctor --json")).stdout)]
-        assert [each for each in findings if "consumer" in each] == ["g has no consumer"]
+        assert [each for each in findings if "consumer" in each] == ["g has no consumers"]
 
 
 async def test_brokers_and_accounts(monkeypatch, autojump_clock):
@@ -163,7 +163,7 @@ async def test_account_commands_print_json_and_revoke_says_what_stays(monkeypatc
         assert list(json.loads((await site.run(f"account apply {accounts} -y --json")).stdout)["secrets"]) == ["shop"]
         assert (await read(site, f"account import {acl}"))["imported"] == ["old"]
         result = await site.run("account revoke shop --send orders --send T")
-        assert result.stdout == "taken from shop: Pub Topic:T\nshop has no rule for: Pub Topic:orders\n"
+        assert result.stdout == "revoked from shop: Pub Topic:T\nshop has no rule for: Pub Topic:orders\n"
         assert says(result.stderr, "shop is still allowed Pub Topic orders")
         assert "Topic:T" not in result.stderr
         assert (await read(site, "account grant shop --look"))["granted"] == ["Get Cluster:*"]
@@ -172,7 +172,7 @@ async def test_account_commands_print_json_and_revoke_says_what_stays(monkeypatc
         assert (revoked["revoked"], revoked["still_allowed"]) == (["Get Cluster:*"], {})
         assert len((await read(site, "account rotate shop"))["secret"]) > 7
         assert (await read(site, "account rotate shop --finish --force"))["finished"]
-        assert "older secret is still valid" in (await site.run("account rotate shop --force")).stderr
+        assert "old secret is still valid" in (await site.run("account rotate shop --force")).stderr
         assert not (await read(site, "account disable shop"))["enabled"]
         result = await site.run("account show X")
         assert (result.exit_code, result.stdout) == (1, "")
@@ -209,7 +209,7 @@ async def test_nothing_is_destroyed_without_a_yes(monkeypatch, autojump_clock):
         before = await state()
         for line in DESTRUCTIVE:
             result = await site.run(line, input="y\n")
-            assert (result.exit_code, "no terminal" in result.stderr) == (1, True), line
+            assert (result.exit_code, "without a terminal" in result.stderr) == (1, True), line
         monkeypatch.setattr(output, "_interactive", lambda: True)
         for line in DESTRUCTIVE:
             result = await site.run(line, input="\n")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
@@ -70,7 +71,7 @@ def test_the_status_of_a_topic_has_each_queue_and_the_time_of_its_last_message(n
     for row in rows:
         assert before <= datetime.fromisoformat(row["last_update"]).replace(tzinfo=UTC) <= datetime.now(UTC)
     text = run(namesrv, "topicStatus", "-t", topic).stdout
-    assert text.endswith(f"{topic} holds 5 messages\n")
+    assert text.endswith(f"{topic} has 5 messages\n")
     assert max(map(len, text.splitlines())) <= 80
     assert reported(namesrv, "topicClusterList", "-t", topic) == ["DefaultCluster"]
     assert "does not exist" in run(namesrv, "topicStatus", "-t", fresh("none"), status=1).stderr
@@ -80,15 +81,16 @@ def test_a_topic_is_deleted_once_the_question_is_answered(namesrv: str, fresh: N
     topic, group = fresh("t"), fresh("g")
     sent(namesrv, topic, 3, group=group, read=1)
     kept = run(namesrv, "deleteTopic", "-t", topic, response="n\n", status=1)
-    assert f"{topic} holds 3 messages; consumer groups that read it: {group}" in kept.stderr
-    assert "--yes deletes" in run(namesrv, "deleteTopic", "-t", topic, status=1).stderr, "nobody answers"
+    assert f"{topic} has 3 messages; consumer groups that read it: {group}" in kept.stderr
+    assert "pass --yes" in run(namesrv, "deleteTopic", "-t", topic, status=1).stderr, "nobody answers"
     assert len(reported(namesrv, "topicStatus", "-t", topic)) == 1
     rows = reported(namesrv, "deleteTopic", "-t", topic, "-c", "DefaultCluster", "--yes")
     assert [(row["broker"], row["ok"]) for row in rows] == [("solo", True)]
     assert topic not in {row["topic"] for row in reported(namesrv, "topicList")}
-    assert "there is no topic" in run(namesrv, "deleteTopic", "-t", topic, "--yes", status=1).stderr
+    again = run(namesrv, "deleteTopic", "-t", topic, "--yes", status=1)
+    assert re.search(rf"topic {topic} .*does not exist", again.stderr)
     refused = run(namesrv, "deleteTopic", "-t", "TBW102", "--yes", status=1)
-    assert "belongs to the system and stays" in refused.stdout
+    assert "is a system topic and cannot be deleted" in refused.stdout
 
 
 def test_a_topic_that_may_not_be_written_keeps_its_queues(namesrv: str, fresh: Names) -> None:
@@ -102,7 +104,7 @@ def test_a_topic_that_may_not_be_written_keeps_its_queues(namesrv: str, fresh: N
     run(namesrv, "updateTopicPerm", "-t", topic, "-p", "6")
     assert run(namesrv, "sendMessage", "-t", topic, "-p", "x").stdout.startswith("stored ")
     (row,) = reported(namesrv, "updateTopicPerm", "-t", fresh("none"), "-p", "4", status=1)
-    assert "has no topic" in row["error"]
+    assert "does not exist on" in row["error"]
 
 
 def test_the_status_of_a_broker_counts_what_was_sent(namesrv: str, fresh: Names) -> None:
@@ -119,8 +121,8 @@ def test_the_status_of_a_broker_counts_what_was_sent(namesrv: str, fresh: Names)
     assert {"brokerVersionDesc", "putTps", "commitLogDiskRatio"} <= {
         line.split()[0] for line in by_address.splitlines()
     }
-    assert "known: solo" in run(namesrv, "brokerStatus", "-b", "other", status=1).stderr
-    assert "no broker has a key nonsense" in run(namesrv, "brokerStatus", "-k", "nonsense", status=1).stderr
+    assert "available: solo" in run(namesrv, "brokerStatus", "-b", "other", status=1).stderr
+    assert "unknown key nonsense" in run(namesrv, "brokerStatus", "-k", "nonsense", status=1).stderr
 
 
 def test_the_terms_of_a_log_follow_each_other_and_the_last_one_grows(namesrv: str, fresh: Names) -> None:
@@ -192,7 +194,7 @@ def test_connected_clients_are_shown_with_what_they_subscribe_to(namesrv: str, f
     assert [member["client"] for member in senders] == ["writer"]
     assert f"no member of {group} is connected" in run(namesrv, "consumerConnection", "-g", group, status=1).stderr
     nobody = run(namesrv, "producerConnection", "-g", producers, "-t", topic, status=1)
-    assert f"no member of the producer group {producers} is connected to solo" in nobody.stderr
+    assert f"no member of producer group {producers} is connected to solo" in nobody.stderr
 
 
 def test_a_consumer_group_is_made_changed_and_deleted(namesrv: str, fresh: Names) -> None:
@@ -207,7 +209,7 @@ def test_a_consumer_group_is_made_changed_and_deleted(namesrv: str, fresh: Names
     assert (settings["retryMaxTimes"], settings["consumeMessageOrderly"]) == (5, True)
     sent(namesrv, topic, 3, group=group, read=2)
     kept = run(namesrv, "deleteSubGroup", "-g", group, response="n\n", status=1)
-    assert f"{group} has 0 members connected and 0 dead letters" in kept.stderr
+    assert f"{group} has 0 connected members and 0 dead letters" in kept.stderr
     for forget, read in (("false", 2), ("true", 0)):
         run(namesrv, "deleteSubGroup", "-g", group, "-r", forget, "--yes")
         assert group not in {row["group"] for row in reported(namesrv, "consumerGroupList")}
@@ -215,8 +217,8 @@ def test_a_consumer_group_is_made_changed_and_deleted(namesrv: str, fresh: Names
         queues = reported(namesrv, "consumerProgress", "-g", group)["queues"]
         assert sum(row["consumer_offset"] for row in queues if row["topic"] == topic) == read
     run(namesrv, "deleteSubGroup", "-g", group, "--yes")
-    assert "is not known" in run(namesrv, "getConsumerConfig", "-g", group, status=1).stderr
-    assert "is not known" in run(namesrv, "deleteSubGroup", "-g", group, "--yes", status=1).stderr
+    assert f"{group} does not exist" in run(namesrv, "getConsumerConfig", "-g", group, status=1).stderr
+    assert f"{group} does not exist" in run(namesrv, "deleteSubGroup", "-g", group, "--yes", status=1).stderr
 
 
 def test_a_group_goes_on_from_a_time_as_mqadmin_writes_it(namesrv: str, fresh: Names) -> None:
@@ -242,7 +244,7 @@ def test_a_group_goes_on_from_a_time_as_mqadmin_writes_it(namesrv: str, fresh: N
     (leader,) = reported(namesrv, "brokerStatus", "-k", "role")
     (row,) = reported(namesrv, *where, "-s", "0", "-b", leader["address"], "-q", "0")
     assert (row["broker"], row["offset"]) == ("solo", 0)
-    assert "known: solo" in run(namesrv, *where, "-s", "0", "-b", "other", "-q", "0", status=1).stderr
+    assert "available: solo" in run(namesrv, *where, "-s", "0", "-b", "other", "-q", "0", status=1).stderr
     assert "-s TIME, or -o OFFSET" in run(namesrv, *where, status=2).stderr
     assert "-b BROKER and -q NUMBER" in run(namesrv, *where, "-o", "2", status=2).stderr
 
@@ -261,9 +263,9 @@ def test_messages_are_found_by_all_their_names(namesrv: str, fresh: Names) -> No
     text = run(namesrv, "queryMsgById", "-i", receipts[1].offset_id).stdout
     assert {receipts[1].id, "NOT_ONLINE"} <= set(text.split())
     beyond = run(namesrv, "queryMsgByOffset", "-t", topic, "-b", "solo", "-i", "0", "-o", "3", status=1)
-    assert "it holds offsets 0 to 2" in beyond.stderr
+    assert "valid offsets are 0 to 2" in beyond.stderr
     nowhere = run(namesrv, "queryMsgByOffset", "-t", topic, "-b", "solo", "-i", "9", "-o", "3", status=1)
-    assert "there is no queue" in nowhere.stderr
+    assert "does not exist (see trimq topic show" in nowhere.stderr
     nobody = run(namesrv, "queryMsgByUniqueKey", "-i", receipts[0].id, "-t", topic, "-g", group, "-d", "x", status=1)
     assert "not online" in nobody.stderr
     assert "-g GROUP and -d CLIENT" in run(namesrv, "queryMsgById", "-i", "x", "-g", group, status=2).stderr
@@ -287,7 +289,7 @@ def test_a_message_is_sent_to_the_queue_that_is_named(namesrv: str, fresh: Names
     assert (found["id"], found["body"], found["keys"], found["tag"]) == (receipt["id"], "你好", ["k8", "k9"], "red")
     assert run(namesrv, "sendMessage", "-t", topic, "-p", "x").stdout.startswith("stored ")
     wrong = run(namesrv, "sendMessage", "-t", topic, "-p", "x", "-b", "solo", "-i", "3", status=1)
-    assert f"topic show {topic} shows all" in wrong.stderr
+    assert f"see trimq topic show {topic}" in wrong.stderr
     assert "-b BROKER and -i NUMBER" in run(namesrv, "sendMessage", "-t", topic, "-p", "x", "-i", "3", status=2).stderr
 
 
@@ -309,7 +311,7 @@ def test_what_has_not_expired_stays_when_a_broker_is_told_to_clean_up(namesrv: s
     topic = fresh("t")
     sent(namesrv, topic, 3)
     (row,) = reported(namesrv, "deleteExpiredCommitLog", "-b", "solo")
-    assert row["remark"] == "0 segments removed"
+    assert row["remark"] == "segments removed: 0"
     assert reported(namesrv, "topicStatus", "-t", topic)[0]["min"] == 0
     for nothing in ("cleanExpiredCQ", "cleanUnusedTopic"):
         assert "nothing to do" in run(namesrv, nothing).stdout

@@ -49,7 +49,7 @@ async def test_dead_letters_show_their_cause_and_an_unknown_group_is_an_error(mo
         assert shown["first_failed"] is not None
         for line in ("admin dlq list -g wrokers", "admin dlq redrive -g wrokers --all"):
             result = await site.run(line)
-            assert (result.exit_code, "no broker knows the consumer group" in result.output) == (1, True)
+            assert (result.exit_code, "consumer group wrokers does not exist" in result.output) == (1, True)
 
 
 async def test_a_drain_waits_only_for_dead_letters_that_were_not_redriven(monkeypatch, autojump_clock):
@@ -76,7 +76,7 @@ async def test_a_drain_waits_only_for_dead_letters_that_were_not_redriven(monkey
         _, second = await bury(2)
         await site.succeed(f"admin dlq redrive -g w -i {second}")
         [line] = await left()
-        assert line.startswith("%DLQ%w: 1 dead letters not redriven (`trimq dlq redrive w --all`")
+        assert line.startswith("%DLQ%w: 1 dead letter not redriven (`trimq dlq redrive w --all`")
         await site.succeed("admin dlq redrive -g w --all")
         assert await left() == []
         async with site.connect() as mq:

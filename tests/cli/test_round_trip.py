@@ -45,11 +45,11 @@ async def test_consumed_json_can_be_sent_again_without_loss(monkeypatch, autojum
             copies = await stored(site, topic)
             assert sorted(map(content, copies), key=repr) == sorted(map(content, originals), key=repr)
             assert [int(each.body) for each in copies if each.order_key] == list(range(40))
-        assert "add --from-json" in (await site.run(f"send D --lines --file {dump}")).stderr
+        assert "pass --from-json" in (await site.run(f"send D --lines --file {dump}")).stderr
         await dump.write_text('{"body": "good"}\n{"bdy": "bad"}\n')
         result = await site.run(f"send D --from-json --file {dump}")
         assert result.exit_code == 1
-        assert "line 2 is not stored" in result.stderr
+        assert "line 2 was not stored" in result.stderr
 
 
 @pytest.mark.trio
@@ -62,7 +62,7 @@ async def test_a_file_is_one_message_and_a_delay_holds_it_back(monkeypatch, auto
         await trio.sleep(21)
         assert data in [each.body for each in await stored(site, "T")]
         await file.write_bytes(bytes((4 << 20) + 1))
-        assert "larger than a message may be" in (await site.run(f"send T --file {file}")).stderr
+        assert "exceeds the maximum message size" in (await site.run(f"send T --file {file}")).stderr
         for line in ("send T x --delay 5", f"send T x --file {file}", f"send T --file {file} --encoding gbk"):
             assert (await site.run(line)).exit_code == 2
 

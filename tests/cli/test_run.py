@@ -97,9 +97,9 @@ def test_reload_survives_a_broken_edit(mq, project: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "status", "text"),
     [
-        (["billing"], 1, "no name server answers"),
-        (["billing", "--workers", "2"], 1, "no name server answers"),
-        (["biling:app"], 2, "there is no module 'biling'"),
+        (["billing"], 1, "cannot reach any name server"),
+        (["billing", "--workers", "2"], 1, "cannot reach any name server"),
+        (["biling:app"], 2, "module 'biling' not found"),
         (["billing:ap"], 2, "did you mean billing:app?"),
     ],
 )

@@ -63,8 +63,8 @@ async def test_what_stands_before_a_bad_line_is_stored_and_the_line_is_named(aut
         await send_all(producer, make, given(NUMBERS, [b"", b"x" * 5_000_000, b"after"]), tally)
     assert sorted(map(int, stored)) == list(range(1, 31))
     assert (tally.stored, tally.blank, tally.certain) == (30, 1, 31)
-    assert tally.report().startswith("line 32 is not stored: the body has 5,000,000 bytes")
-    assert tally.report().endswith("; all up to line 31 are stored: go on from line 32")
+    assert tally.report().startswith("line 32 was not stored: the body is 5,000,000 bytes")
+    assert tally.report().endswith("; all up to line 31 were stored: resume from line 32")
 
 
 @pytest.mark.trio
@@ -78,8 +78,8 @@ async def test_a_line_that_the_broker_refuses_is_found_among_those_sent_with_it(
         await send_all(producer, make, given([*NUMBERS[:15], b"x" * 101, *NUMBERS[16:]]), tally)
     assert sorted(map(int, stored)) == [*range(1, 16), *range(17, 21)], "each once, and no further window"
     assert (tally.stored, tally.certain) == (19, 20)
-    assert tally.report().startswith("line 16 is not stored: ")
-    assert tally.report().endswith("; the others up to line 20 are stored: go on from line 21")
+    assert tally.report().startswith("line 16 was not stored: ")
+    assert tally.report().endswith("; all others up to line 20 were stored: resume from line 21")
 
 
 @pytest.mark.trio
@@ -94,16 +94,16 @@ async def test_input_that_is_of_another_encoding_is_sent_up_to_there(autojump_cl
     async with producing(stored) as producer:
         await send_all(producer, make, unreadable(), tally)
     assert sorted(stored) == ["1", "2"]
-    problem = "line 3 is not stored: it has bytes that are no text in gbk"
-    assert tally.report() == f"{problem}; all up to line 2 are stored: go on from line 3"
+    problem = "line 3 was not stored: it contains bytes that are not valid gbk"
+    assert tally.report() == f"{problem}; all up to line 2 were stored: resume from line 3"
 
 
 def test_a_line_without_an_answer_is_not_called_unstored() -> None:
     tally = Tally(stored=2, taken=3, certain=2)
-    tally.refuse(3, SendUnknown("no answer before the deadline"))
-    problem = "line 3 may be stored or not: no answer before the deadline"
+    tally.refuse(3, SendUnknown("timed out waiting for a response"))
+    problem = "line 3 may or may not have been stored: timed out waiting for a response"
     assert tally.report().startswith(f"{problem}; ")
-    assert tally.report().endswith("all up to line 2 are stored: go on from line 3")
+    assert tally.report().endswith("all up to line 2 were stored: resume from line 3")
 
 
 @pytest.mark.trio
@@ -118,7 +118,7 @@ async def test_ctrl_c_says_up_to_which_line_all_are_stored(autojump_clock: objec
     async with producing(stored) as producer:
         await send_all(producer, make, interrupted(), tally)
     assert len(stored) == 30
-    assert tally.report() == "interrupted; all up to line 30 are stored: go on from line 31"
+    assert tally.report() == "interrupted; all up to line 30 were stored: resume from line 31"
 
 
 @pytest.mark.slow
@@ -141,5 +141,5 @@ def test_standard_input_is_sent_as_it_comes_and_an_interrupt_ends_it(tmp_path: P
             out, errors = process.communicate(timeout=20)
         assert sorted(json.loads(line)["body"] for line in read.splitlines()) == ["first", "задача"]
         assert process.returncode == 130
-        assert out.startswith(b"2 messages stored in lines within ")
-        assert errors == b"trimq: interrupted; all up to line 3 are stored: go on from line 4\n"
+        assert out.startswith(b"2 messages stored in lines in ")
+        assert errors == b"trimq: interrupted; all up to line 3 were stored: resume from line 4\n"

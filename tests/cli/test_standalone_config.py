@@ -32,8 +32,8 @@ from trimq.version import full_version
         ("storePathRootDir=~/store", [], "use --dir"),
         ("tls.client.trustCertPath=ca.pem", [], "needs tls.server.certPath"),
         ("fileReservedTime=never", [], "line 1: fileReservedTime"),
-        ("listenPort=44011", ["--broker-port", "44012"], "contradicts listenPort"),
-        ("bindAddress=127.0.0.2", ["--bind", "127.0.0.1"], "contradicts bindAddress"),
+        ("listenPort=44011", ["--broker-port", "44012"], "conflicts with listenPort"),
+        ("bindAddress=127.0.0.2", ["--bind", "127.0.0.1"], "conflicts with bindAddress"),
     ],
 )
 def test_a_key_without_effect_is_refused(line, options, message, tmp_path, monkeypatch):
@@ -102,7 +102,7 @@ def test_accounts_tls_and_metrics(tmp_path):
             scraped = scrape(b"prometheus:secret-of-prometheus")
             assert 'broker="dev"' in scraped
             assert f'version="{full_version()}"' in scraped
-            assert scrape(b"prometheus:wrong").startswith("log in")
+            assert scrape(b"prometheus:wrong").startswith("authentication required")
         finally:
             server.terminate()
     assert server.returncode == 0

@@ -55,7 +55,10 @@ def moved(line: str, offset: int, mqadmin: bool = True) -> Step:
 
 def behind(group: str, count: int) -> Step:
     return Step(
-        f"consumerProgress -g {group}", f"is {count} messages", f"{group} behind {count}", f"Diff Total {count}"
+        f"consumerProgress -g {group}",
+        f"has a lag of {count} messages",
+        f"{group} behind {count}",
+        f"Diff Total {count}",
     )
 
 
@@ -68,11 +71,22 @@ def done(line: str, text: str = "done", mqadmin: str | None = "success") -> Step
     return Step(line, text, "ok true", mqadmin)
 
 
+def savepoint_steps(noun: str, into: str) -> tuple[Step, ...]:
+    return (
+        Step(f"{noun} create c1", "c1 ... b", "name c1 ... groups b"),
+        Step(f"{noun} list", "c1 ... b", "name c1 ... groups b"),
+        moved(f"{noun} show c1", 3, mqadmin=False),
+        moved(f"{noun} replay c1 {into} -t T", 3, mqadmin=False),
+        behind(into, 0),
+        Step(f"{noun} delete c1", "deleted savepoint c1", "c1 deleted true"),
+    )
+
+
 _PRINTED = ("b 1 1 {id} a body-3", "id {id} ... queue 1 offset 1 ... body-3", "MSGID {id} ... queueOffset 1 ... body-3")
 _FOUND = ("{id} ... b 1 1 a", "id {id} ... queue 1 offset 1")
 _TRACED = ("Pub P T ... SubAfter live", "what Pub message_id {id} group P ... SubAfter message_id {id} group live")
 _QUEUES = "queue 0 broker_offset 4 consumer_offset 1 behind 3 ... queue 1 broker_offset 3 consumer_offset 1 behind 2"
-_CLONED = ("h stands where g stands", "source g destination h")
+_CLONED = ("copied the offsets of g to h", "source g destination h")
 
 # T has seven messages in two queues; g has finished the first of each, `live` all. {id} is the fourth.
 # fmt: off
@@ -80,14 +94,14 @@ STEPS = (
     Step("clusterList", "b 0 {b} ... leader", "cluster C broker b id 0 address {b}", "C b 0 {b}"),
     Step("group list", "voter leader ... {b}", "role leader ... address {b}"),
     Step("topicList", "T 2 2 b", "topic T kind read_queues 2 write_queues 2", "T"),
-    Step("topicStatus -t T", "b 0 0 4 ... b 1 0 3 ... holds 7", "0 min 0 max 4 ... 1 min 0 max 3",
+    Step("topicStatus -t T", "b 0 0 4 ... b 1 0 3 ... has 7", "0 min 0 max 4 ... 1 min 0 max 3",
          "b 0 0 4 ... b 1 0 3"),
     Step("topicClusterList -t T", "C", "C", "C"),
     Step("allocateMQ -t T -i x,y", "x b 0 y b 1", "x broker b queue 0 y broker b queue 1"),  # mqadmin does not sort
     Step("brokerStatus -b {b}", *["earliestMessageTimeStamp {first_ms}"] * 3),
     Step("getBrokerConfig -b {b}", *["syncFlushTimeout 5000"] * 3),
     Step("getNamesrvConfig", *["bindAddress 127.0.0.1"] * 3),
-    Step("haStatus -b {b}", "{b} leads", "address {b} leads true", "SlaveNum 0"),
+    Step("haStatus -b {b}", "{b} leader", "address {b} leads true", "SlaveNum 0"),
     Step("getBrokerEpoch -b b", "1 0 to", "values 1 0 to", "epoch 1 startOffset 0"),
     Step("statsAll -t T", "T g 5 ... 7", "group g behind 5 ... in_day 7", "T g 5 ... 7", soon=True),
     Step("brokerConsumeStats -b {b}", "g T b 0 3 ... g T b 1 2", _QUEUES, "T g b 0 4 1 3 ... T g b 1 3 1 2"),
@@ -113,7 +127,8 @@ STEPS = (
     Step("printMsg -t T", *_PRINTED),
     Step("printMsgByQueue -t T -a b -i 1 -p true -d true", *_PRINTED),
     Step("consumeMessage -t T -b b -i 1 -o 1 -c 1", *_PRINTED),
-    Step("queryCq -t T -q 1 -i 1 -b {b}", "1 {position} ... before 3", "max 3 units offset 1 position {position}",
+    Step("queryCq -t T -q 1 -i 1 -b {b}", "1 {position} ... max offset 3 exclusive",
+         "max 3 units offset 1 position {position}",
          "max 3 min 0 idx 1 ConsumeQueueData physicOffset {position}"),
     Step("timer list", "T b ... {timed}", "id {timed} topic T"),
     Step("timer cancel T {timed}", "{timed} cancelled", "{timed} cancelled true"),
@@ -136,7 +151,7 @@ STEPS = (
     done("updateTopic -c C -t N -r 3 -w 3 -o false"), route("read write", 6),
     Step("sendMessage -t N -p hi -b b -i 2", "in N b queue 2 offset 0", "queue 2 offset 0 status OK", "b 2 SEND_OK"),
     Step("topicStatus -t N", "b 2 0 1", "queue 2 min 0 max 1", "b 2 0 1"),
-    Step("purgeTopic N --yes", "1 messages deleted", "1 messages deleted"),
+    Step("purgeTopic N --yes", "1 message deleted", "1 message deleted"),
     Step("topicStatus -t N", "b 2 1 1", "queue 2 min 1 max 1", "b 2 1 1"),
     Step("topicRetention N --age 1h", "reserve.time off - 1h", "reserve.time before off now 1h"),
     done("updateTopic -c C -t N -r 3 -w 3 -a +reserve.bytes=1MiB"),
@@ -154,13 +169,11 @@ STEPS = (
     Step("schedule set T leap '0 9 29 2 *' hi --zone Asia/Tokyo", *["leap ... 0 9 29 2 ... Asia Tokyo"] * 2),
     Step("schedule list", "T leap 0 9 29 2 Asia Tokyo ... 00 00 00 b", "topic T name leap group b cron 0 9 29 2"),
     Step("schedule cancel T leap", "leap cancelled", "leap cancelled true"),
-    Step("cut create c1", "c1 ... b", "name c1 ... groups b"), Step("cut list", "c1 ... b", "name c1 ... groups b"),
-    moved("cut show c1", 3, mqadmin=False),
-    moved("cut replay c1 r1 -t T", 3, mqadmin=False), behind("r1", 0),
-    Step("cut delete c1", "c1 deleted", "c1 deleted true"),
+    *savepoint_steps("savepoint", "r1"),
+    *savepoint_steps("cut", "r3"),
     moved("consumer history g now", 1, mqadmin=False),
     moved("consumer replay g now r2", 1, mqadmin=False), behind("r2", 5),
-    done("deleteExpiredCommitLog -b {b}", "0 segments removed"),
+    done("deleteExpiredCommitLog -b {b}", "segments removed 0"),
     done("cleanExpiredCQ -b {b}", "nothing to do"),
     done("cleanUnusedTopic -b {b}", "nothing to do"),
 )

@@ -157,6 +157,11 @@ WHOLE_CLUSTER = {
     "admin timer cancel": "-t T -i {id}",
     "admin schedule list": "",
     "admin schedule cancel": "-t T --name daily",
+    "admin savepoint list": "",
+    "admin savepoint create": "--name new",
+    "admin savepoint show": "--name c",
+    "admin savepoint replay": "--name c --into r2",
+    "admin savepoint delete": "--name c",
     "admin cut list": "",
     "admin cut create": "--name new",
     "admin cut show": "--name c",
@@ -248,8 +253,12 @@ KEY_QUERIES = (
 )
 """Commands that any replica can serve."""
 
-REFUSED = re.compile("not signed|with this secret|may not|may only")
-HEALTHY = re.compile(r'nothing is wrong|messages behind|subscribe alike|: done|: deleted|"ok": true|^\[\]$', re.M)
+REFUSED = re.compile("not signed|authentication failed|is not authorized|may not|may only")
+HEALTHY = re.compile(
+    r"no problems found|has a lag of|total lag|subscriptions are consistent|: done|: deleted|deleted savepoint"
+    r'|"ok": true|^\[\]$',
+    re.M,
+)
 
 
 def test_every_command_is_classified() -> None:
@@ -271,7 +280,7 @@ async def prepare(site: Site, folder: Path) -> dict[str, object]:
     await site.add_accounts()
     for line in (
         "account add other",
-        "admin cut create c",
+        "admin savepoint create c",
         f"backup {folder}/saved -t T",
         "admin schedule set -t T --name daily --cron '0 9 * * *' -p text",
     ):
@@ -409,6 +418,10 @@ def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callab
         "clone": partial(admin.clone, "g", "h"),
         "offsets_at": partial(admin.offsets_at, "g", now),
         "replay": partial(admin.replay, "new", {message.queue: 0}),
+        "create_savepoint": partial(admin.create_savepoint, "new"),
+        "savepoint_offsets": partial(admin.savepoint_offsets, "c"),
+        "delete_savepoint": partial(admin.delete_savepoint, "c"),
+        "savepoints": admin.savepoints,
         "create_cut": partial(admin.create_cut, "new"),
         "cut_offsets": partial(admin.cut_offsets, "c"),
         "delete_cut": partial(admin.delete_cut, "c"),
@@ -460,7 +473,8 @@ async def test_no_admin_call_swallows_an_error(
             assert public - calls.keys() == NAME_SERVER_CALLS | ERRORS_IN_THE_RESULT
             if obstacle == "group down":
                 assert [group.name for group in (await mq.admin.cluster()).missing] == ["broker-a"]
-                del calls["cuts"], calls["create_topic"], calls["set_schedule"]  # results name their groups
+                for name in ("savepoints", "cuts", "create_topic", "set_schedule"):  # results name their groups
+                    del calls[name]
             outcomes = {name: await _outcome(call) for name, call in calls.items()}
         expected = Denied if obstacle == "no rights" else TrimqError
         assert {name: outcome for name, outcome in outcomes.items() if not isinstance(outcome, expected)} == {}

@@ -29,7 +29,8 @@ def reference() -> dict[str, dict[str, object]]:
     known, keys = json.loads(FILE.read_text(encoding="utf-8")), broker_keys()
     found = {}
     for key, effect in (item for section in BROKER.values() for item in section.items()):
-        text = LIVE.get(key) or re.sub(r"\[(.*?)\]\(.*?\)", r"\1", effect[0].upper() + effect[1:]).replace("`", "")
+        unlinked = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", effect)
+        text = LIVE.get(key) or (unlinked[0].upper() + unlinked[1:]).replace("`", "")
         found[key] = {"en": f"{text}.", "zh": known.get(key, {}).get("zh", "")}
         if key in ALLOWED:
             found[key] |= {"live": True, "values": keys[key].values}

@@ -195,7 +195,7 @@ def test_tables_sort_and_page_and_charts_follow_the_traffic(at_shop):
     user.press("5 min")
     user.run("await until(() => document.querySelector('.chart path.lag:not(.area)').getAttribute('d').includes('L'))")
     user.sees("▲")
-    assert "archive has no consumer" in user.text("header .state")
+    assert "archive has no consumers" in user.text("header .state")
 
     user.go("messages?topic=orders")
     user.press("Pause")
@@ -210,8 +210,8 @@ def test_tables_sort_and_page_and_charts_follow_the_traffic(at_shop):
     assert user.text("td.body pre").startswith('{\n  "order": ')
 
 
-def work_with_topics_and_groups(user: Visitor) -> None:
-    """Exercise the actions that both trimq's and Apache's brokers support."""
+def work_with_topics_and_groups(user: Visitor, *, reason: str) -> None:
+    """Exercise the actions that both trimq's and Apache's brokers support. `reason` is shown for the dead letters."""
     user.go("topics")
     user.press("Create topic")
     user.confirm(name="parcels", queues="3")
@@ -274,12 +274,12 @@ def work_with_topics_and_groups(user: Visitor) -> None:
     user.sees("reports no stack traces")
     user.browser.type("dialog pre", ESCAPE)
     user.go("dead/billing")
-    user.sees("no such customer")
+    user.sees(reason)
     user.press("Export")
     user.sees("3 dead letters exported")
     user.browser.type("td input", " ")
     user.press("Redrive selected")
-    user.confirm(body="mended")
+    user.confirm(body="corrected")
     user.sees("1 dead letter redriven")
     user.press("Redrive all open")
     user.confirm()
@@ -296,7 +296,7 @@ def work_with_topics_and_groups(user: Visitor) -> None:
 
 def test_each_action(at_shop, tmp_path):
     user = at_shop
-    work_with_topics_and_groups(user)
+    work_with_topics_and_groups(user, reason="no such customer")
     assert [json.loads(line)["tag"] for line in saved(tmp_path / "billing.jsonl").splitlines()] == ["torn"] * 3
     user.press("Export definitions")
     (tmp_path / "other.json").write_text(
@@ -445,4 +445,5 @@ def test_at_apache_what_cannot_work_says_why(tmp_path):
             user.go(page)
             user.sees(words)
             user.inspect(f"apache-{page}")
-        work_with_topics_and_groups(user)
+        # The reason is trimq's own field of CONSUMER_SEND_MSG_BACK, which Apache's brokers ignore.
+        work_with_topics_and_groups(user, reason="no reason recorded")

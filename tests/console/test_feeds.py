@@ -60,7 +60,7 @@ async def test_news_bring_a_reading_forward(nursery, autojump_clock):
     [
         (NoRoute("no broker", advice="start one"), "no broker"),
         (ExceptionGroup("two", [NoRoute("no\nbroker"), OSError("x")]), "no broker"),
-        (KeyError("oops"), "the console failed: KeyError"),
+        (KeyError("oops"), "internal console error: KeyError"),
     ],
 )
 async def test_what_went_wrong_is_a_reading_too(nursery, autojump_clock, error, declared):

@@ -125,7 +125,7 @@ async def test_pages_of_others_end_at_the_handshake(broker, origin):
     async with console(broker.namesrv) as port:
         response = await invoke(port, upgrade.format(port=port, origin=origin).encode())
         assert response.startswith(b"HTTP/1.1 403")
-        assert b"not allowed here" in response
+        assert b"is not allowed" in response
         async with open_page(port, Origin=f"http://127.0.0.1:{port}") as page:
             assert not page.hello["login"]
 
@@ -291,7 +291,7 @@ async def test_dead_letters_are_grouped_and_redriven_by_reason(broker):
         left = await page.watch("dead", group="ledger", open="yes")
         assert (left["totals"], len(left["rows"])) == ({"letters": 33, "open": 3}, 3)
         assert (await page.watch("group", name="ledger"))["dead"] == {"letters": 33, "open": 3}
-        assert "incomplete" in (await page.do("redrive", group="ledger", reason="["))["error"]
+        assert "reason in this URL is invalid" in (await page.do("redrive", group="ledger", reason="["))["error"]
 
 
 async def test_topics_are_sorted_and_paged_and_the_totals_cover_all_pages(broker):
@@ -357,7 +357,7 @@ async def test_the_cluster_its_health_and_its_settings(broker):
         settings = dict((await page.watch("settings"))["keys"])
         assert settings["brokerName"] == [cluster["groups"][0]["name"]]
         assert "not changed" in (await page.do("set_config", key="brokerName", value="x"))["error"]
-        assert "no action" in (await page.do("explode"))["error"]
+        assert "unknown action" in (await page.do("explode"))["error"]
 
 
 async def test_definitions_come_back_as_they_were_saved(broker):
@@ -383,7 +383,7 @@ async def test_a_slow_browser_misses_readings_and_holds_nobody_up(broker):
             await trio.sleep(0.6)
         assert (await slow.hear(lambda declared: declared.get("watch") == 50))["reading"]["data"]["groups"]
         await slow.say(leave=50)
-        assert "no action" in (await slow.do("nothing"))["error"], "all that came before it was taken"
+        assert "unknown action" in (await slow.do("nothing"))["error"], "all that came before it was taken"
 
 
 @pytest.fixture
@@ -436,8 +436,8 @@ async def test_accounts_are_managed_by_admins_only(guarded):
         await till.log_in("till", secret)
         assert "done" in await till.do("send", topic="sales", body="x")
         assert (await till.watch("accounts"))["denied"]
-        assert "refuses" in (await till.do("grant", name="till", send="*"))["error"]
-        assert "refuses" in (await till.do("drill"))["error"]
+        assert "denied the request" in (await till.do("grant", name="till", send="*"))["error"]
+        assert "denied the request" in (await till.do("drill"))["error"]
         await admin.do("revoke", name="till", resource="Topic:sales")
         assert "error" in await till.do("send", topic="sales", body="x")
         await admin.do("remove_account", name="till")

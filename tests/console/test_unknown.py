@@ -102,12 +102,12 @@ class Console:
     async def complete_pages(self) -> list[tuple[str, dict[str, str]]]:
         """The pages that show neither an error nor a warning that data is missing."""
         readings = [(page, await self.read(*page)) for page in PAGES]
-        assert not [reading for _, reading in readings if "the console failed" in reading.get("error", "")]
+        assert not [reading for _, reading in readings if "internal console error" in reading.get("error", "")]
         return [page for page, reading in readings if "data" in reading and not reading["data"]["silent"]]
 
     async def successes(self, actions: Mapping[str, Mapping[str, str]]) -> list[str]:
         results = {name: await outcome("done", self.actions[name](actions[name])) for name in actions}
-        assert not [result for result in results.values() if "the console failed" in str(result.get("error"))]
+        assert not [result for result in results.values() if "internal console error" in str(result.get("error"))]
         partly = {name for name, it in results.items() if isinstance(it.get("done"), dict) and it["done"].get("failed")}
         return [name for name, result in results.items() if "done" in result and name not in partly]
 

@@ -6,6 +6,7 @@ import ast
 import inspect
 import json
 import re
+import textwrap
 from itertools import product
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import click
 import pytest
 
 import trimq.console
+from broker.features.consumer_groups import GroupMembers
 from tests.console import settings
 from trimq.admin import doctor
 from trimq.cli import main
@@ -65,6 +67,7 @@ def test_each_sentence_of_the_doctor_is_there_in_chinese() -> None:
     assert {english for english, other in chinese.items() if names(english) != names(other)} == set()
     known = "|".join(".*".join(map(re.escape, re.split(r"\{\w+\}", english))) for english in chinese)
     rules = [each for each in ast.parse(inspect.getsource(doctor)).body if "Finding(" in ast.unparse(each)]
+    rules.append(ast.parse(textwrap.dedent(inspect.getsource(GroupMembers.warnings))))  # the doctor quotes these
     declared = [text for rule in rules for text in sentences(rule) if len(text.split()) > 3]
     assert len(declared) > 40
     assert [text for text in declared if not re.fullmatch(f"{known}|trimq [^,:]*", text)] == [], (
