@@ -42,8 +42,8 @@ class Command:
 
 _NO_CONTROLLER = "there is no controller: each Raft group elects its leader (`run3.sh status`, `haStatus`)"
 _NO_SECRET = "responses never contain passwords"
-_COLD = "there is no page cache to protect from cold reads"
-_CONTAINER = "containers are not supported; `trimq broker` has `create` and `remove-replica`"
+_COLD = "the log is not memory-mapped, so cold reads never take memory from writes"
+_CONTAINER = "containers are not supported; use `trimq broker create` and `trimq broker remove-replica`"
 
 COMMANDS: tuple[Command, ...] = (
     # topics
@@ -134,7 +134,7 @@ COMMANDS: tuple[Command, ...] = (
     Command("exportMetrics -c {c} -f {dir}/export", r"export \S*metrics.json success"),
     Command(
         "exportPopRecord -b {b} -d true",
-        r"nothing is to be exported",
+        r"there is nothing to export",
         REFUSED,
         "pop state is in the log, so there are no records to roll back",
         only="client5",
@@ -142,7 +142,7 @@ COMMANDS: tuple[Command, ...] = (
     Command("startMonitoring", r"", endless=True),
     Command(
         "resetMasterFlushOffset -b {b} -o 0",
-        r"not supported: the flush position is not set by request",
+        r"not supported: the flush position cannot be set",
         REFUSED,
         "replicas find where their logs diverge by comparing terms",
         only="client5",
@@ -169,7 +169,7 @@ COMMANDS: tuple[Command, ...] = (
     Command("getNamesrvConfig", r"listenPort\s+=\s+{nsport}"),
     Command(
         "updateNamesrvConfig -k orderMessageEnable -v true",
-        r"changed in its file, followed by a restart",
+        r"edit its file and restart it",
         REFUSED,
         "such requests have allowed remote code execution in RocketMQ; edit the file and restart",
     ),
@@ -244,7 +244,7 @@ COMMANDS: tuple[Command, ...] = (
     Command("updateUser -b {b} -u alice -s disable", r"update user to \S+ success", only="client5"),
     Command("getUser -b {b} -u alice", r"alice\s+null\s+Normal\s+disable", DIFFERS, _NO_SECRET, only="client5"),
     Command("listUser -b {b}", r"rootroot\s+null\s+Super\s+enable", DIFFERS, _NO_SECRET, only="client5"),
-    Command("copyUser -f {b} -t {b2} -u alice", r"has no password", REFUSED, _NO_SECRET, only="client5"),
+    Command("copyUser -f {b} -t {b2} -u alice", r"needs a password", REFUSED, _NO_SECRET, only="client5"),
     Command(
         "createAcl -b {b} -s User:rootroot -r Topic:x -a Pub -d Allow", r"create acl to \S+ success", only="client5"
     ),
@@ -264,9 +264,9 @@ COMMANDS: tuple[Command, ...] = (
     Command("clusterAclConfigVersion -b {b}", r"plain access config version success", only="client4"),
     Command(
         "updateGlobalWhiteAddr -b {b} -g 127.0.0.1",
-        r"no address is let in",
+        r"addresses cannot be exempted from authentication",
         REFUSED,
-        "every client needs a secret",
+        "addresses cannot be exempted from authentication",
         only="client4",
     ),
     Command(

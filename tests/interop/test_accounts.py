@@ -45,7 +45,7 @@ COMMANDS5 = (
     ("getAcl -b {b} -s User:shopshop", r"User:shopshop\s+Custom\s+Topic:\*\s+\[Pub, Sub\]\s+\S*\s*Allow"),
     ("listAcl -b {b} -s shop", r"Topic:secrets\s+\[All\]\s+\[10\.0\.0\.0/8\]\s+Deny"),
     ("deleteAcl -b {b} -s User:shopshop -r Topic:secrets", r"delete acl to \S+ success"),
-    ("copyUser -f {b} -t {b2} -u shopshop", r"has no password"),
+    ("copyUser -f {b} -t {b2} -u shopshop", r"needs a password"),
 )
 COMMANDS4 = (
     (
@@ -53,7 +53,7 @@ COMMANDS4 = (
         r"create or update plain access config to \S+ success",
     ),
     ("clusterAclConfigVersion -b {b}", r"config version success"),
-    ("updateGlobalWhiteAddr -b {b} -g 127.0.0.1", r"no address is let in"),
+    ("updateGlobalWhiteAddr -b {b} -g 127.0.0.1", r"addresses cannot be exempted from authentication"),
     ("deleteAclConfig -b {b} -a shopshop", r"delete plain access config account from \S+ success"),
 )
 

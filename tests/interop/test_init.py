@@ -50,7 +50,7 @@ def test_a_local_cluster_is_one_command(installed, tmp_path):
         assert "1000 messages sent" in printed
         groups = json.loads(cluster("status", "--json"))["groups"].values()
         assert [group["state"] for group in groups] == ["healthy"] * 3
-        assert "held: nothing lost" in cluster("drill", "--rounds", "1", "--rate", "200")
+        assert "passed: no messages lost" in cluster("drill", "--rounds", "1", "--rate", "200")
     finally:
         cluster("wipe")
     assert not (tmp_path / ".trimq/cluster").exists()

@@ -154,8 +154,8 @@ def test_a_backup_of_rocketmq_is_restored_here_and_there(servers: Apache, tmp_pa
     delayed = trio.run(waiting, servers.namesrv, "broker-a", "orders")
     for line, expected in (
         ("clusterList", "broker-a 0 ... broker-b 0"),
-        ("topicStatus orders", "holds 3000 messages"),
-        ("consumerProgress readers -t orders", "is 2394 messages behind"),
+        ("topicStatus orders", "has 3000 messages"),
+        ("consumerProgress readers -t orders", "has a lag of 2394 messages"),
         ("statsAll orders", "orders readers 2394"),
         ("queryMsgByKey orders k7 --json", "body 7"),
         ("updateBrokerConfig fileReservedTime 48", "72 - 48"),

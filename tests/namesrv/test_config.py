@@ -20,10 +20,10 @@ def test_rocketmqs_keys_are_read_and_unknown_ones_named() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("listenPort=70000", "line 1: listenPort = '70000': allowed is a whole number from 0 to 65535"),
-        ("\nlistenPort=abc", "line 2: listenPort = 'abc': allowed is"),
-        ("enableTopicList=maybe", "enableTopicList = 'maybe': allowed is true or false"),
-        ("bindAddress=", "bindAddress = '': allowed is an address to listen on"),
+        ("listenPort=70000", "line 1: listenPort = '70000': expected a whole number from 0 to 65535"),
+        ("\nlistenPort=abc", "line 2: listenPort = 'abc': expected"),
+        ("enableTopicList=maybe", "enableTopicList = 'maybe': expected true or false"),
+        ("bindAddress=", "bindAddress = '': expected an address to listen on"),
         ("words", "line 1: 'words' has no value; write key=value"),
         ("scanNotActiveBrokerInterval=1", "from 100 to 60000"),
     ],
@@ -40,7 +40,7 @@ def test_file_errors_name_the_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"bad.conf: line 1: listenPort = 'x'"):
         read(tmp_path / "bad.conf")
     (tmp_path / "binary.conf").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(ConfigError, match="begins as UTF-16-LE and goes on as something else"):
+    with pytest.raises(ConfigError, match="starts as UTF-16-LE but continues in another encoding"):
         read(tmp_path / "binary.conf")
 
 

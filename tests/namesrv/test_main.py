@@ -60,7 +60,7 @@ def test_a_port_in_use_is_one_clear_line(tmp_path: Path) -> None:
 
 def test_a_bad_configuration_is_one_clear_line(tmp_path: Path) -> None:
     (tmp_path / "n.conf").write_text("listenPort=high\n")
-    assert "line 1: listenPort = 'high': allowed is" in refused(tmp_path, "-c", str(tmp_path / "n.conf"))
+    assert "line 1: listenPort = 'high': expected" in refused(tmp_path, "-c", str(tmp_path / "n.conf"))
     assert "No such file" in refused(tmp_path, "-c", str(tmp_path / "missing.conf"))
 
 

@@ -124,7 +124,7 @@ def test_a_revived_old_leader_is_refused_with_a_reason(caplog: pytest.LogCapture
     processor = registered(register_command(term=5), register_command("10.0.0.2:10911", term=6))
     response = responded(processor, register_command(term=5), 1)
     assert response.code == ResponseCode.SYSTEM_ERROR
-    assert "leads broker-a no more" in response.remark
+    assert "is no longer the leader of broker-a" in response.remark
     assert "registration refused" in caplog.text
 
 
@@ -205,7 +205,7 @@ def test_no_request_changes_the_configuration() -> None:
     change = Command(code=RequestCode.UPDATE_NAMESRV_CONFIG, body=b"kvConfigPath=/tmp/x\nlistenPort=1\n")
     response = responded(processor, change)
     assert response.code == ResponseCode.NO_PERMISSION
-    assert "never by request" in response.remark
+    assert "cannot be changed by request" in response.remark
     assert requested(processor, RequestCode.GET_NAMESRV_CONFIG).body == before
     assert b"listenPort=9876\n" in before
 
@@ -223,7 +223,7 @@ def test_an_unknown_code_is_answered_with_3(code: int) -> None:
         ({"brokerName": "x\ny"}, "brokerName"),
         ({"brokerName": "x" * 256}, "1 to 255 printable"),
         ({"brokerAddr": "\x00"}, "brokerAddr"),
-        ({"brokerId": "-1"}, "brokerId -1"),
+        ({"brokerId": "-1"}, "brokerId must be between 0 and 2147483648, got -1"),
         ({"brokerId": "many"}, "brokerId"),
         ({"bodyCrc32": "1"}, "crc32 not match"),
         ({"compressed": "true"}, "registration"),

@@ -70,7 +70,7 @@ async def test_a_machine_that_vanishes_leaves_after_the_heartbeat_limit(
         assert await leader()
         await trio.sleep(7)
         assert not await leader()
-    assert "no sign of life" in caplog.text
+    assert "heartbeat timed out" in caplog.text
 
 
 @pytest.mark.trio
@@ -128,7 +128,7 @@ async def test_a_change_that_cannot_be_saved_is_refused_and_not_seen(tmp_path: P
         (tmp_path / "kv.json.new").mkdir()
         response = await invoke(client, addr, RequestCode.PUT_KV_CONFIG, {"namespace": "ns", "key": "k", "value": "v"})
         assert response.code == 1
-        assert "not saved" in response.remark
+        assert "cannot save" in response.remark
         assert (await invoke(client, addr, RequestCode.GET_KV_CONFIG, {"namespace": "ns", "key": "k"})).code == 22
 
 

@@ -67,13 +67,13 @@ class Traced(Cluster):
             leader = f", leader {ready.role.leader}" if ready.role.leader else ""
             self.out.append(f"{node} is {ready.role.role.name.lower()} in term {ready.role.term}{leader}")
         if ready.membership is not None:
-            self.out.append(f"{node} goes by {_members(ready.membership[1])} of entry {ready.membership[0]}")
+            self.out.append(f"{node} uses membership {_members(ready.membership[1])} of entry {ready.membership[0]}")
         for batch in ready.appends:
             parts = []
             if batch.hard_state is not None:
                 parts.append(_hard(batch.hard_state))
             if batch.truncate_to is not None:
-                parts.append(f"a cut behind {_id(batch.truncate_to)}")
+                parts.append(f"a truncation after {_id(batch.truncate_to)}")
             if batch.entries:
                 parts.append(" ".join(_id(entry) for entry in batch.entries))
             if batch.release:
@@ -88,7 +88,7 @@ class Traced(Cluster):
         for grant in ready.reads:
             self.out.append(f"{node} grants read {grant.token}" + (f" at {grant.index}" if grant.index else ": lost"))
         for need in ready.installs:
-            self.out.append(f"{node} cannot feed {need.peer}: entry {need.next} is gone here")
+            self.out.append(f"{node} cannot replicate to {need.peer}: entry {need.next} was deleted")
         if ready.transfer is not None:
             how = "is done" if ready.transfer.done else f"failed: {ready.transfer.reason}"
             self.out.append(f"{node} transfer to {ready.transfer.target} {how}")
@@ -118,12 +118,12 @@ def _content(message: Message) -> str:
             kind = "pre-vote?" if message.pre else "vote?"
             return f"{kind} term {message.term} last {_id(message.last)}" + (" by transfer" if message.transfer else "")
         case VoteReply():
-            word = "yes" if message.granted else "no, a leader is heard" if message.sticky else "no"
+            word = "yes" if message.granted else "no, the leader is alive" if message.sticky else "no"
             return f"{'pre-vote' if message.pre else 'vote'} {word}, term {message.term}"
         case AppendRequest():
             empty = message.last.index == message.prev.index
             span = "nothing" if empty else f"up to {_id(message.last)}"
-            return f"append term {message.term} behind {_id(message.prev)} {span}, commit {message.commit}"
+            return f"append term {message.term} after {_id(message.prev)} {span}, commit {message.commit}"
         case AppendReply():
             health = f", {message.health.name.lower()}" if message.health else ""
             if message.rejected >= 0:
@@ -131,9 +131,9 @@ def _content(message: Message) -> str:
                 return f"refuse term {message.term} at {message.rejected}, try {hint}{health}"
             return f"have term {message.term} up to {message.match}{health}"
         case Heartbeat():
-            return f"beat term {message.term} commit {message.commit}"
+            return f"heartbeat term {message.term} commit {message.commit}"
         case HeartbeatReply():
-            return f"beat heard, term {message.term}"
+            return f"heartbeat reply, term {message.term}"
         case CampaignNow():
             return f"campaign now, term {message.term}"
 
@@ -256,7 +256,7 @@ class Player:
     def _transfer(self, cluster: Traced, node: str, target: str = "") -> None:
         replica = cluster[node]
         chosen = replica.core.transfer(target or None, replica.now_ms)
-        cluster.out.append(f"{node} hands over to {chosen}")
+        cluster.out.append(f"{node} transfers leadership to {chosen}")
         replica.turn()
 
     def _change(self, cluster: Traced, node: str, voters: str, learners: str = "") -> None:

@@ -97,7 +97,7 @@ def test_an_append_request_without_its_entries_is_refused() -> None:
     request = AppendRequest(
         term=3, sender="n1", to="n0", prev=EntryId(7, 3, 9, 40), last=EntryId(8, 3, 9, 80), commit=7, echo=2
     )
-    with pytest.raises(CodecError, match="does not hold the entries"):
+    with pytest.raises(CodecError, match="does not contain the entries"):
         through_frame(request)
 
 

@@ -111,7 +111,7 @@ async def test_the_term_never_falls_and_a_vote_never_changes() -> None:
     fs = memory()
     await saved(fs, VOTED)
     file = await opened(fs)
-    with pytest.raises(AssertionError, match="never falls"):
+    with pytest.raises(AssertionError, match="never decreases"):
         await file.save(replace(VOTED, term=4))
     with pytest.raises(AssertionError, match="never changed"):
         await file.save(replace(VOTED, vote="n2"))

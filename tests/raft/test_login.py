@@ -78,7 +78,7 @@ async def test_while_the_key_is_not_required_others_are_let_in_and_reported(
         assert both.net.connections == 1
     reported = complaints(caplog)
     assert len(reported) == (2 if one and two else 1)
-    assert {text for text, _ in reported} == {"peer let in, although theKey differs"}
+    assert {text for text, _ in reported} == {"peer admitted although theKey differs"}
 
 
 @pytest.mark.parametrize(

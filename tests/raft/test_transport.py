@@ -336,7 +336,7 @@ async def test_a_stranger_is_refused(autojump_clock: MockClock, caplog: pytest.L
         stream = await both.net.host("x").connect("b", 1)
         await stream.send_all(encode_frame([1, hello]))
         assert await stream.receive_some(100) == b""
-        assert any("x:1 is in no group's list" in str(getattr(r, "reason", "")) for r in caplog.records)
+        assert any("x:1 is not a peer of any group" in str(getattr(r, "reason", "")) for r in caplog.records)
 
 
 async def test_sending_without_a_session_drops(autojump_clock: MockClock) -> None:

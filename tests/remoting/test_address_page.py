@@ -87,7 +87,7 @@ async def test_a_name_server_given_as_a_page_is_told_from_one(autojump_clock: ob
     world = World()
     async with serving(world) as page:
         page.response = b""  # as when a name server closes an HTTP connection
-        with pytest.raises(ConnectFailed, match=r"if a name server listens there, write 10.0.7.1:8080 without http://"):
+        with pytest.raises(ConnectFailed, match=r"if that is a name server, use 10.0.7.1:8080 without http://"):
             await fetch_addresses(world.at("10.0.9.9"), "http://10.0.7.1:8080")
 
 
@@ -101,12 +101,12 @@ async def test_slaves_find_their_master_by_a_page(autojump_clock: object) -> Non
 @pytest.mark.parametrize(
     ("response", "reason"),
     [
-        (Page.saying(""), "names no name server"),
-        (Page.saying("<html>hello</html>"), "is no address"),
-        (Page.saying("10.0.0.1:9876", "503 Busy"), "answered 503"),
-        (Page.saying("x" * 70_000), "more than 65536 bytes"),
-        (b"SSH-2.0-OpenSSH\r\n\r\n", "cannot be read"),
-        (b"", "cannot be read"),
+        (Page.saying(""), "lists no name servers"),
+        (Page.saying("<html>hello</html>"), "is not a valid address"),
+        (Page.saying("10.0.0.1:9876", "503 Busy"), "returned HTTP status 503"),
+        (Page.saying("x" * 70_000), "exceeds 65536 bytes"),
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "cannot read"),
+        (b"", "cannot read"),
     ],
     ids=range(6),
 )
@@ -171,6 +171,6 @@ async def test_a_client_finds_its_name_servers_by_the_page_and_follows_it(autoju
             await trio.sleep(REFRESH_S + 1)
             assert client.instance.namesrv.addresses == ("10.0.8.9:1", NAMESRV)
             assert (await client.send("T2", b"x")).offset == 0
-    with pytest.raises(NoRoute, match="no name server is known"):
+    with pytest.raises(NoRoute, match="cannot get the name server addresses"):
         async with open_client(PAGE, env.network, env.clock, rng, client_id="c"):
             pass

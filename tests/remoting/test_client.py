@@ -263,7 +263,7 @@ def test_a_failing_callback_or_handler_does_not_harm_the_connection(
 
     run(backend, body, on_request=on_request)
     assert "callback failed" in caplog.text
-    assert "handler of a server's request failed" in caplog.text
+    assert "handler failed for a request from the server" in caplog.text
 
 
 @BACKENDS

@@ -124,26 +124,26 @@ async def test_a_page_of_another_site_is_refused_and_told_why(caplog: pytest.Log
             await stream.send_all(ws.send(Request(host=f"127.0.0.1:{port}", target="/", extra_headers=page)))
             response = b"".join([bytes(data) async for data in stream])
         assert response.startswith(b"HTTP/1.1 403 ")
-        assert b"http://evil.example is not allowed here: add it to webSocketAllowedOrigins" in response
+        assert b"http://evil.example is not allowed: add it to webSocketAllowedOrigins" in response
         assert gateway.statistics().refused == 1
         for origin in ("http://ours.example", f"http://127.0.0.1:{port}"):
             async with browser(port, origin) as socket:
                 await socket.send_message(request(1))
                 await socket.get_message()
-    assert "WebSocket connection refused" in caplog.text
+    assert "WebSocket connection rejected" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("declared", "status", "text"),
     [
-        (b"GET / HTTP/1.1\r\nHost: h\r\n\r\n", b"400", b"takes WebSocket connections"),
+        (b"GET / HTTP/1.1\r\nHost: h\r\n\r\n", b"400", b"accepts only WebSocket connections"),
         (b"POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n", b"400", b"must be GET"),
-        (request(1), b"400", b"takes WebSocket connections"),
+        (request(1), b"400", b"accepts only WebSocket connections"),
         (
             b"GET / HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
             b"Sec-WebSocket-Version: 8\r\n\r\n",
             b"426",
-            b"takes WebSocket connections",
+            b"accepts only WebSocket connections",
         ),
         (b"GET / HTTP/1.1\r\nHost: xn--\xff\xfe\r\n\r\n", b"400", b""),
         (b"GET / HTTP/1.1\r\nHost: " + b"h" * 100_000, b"4", b""),
@@ -174,11 +174,11 @@ async def test_a_gateway_that_refuses_our_client_is_quoted() -> None:
     async with trio.open_nursery() as nursery, open_remoting_client(AnyioNetwork()) as client:
         (listener,) = await nursery.start(partial(trio.serve_tcp, no, 0, host="127.0.0.1"))
         addr = f"ws://127.0.0.1:{listener.socket.getsockname()[1]}"
-        with pytest.raises(ConnectFailed, match="answered 403: not today"):
+        with pytest.raises(ConnectFailed, match="returned HTTP status 403: not today"):
             await client.channel(addr)
-        with pytest.raises(ConnectFailed, match="needs TLS"):
+        with pytest.raises(ConnectFailed, match="requires TLS"):
             await client.channel("wss://h:1")
-        with pytest.raises(ConnectFailed, match="is no address"):
+        with pytest.raises(ConnectFailed, match="is not a valid address"):
             await client.channel("ws://h")
         nursery.cancel_scope.cancel()
 
@@ -293,7 +293,7 @@ async def test_who_answers_pings_stays_and_who_does_not_is_closed(
             assert pings >= 2
             assert gateway.statistics().connections == server.statistics().connections == 1
             nursery.cancel_scope.cancel()
-    assert "no answer to a ping" in caplog.text
+    assert "ping timed out" in caplog.text
 
 
 async def test_a_handshake_that_is_begun_and_not_finished_ends(autojump_clock: object) -> None:

@@ -89,11 +89,11 @@ async def test_connections_beyond_those_of_all_and_of_one_address_are_told_why(
         hosts = Hosts(server, nursery)
         responses = [(await hosts.request("10.0.0.7"))[1] for _ in range(4)]
         assert [response.code for response in responses] == [0, 0, 0, ResponseCode.SYSTEM_BUSY]
-        assert responses[3].remark == "10.0.0.7 has 3 connections, the limit (maxConnectionsPerAddress)"
+        assert responses[3].remark == "10.0.0.7 has reached the limit of 3 connections (maxConnectionsPerAddress)"
 
         others = [await hosts.request("10.0.0.8") for _ in range(3)]
         assert [response.code for _, response in others] == [0, 0, ResponseCode.SYSTEM_BUSY]
-        assert others[2][1].remark == "5 connections are open, the limit"
+        assert others[2][1].remark == "the limit of 5 connections has been reached"
         assert await others[2][0].receive_some(1) == b""
 
         await others[0][0].aclose()
@@ -147,7 +147,7 @@ async def test_who_has_not_logged_in_makes_room_for_others(autojump_clock: objec
         assert locked.closed == []
         unauthenticated.append(await network.open())
         await trio.testing.wait_all_tasks_blocked()
-        assert [conn.close_reason for conn in locked.closed] == ["not logged in"]
+        assert [conn.close_reason for conn in locked.closed] == ["not authenticated"]
         assert await unauthenticated[0].receive_some(1) == b""
         assert server.statistics().unauthenticated == 2
         for stream in (known, *unauthenticated[1:]):
@@ -231,6 +231,8 @@ async def test_those_who_have_not_logged_in_share_a_smaller_budget(autojump_cloc
         for stream, size in ((known, 400 * KIB), (large, 70 * KIB), (small, 40 * KIB)):
             await stream.send_all(frame[:size])
             await trio.testing.wait_all_tasks_blocked()
-        assert [conn.close_reason for conn in locked.closed] == ["connections that have not logged in hold too much"]
+        assert [conn.close_reason for conn in locked.closed] == [
+            "unauthenticated connections exceed their buffer limit"
+        ]
         assert await large.receive_some(1) == b""
         assert server.statistics().held_bytes == 440 * KIB

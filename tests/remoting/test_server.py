@@ -172,11 +172,11 @@ async def test_answers_beyond_the_hard_limit_close_only_that_connection(
         echo.before = lambda conn: conn.send(bytes(80 * KIB)) if conn is echo.conns[-1] else None
         await bad.send_all(request(1))
         await trio.testing.wait_all_tasks_blocked()
-        assert [conn.close_reason for conn in echo.closed] == ["the client does not read its answers"]
+        assert [conn.close_reason for conn in echo.closed] == ["the client does not read its responses"]
         await good.send_all(request(2, b"ok"))
         assert len(await read_frames(good, 1)) == 1
         assert server.statistics().held_bytes == 0
-    assert "too many bytes held" in caplog.text
+    assert "buffer limit exceeded" in caplog.text
 
 
 @pytest.mark.trio
@@ -210,7 +210,7 @@ async def test_half_a_frame_and_silence_ends_the_connection(
         await read_frames(stream, 1)
         assert await stream.receive_some(1) == b""
         assert 30 <= trio.current_time() <= 36
-    assert "begun and not finished" in caplog.text
+    assert "incomplete frame timed out" in caplog.text
 
 
 @pytest.mark.trio
@@ -273,7 +273,7 @@ async def test_another_protocol_is_refused_with_one_clear_line(
             pass
     lines = [record for record in caplog.records if record.levelno >= logging.WARNING]
     assert len(lines) == 1
-    assert "remoting protocol only" in lines[0].getMessage()
+    assert "does not use RocketMQ's remoting protocol" in lines[0].getMessage()
     assert vars(lines[0])["client_speaks"] == spoken
     assert echo.passes == []
 
@@ -437,7 +437,7 @@ async def test_connections_above_the_limit_are_refused_and_counted(
         again = await network.open()
         await again.send_all(request(1))
         assert len(await read_frames(again, 1)) == 1
-    assert caplog.text.count("too many are open") == 1
+    assert caplog.text.count("too many connections") == 1
 
 
 @pytest.mark.trio

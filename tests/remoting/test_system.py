@@ -177,7 +177,7 @@ def test_a_name_that_no_host_can_have_is_an_oserror(backend: str) -> None:
     """The caller then tries the next address."""
 
     async def body() -> None:
-        with pytest.raises(OSError, match="is no host name"):
+        with pytest.raises(OSError, match="invalid host name"):
             await AnyioNetwork().connect("\N{ARABIC-INDIC DIGIT ONE}0.0.0.1", 9876)
 
     anyio.run(body, backend=backend)
@@ -185,7 +185,7 @@ def test_a_name_that_no_host_can_have_is_an_oserror(backend: str) -> None:
 
 @pytest.mark.trio
 async def test_a_server_is_not_bound_to_a_name_that_no_host_can_have() -> None:
-    with pytest.raises(OSError, match="is no host name"):
+    with pytest.raises(OSError, match="invalid host name"):
         await RemotingServer(Addresses()).serve(TrioNetwork(), "a..b", 0)
 
 

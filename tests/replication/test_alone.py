@@ -402,4 +402,4 @@ async def test_a_store_of_a_larger_group_is_refused_with_the_keys_that_open_it(
         with pytest.raises(ExceptionGroup) as caught:
             async with running(machine.disks["g"]):
                 pass
-    assert caught.group_contains(StoreRefused, match=f"replace that key by {re.escape(remedy)}$")
+    assert caught.group_contains(StoreRefused, match=f"replace that key with {re.escape(remedy)}$")

@@ -168,7 +168,7 @@ async def test_an_operator_gets_an_answer_from_a_leader_that_stops_before_it_hea
         machine.disks["g"].flip(log_files(machine)[0], 200_000)
         with pytest.raises(Exception, match="checksum"):
             await read_all(leader)
-        with trio.fail_after(1), pytest.raises(TransferFailed, match="stopped taking part meanwhile"):
+        with trio.fail_after(1), pytest.raises(TransferFailed, match="stopped participating in its replica group"):
             await leader.replicator.transfer()
 
 
@@ -266,7 +266,7 @@ async def test_an_operator_lets_a_suspect_replica_vote_by_naming_the_loss(autoju
     async with cluster() as c:
         gone, victim, message = await suspect_and_behind(c, noticed=True, power_cut=False)
         replica = victim.replicas["g"]
-        with pytest.raises(TrustRefused, match=r"holds entries up to \d+ .* may have acknowledged more.*--accept-loss"):
+        with pytest.raises(TrustRefused, match=r"has entries up to \d+ .* may have acknowledged more.*--accept-loss"):
             await replica.replicator.trust_log(accept_loss=False)
         await trio.sleep(2)
         assert c.leader("g") is None
@@ -296,7 +296,7 @@ async def test_a_suspect_replica_with_a_leader_needs_no_operator(autojump_clock:
         assert core is not None
         await c.until(lambda: core.leader)
         if core.health is not CoreHealth.OK:
-            with pytest.raises(TrustRefused, match="leads, and makes the log"):
+            with pytest.raises(TrustRefused, match="is the leader and will bring the log"):
                 await victim.replicas["g"].replicator.trust_log(accept_loss=True)
         await c.until(lambda: victim.replicas["g"].replicator.status().health is StorageHealth.OK, 5)
 

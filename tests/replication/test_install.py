@@ -49,7 +49,7 @@ async def test_a_follower_whose_entries_are_gone_is_installed_and_catches_up(aut
         replica = victim.replicas["g"]
         assert applied(replica) == applied(leader)
         assert len(applied(replica)) == 70
-        assert victim.failures == ["installed from a peer; the store is opened anew"]
+        assert victim.failures == ["installed from a peer; reopening the store"]
         assert "install/manifest" not in victim.disks["g"].paths()
         # It counts towards the quorum again: the leader continues with it while the other follower is down.
         other = next(m for m in followers(c, leader) if m is not victim)
@@ -131,7 +131,7 @@ async def test_rot_in_a_segment_that_the_peers_have_removed_leads_to_an_installa
         with pytest.raises(Exception, match="checksum"):
             await read_all(victim.replicas["g"])
         await c.until(lambda: victim.failures, 20)
-        assert victim.failures == ["installed from a peer; the store is opened anew"]
+        assert victim.failures == ["installed from a peer; reopening the store"]
         await put_all(await c.ready("g"), [b"after"])
         await c.settled("g", 20)
         assert applied(victim.replicas["g"]) == applied(await c.ready("g"))

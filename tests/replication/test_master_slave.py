@@ -165,17 +165,17 @@ async def test_a_promotion_says_what_is_missing(autojump_clock: MockClock) -> No
         await c.machines["n2"].kill()
         await trio.sleep(1)
         slave = c.machines["n1"].replicas["g"].replicator
-        with pytest.raises(PromotionRefused, match=r"1 of 2 grants \(1 missing, sync\); no answer from n0, n2"):
+        with pytest.raises(PromotionRefused, match=r"1 of 2 votes \(1 missing, sync\); no response from n0, n2"):
             await slave.promote()
         forced = await slave.promote(force=True)
-        assert "1 of the 2 grants" in forced.may_lose
+        assert "1 of the 2 votes" in forced.may_lose
         await c.ready("g")
 
 
 async def test_a_living_master_is_not_voted_down(autojump_clock: MockClock) -> None:
     async with cluster(strategy="sync") as c:
         master = await full(c)
-        with pytest.raises(PromotionRefused, match="refused: it hears a master"):
+        with pytest.raises(PromotionRefused, match="refused: it is in contact with a master"):
             await c.machines["n1"].replicas["g"].replicator.promote()
         assert c.leader("g") is master or (await full(c)).replicator.node_id == "n0"
 
@@ -226,7 +226,7 @@ async def test_a_forced_promotion_takes_the_old_masters_store_back(autojump_cloc
         await c.machines["n1"].start()
         await trio.sleep(1)
         slave = c.machines["n1"].replicas["g"].replicator
-        with pytest.raises(PromotionRefused, match="1 of 2 grants"):
+        with pytest.raises(PromotionRefused, match="1 of 2 votes"):
             await slave.promote()
         await slave.promote(force=True)
         new = await c.ready("g")
@@ -236,7 +236,7 @@ async def test_a_forced_promotion_takes_the_old_masters_store_back(autojump_cloc
         await c.settled("g", 10)
         for replica in c.replicas("g"):
             assert applied(replica) == [b"both", b"new"]
-        assert any("taken back to entry" in failure for failure in c.machines["n0"].failures)
+        assert any("rewound to entry" in failure for failure in c.machines["n0"].failures)
 
 
 async def test_a_group_moves_between_strategies_under_load(autojump_clock: MockClock) -> None:
@@ -254,7 +254,7 @@ async def test_a_group_moves_between_strategies_under_load(autojump_clock: MockC
             sent += before + after
             await c.settled("g")
             assert {r.replicator.strategy for r in c.replicas("g")} == {strategy}
-        with pytest.raises(MoveRefused, match="under sync already"):
+        with pytest.raises(MoveRefused, match="already uses sync"):
             await leader.replicator.set_strategy("sync")
         for replica in c.replicas("g"):
             assert applied(replica) == sent

@@ -324,14 +324,14 @@ async def test_changes_that_make_no_sense_are_refused_with_the_reason(autojump_c
         with pytest.raises(NotLeading):
             await follower.replicator.change(removal("n1"))
         for wanted, reason in (
-            (promotion("n9"), "n9 is no learner"),
-            (promotion("n1"), "n1 is a voter of this group already"),
-            (removal("n9"), "n9 is no member"),
-            (MembershipChange(kind=ChangeKind.ADD, node_id="n9", address="n9:1"), "uuid of its store"),
+            (promotion("n9"), "n9 is not a learner"),
+            (promotion("n1"), "n1 is already a voter of this group"),
+            (removal("n9"), "n9 is not a member"),
+            (MembershipChange(kind=ChangeKind.ADD, node_id="n9", address="n9:1"), "store uuid"),
             (MembershipChange(kind=ChangeKind.ADD, node_id="n9", address="nowhere", uuid="u"), "peer address"),
             (
                 MembershipChange(kind=ChangeKind.ADD, node_id="n9", address="n1:40911", uuid="u"),
-                "n1 listens for its peers at n1:40911 already",
+                "n1 already uses the peer address n1:40911",
             ),
         ):
             with pytest.raises(MemberChangeRefused, match=reason):
@@ -355,7 +355,7 @@ async def test_a_removal_that_would_leave_no_majority_is_refused(autojump_clock:
         await others[1].kill()
         await trio.sleep(1)
         leader = c.leader("g") or leader
-        with pytest.raises(MemberChangeRefused, match="only 1 of 2 voters answer"):
+        with pytest.raises(MemberChangeRefused, match="only 1 of 2 voters would be responsive"):
             await leader.replicator.change(removal(others[2].name, maintenance=True))
 
 
@@ -375,7 +375,7 @@ async def test_a_change_during_a_transfer_leaves_the_open_batch_alone(autojump_c
             await trio.sleep(0.01)
             assert not leader.replicator.admitting
             assert leader.source.put(b"waits")
-            with pytest.raises(MemberChangeRefused, match="leadership is going"):
+            with pytest.raises(MemberChangeRefused, match="leadership is being transferred"):
                 await leader.replicator.change(removal(other.name, maintenance=True))
         c.net.heal()
         await c.until(lambda: b"waits" in leader.source.outcomes)
@@ -417,7 +417,7 @@ async def test_a_change_that_is_asked_for_again_is_answered_again(autojump_clock
         joins = MembershipChange(kind=ChangeKind.ADD, node_id="n9", address="n9:40911", uuid="u")
         for wanted in (joins, joins, removal("n9"), removal("n9")):
             await leader.replicator.change(wanted)
-        with pytest.raises(MemberChangeRefused, match="n8 is no member"):
+        with pytest.raises(MemberChangeRefused, match="n8 is not a member"):
             await leader.replicator.change(removal("n8"))
 
 

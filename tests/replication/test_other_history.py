@@ -47,7 +47,7 @@ class Parted:
         await self.c.until(self.is_out)
         assert not self.returned.replicator.serves_reads
         assert "trimq admin group trust-log -g g -r " + self.old.name in self.returned.replicator.status().detail
-        with pytest.raises(TrustRefused, match=r"only .* has are given up.*--accept-loss"):
+        with pytest.raises(TrustRefused, match=r"only .* has are discarded.*--accept-loss"):
             await self.returned.replicator.trust_log(accept_loss=False)
         await trio.sleep(3)
         assert self.is_out()

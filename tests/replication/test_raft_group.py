@@ -363,7 +363,7 @@ async def test_whoever_asked_a_group_that_fails_gets_an_answer(autojump_clock: M
             with trio.fail_after(1):
                 await leader.replicator.failed.wait()
                 await until(lambda: len(responses) == 3, 1)
-        with trio.fail_after(1), pytest.raises(RaftRefused, match="stopped taking part"):
+        with trio.fail_after(1), pytest.raises(RaftRefused, match="stopped participating"):
             await group.request(lambda core, now_ms: core.term)
 
 

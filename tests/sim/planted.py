@@ -302,8 +302,8 @@ def _offsets_responded_unapplied() -> AbstractContextManager[None]:
 
     def make(original: Any) -> Any:
         def commit(self: Any, gid: int, key: int, offset: int, now_ms: int, **rest: Any) -> bool:
-            response = rest["answer"]
-            taken: bool = original(self, gid, key, offset, now_ms, **{**rest, "answer": None})
+            response = rest["response"]
+            taken: bool = original(self, gid, key, offset, now_ms, **{**rest, "response": None})
             if response is not None and not response.oneway:
                 response.reply.send(plain_ok(response))
             return taken

@@ -184,7 +184,7 @@ def simulated_tools() -> Iterator[None]:
         patch.object(trimq.sim.cluster, "Env", env),
         patch.object(trimq.sim.cluster, "NamesrvConfig", partial(NamesrvConfig, admin_allow_from=CLIENT_IP)),
         patch.object(broker.process, "TICK_MAX_MS", ELECTION_MS // 8),
-        patch.object(inspect.getmodule(Drain), "AGAIN_S", 5.0),  # how often `group drain` polls
+        patch.object(inspect.getmodule(Drain), "POLL_S", 5.0),  # how often `group drain` polls
     ):
         yield
 

@@ -725,7 +725,7 @@ class Drain(Step):
         if (
             self.remove
             and output.stdout
-            and all("old routes" in reason for reason in json.loads(output.stdout)["left"])
+            and all("stale routes" in reason for reason in json.loads(output.stdout)["left"])
         ):
             output = await stage.attempt(*drain, 40)
         for topic in model.topics.values():

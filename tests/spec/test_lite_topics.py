@@ -153,7 +153,7 @@ async def test_an_exclusive_subscription_is_taken_over(cluster, mq):
     await send(mq, "a1")
     async with mq.lite("chat", group="web", lite_topics=["a", "b"]) as first:
         assert await drain(first) == ["a1"]
-        with pytest.raises(BrokerError, match="may subscribe to 2"):
+        with pytest.raises(BrokerError, match="may subscribe to at most 2"):
             await first.subscribe("c")
         async with mq.lite("chat", group="web", lite_topics="a") as second:
             await send(mq, "a2")
@@ -212,7 +212,7 @@ async def test_refusals(cluster, mq):
         pass
     async with cluster.connect("worker") as worker:
         for client, topic, group, error, text in [
-            (mq, "missing", "new", NoRoute, "no topic"),
+            (mq, "missing", "new", NoRoute, "does not exist"),
             (mq, "plain", "new", BrokerError, "has no lite topics"),
             (mq, "other", "web", BrokerError, "is bound to"),
             (worker, "chat", "web", Denied, "chat"),
@@ -224,7 +224,7 @@ async def test_refusals(cluster, mq):
         with pytest.raises(BadRequest):
             await mq.send("chat", "x", **fields)
     for line, text in [
-        ("updateTopic -t chat -r 2 -w 2 -a +message.type=NORMAL", "stays LITE"),
+        ("updateTopic -t chat -r 2 -w 2 -a +message.type=NORMAL", "must stay LITE"),
         ("updateTopic -t chat -r 2 -w 2 -a +lite.topic.expiration=soon", "minutes"),
         ("updateTopic -t plain -r 1 -w 1 -a +lite.topic.expiration=5", "needs message.type=LITE"),
         ("updateTopic -t new -a +message.type=LITE,+cleanup.policy=COMPACTION", "is compacted"),

@@ -176,7 +176,7 @@ def test_no_records_at_all() -> None:
 @pytest.mark.parametrize("wrong", [{"position": -1}, {"queue_offset": -1}, {"queue_id": -1}, {"queue_id": 65_536}])
 def test_a_record_at_a_place_that_no_log_has_is_refused_by_both_walks(wrong: dict[str, int]) -> None:
     for walk in (columns_of, walk_in_python):
-        with pytest.raises(RecordError, match="no log has"):
+        with pytest.raises(RecordError, match="invalid location"):
             walk(record() + record(**wrong), TOPICS.__getitem__)
 
 

@@ -125,10 +125,10 @@ async def test_an_unformed_log_takes_nothing_and_is_formed_once() -> None:
     async with open_commit_log(fs) as log:
         assert log.result is LogCondition.UNFORMED  # entry 1 never came
         await fill(log, 1)
-        with pytest.raises(LogUnusable, match="formed already"):
+        with pytest.raises(LogUnusable, match="already formed"):
             await log.form(8, SEGMENT)
         for lineage, size in ((0, SEGMENT), (1 << 32, SEGMENT), (5, 100), (5, 1 << 40)):
-            with pytest.raises(ValueError, match="is not"):
+            with pytest.raises(ValueError, match="must be a positive"):
                 await log.form(lineage, size)
 
 
@@ -341,7 +341,7 @@ async def test_two_writers_at_once_are_a_mistake() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(append)
             nursery.start_soon(append)
-        assert refused == ["two tasks write to the log at once"]
+        assert refused == ["another task is already writing to the log"]
         assert log.last == entries[0].id
 
 
@@ -490,7 +490,7 @@ async def test_what_has_to_wait_for_something_is_not_begun(tmp_path: Path) -> No
         ended = trio.Event()
         assert log.begin_append(chain(log.last, 1, segment_bytes=log.segment_bytes), lambda _error: ended.set())
         assert not log.begin_append(chain(log.last, 1, segment_bytes=log.segment_bytes), never)  # one at a time
-        with pytest.raises(LogUnusable, match="two tasks"):
+        with pytest.raises(LogUnusable, match="another task"):
             await log.append(chain(log.last, 1, segment_bytes=log.segment_bytes))
         with trio.fail_after(10):
             await ended.wait()

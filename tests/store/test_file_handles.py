@@ -176,7 +176,7 @@ async def test_a_write_that_finds_room_for_a_part_of_it_has_failed(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert (tmp_path / "a").stat().st_size == 1 << 20
-    with pytest.raises(OSError, match="final"):
+    with pytest.raises(OSError, match="an earlier sync failed"):
         await file.write(0, [b"abc"], sync=True)
     await file.aclose()
 

@@ -255,9 +255,9 @@ async def test_a_begun_write_that_fails_is_final_for_the_file(
         with trio.fail_after(10):
             await reported.wait()
         assert [error.errno for error in ended if error is not None] == [errno.EINVAL]
-        with pytest.raises(OSError, match="final"):
+        with pytest.raises(OSError, match="an earlier sync failed"):
             await file.write(0, [b"abc"], sync=True)
-        with pytest.raises(OSError, match="final"):
+        with pytest.raises(OSError, match="an earlier sync failed"):
             file.begin_write(0, [b"abc"], note)
         assert len(ended) == 1
 

@@ -101,9 +101,9 @@ async def test_a_failed_sync_is_final() -> None:
     await file.write(0, [b"a"], sync=True)
     with pytest.raises(OSError, match="injected"):
         await file.write(1, [b"b"], sync=True)
-    with pytest.raises(OSError, match="final"):
+    with pytest.raises(OSError, match="an earlier sync failed"):
         await file.sync()
-    with pytest.raises(OSError, match="final"):
+    with pytest.raises(OSError, match="an earlier sync failed"):
         await file.write(1, [b"b"], sync=False)
 
 

@@ -148,7 +148,7 @@ async def test_nothing_that_does_not_verify_is_installed() -> None:
         target = memory(2)
         staging = Staging(target)
         await ship(export, staging, stop_after=9)
-        with pytest.raises(StoreError, match="not complete"):
+        with pytest.raises(StoreError, match="is incomplete"):
             await staging.finish()
 
 
@@ -159,10 +159,10 @@ async def test_only_what_was_announced_comes_in_and_in_order() -> None:
         await staging.begin(export.files, export.lineage, export.last)
         name = export.files[1].name
         for call in ((name, 5, b"x"), ("commitlog/00000000000000000009", 0, b"x"), (name, 0, bytes(1 << 20))):
-            with pytest.raises(StoreError, match="not what comes next"):
+            with pytest.raises(StoreError, match="unexpected chunk"):
                 await staging.write(*call)
         for bad in ("../marks", "marks", "commitlog/1", "meta/../../x"):
-            with pytest.raises(StoreError, match="cannot bring"):
+            with pytest.raises(StoreError, match="invalid file"):
                 await staging.begin([ExportFile(bad, 1)], export.lineage, export.last)
         assert await export.read(name, 1 << 30, 10) == b""
 
@@ -171,13 +171,13 @@ async def test_only_what_was_announced_comes_in_and_in_order() -> None:
 async def test_a_sick_log_is_no_source() -> None:
     fs = memory()
     async with open_commit_log(fs) as log:
-        with pytest.raises(LogUnusable, match="no source"):
+        with pytest.raises(LogUnusable, match="cannot be the source"):
             async with open_export(Source(fs, log)):
                 pass
         await fill(log, 3)
         log.declare_lost("test")
         assert log.fault is not None
-        with pytest.raises(LogUnusable, match="no source"):
+        with pytest.raises(LogUnusable, match="cannot be the source"):
             async with open_export(Source(fs, log)):
                 pass
 

@@ -43,7 +43,7 @@ async def test_a_queue_is_dense_and_a_gap_or_another_record_is_broken() -> None:
         index.append(5, 4, 1, 1, 0)
     with pytest.raises(StoreBroken, match="taken"):
         index.append(5, 1, 5_000_101, 91, -1)
-    with pytest.raises(StoreBroken, match="begins at"):
+    with pytest.raises(StoreBroken, match="starts at"):
         index.append(9, 2, 1, 1, 0)
 
 

@@ -44,7 +44,7 @@ async def test_a_store_of_another_cluster_or_group_is_refused() -> None:
     fs = memory()
     await check_identity(fs, cluster="one", group="broker-a")
     await check_identity(fs, cluster="one", group="broker-a")
-    with pytest.raises(StoreRefused, match="cluster 'one', the configuration says 'two'"):
+    with pytest.raises(StoreRefused, match="cluster 'one', but the configuration has 'two'"):
         await check_identity(fs, cluster="two", group="broker-a")
     with pytest.raises(StoreRefused, match="group 'broker-a'"):
         await check_identity(fs, cluster="one", group="broker-b")

@@ -166,7 +166,7 @@ async def test_a_store_starts_and_writes_without_its_tier(fault: str, autojump_c
     objects.fault = fault
     async with open_store(disk, writer=writer, **tiered(objects)) as writer:
         store, key = writer.store, writer.key(b"T", 0)
-        with pytest.raises(TierError, match="is away"):
+        with pytest.raises(TierError, match="is unavailable"):
             await store.get_from_disk(key, 0, 1, 1, None)
         with trio.fail_after(0.001):
             with pytest.raises(TierError):
@@ -184,7 +184,7 @@ async def test_damage_is_an_error_unless_another_replica_has_the_segment(left: b
     disk, writer = await filled(objects := Objects())
     objects.held = dict.fromkeys(objects.held, left)
     async with open_store(disk, writer=writer, **tiered(objects)) as writer:
-        with pytest.raises(TierDamaged, match=r"commitlog-0{20}-\w+@n0 is missing in the tier, or damaged"):
+        with pytest.raises(TierDamaged, match=r"commitlog-0{20}-\w+@n0 is missing from the tier, or damaged"):
             await writer.check()
         await filled(objects, "n1")
         objects.held = {name: data for name, data in objects.held.items() if "commitlog" in name}
@@ -232,7 +232,7 @@ async def test_a_store_is_refused_without_its_tier_and_by_an_older_version(
     disk, _ = await filled(Objects())
     with monkeypatch.context() as older:
         older.setattr(identity, "FORMAT", 1)
-        with pytest.raises(StoreRefused, match="newer trimq"):
+        with pytest.raises(StoreRefused, match="upgrade trimq"):
             await identity.check_identity(disk, cluster="c", group="g")
     for _ in range(2):
         with pytest.raises(StoreRefused, match="set tierLocation"):

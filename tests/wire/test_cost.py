@@ -49,7 +49,7 @@ def test_a_registration_is_measured_before_it_is_expanded() -> None:
 def test_a_batch_is_read_up_to_the_limit() -> None:
     one = encode_batch([BatchElement(b"")])
     assert len(iter_batch(one * ELEMENTS_MAX)) == ELEMENTS_MAX
-    with pytest.raises(RecordError, match="more than 65,535 messages"):
+    with pytest.raises(RecordError, match="over the limit of 65,535 messages"):
         iter_batch(one * (ELEMENTS_MAX + 1))
 
 

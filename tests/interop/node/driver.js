@@ -1,19 +1,19 @@
 'use strict';
-// A program for ali-ons, as tests/interop/foreign.py asks for it:
+// A test driver for ali-ons, with the interface that tests/interop/foreign.py expects:
 //
-//     driver.js send NAMESRV TOPIC COUNT                  each message once, eight at a time; what failed is told
+//     driver.js send NAMESRV TOPIC COUNT                  send each message once, eight at a time, and report failures
 //     driver.js push NAMESRV TOPIC GROUP COUNT SECONDS    push consumer until COUNT distinct bodies or SECONDS
 //
-// JSON lines on standard output, the last one a summary.
+// Prints JSON lines on standard output. The last one is a summary.
 
 const http = require('node:http');
 const { Consumer, Message, Producer } = require('ali-ons');
 
 const SENDERS = 8;
-// Resolves when it is written: an exit before that would cut a long line.
+// Resolves once the line is written. Exiting earlier would truncate a long line.
 const say = (fields) => new Promise((resolve) => process.stdout.write(JSON.stringify(fields) + '\n', resolve));
 const quiet = { debug() {}, info() {}, warn() {}, error() {} };
-// It wants an HTTP client for the vendor's address page; with `nameSrv` there is nothing to ask.
+// ali-ons requires an HTTP client for the vendor's address page, but does not use it when `nameSrv` is set.
 const account = { accessKey: process.env.TRIMQ_USER, secretKey: process.env.TRIMQ_SECRET };
 const common = (nameSrv) => ({
   nameSrv, httpclient: { request: http.request }, logger: quiet, ...(account.accessKey && account),

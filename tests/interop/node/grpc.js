@@ -1,5 +1,5 @@
 'use strict';
-// A program for RocketMQ 5's own Node.js client, which speaks gRPC, as tests/interop/foreign.py asks for it.
+// A test driver for RocketMQ 5's Node.js gRPC client, with the interface that tests/interop/foreign.py expects.
 
 const { existsSync } = require('node:fs');
 const { ConsumeResult, Producer, PushConsumer, SimpleConsumer } = require('rocketmq-client-nodejs');
@@ -14,7 +14,7 @@ const account = process.env.TRIMQ_USER && {
 const namespace = process.env.CLIENT_NAMESPACE && { namespace: process.env.CLIENT_NAMESPACE };
 const options = { ...account, ...namespace };
 
-// Of four transactions two are committed, one is rolled back, and one is left to be asked about.
+// Of every four transactions, two are committed, one is rolled back, and one is left to the transaction check.
 const decided = (body) => (Number(body.split('-')[1]) % 4 === 2 ? ROLLBACK : COMMIT);
 
 async function send(endpoints, topic, count, kind = 'normal') {
@@ -40,7 +40,7 @@ async function send(endpoints, topic, count, kind = 'normal') {
     try {
       if (decided(body) === ROLLBACK) await transaction.rollback();
       else await transaction.commit();
-    } catch (error) { // so it is asked about, too
+    } catch (error) { // the transaction check resolves this one too
       say({ event: 'unsure', error: error.message });
     }
   }

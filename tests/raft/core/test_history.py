@@ -54,7 +54,7 @@ def test_another_entry_in_the_place_of_a_committed_one_ends_its_part() -> None:
     cluster, b = committed(*"vwxyz")
     cluster.checker.diverged.add("b")
     assert invoke(b, entry(b, 3), [seal(entry(b, 3), 9, "other")]) == []
-    assert b.core.parted.startswith("entry 4 is of term 1 here")
+    assert b.core.parted.startswith("entry 4 has term 1 here")
     assert b.core.last.index == 6
     assert b.disk.hard.suspect, "also for a version that knows no more than that"
     sent = len(cluster.trace)

@@ -253,7 +253,7 @@ def test_equal_terms_but_another_header_crc_end_the_replicas_part_and_nothing_is
     cluster = Cluster("ab", logs={"b": log})
     cluster.checker.diverged.add("b")
     cluster["b"].step(request(other, 1, 1, term=2))
-    assert "entry 1 is of term 1 here" in cluster["b"].core.parted
+    assert "entry 1 has term 1 here" in cluster["b"].core.parted
     assert cluster["b"].core.health == Health.DAMAGED
     assert cluster["b"].core.last.index == 3
 

@@ -88,7 +88,7 @@ def test_a_second_transfer_to_another_target_is_refused_and_to_the_same_one_is_t
     transfer(leader, "b")
     assert transfer(leader, "b") == "b"
     assert transfer(leader, None) == "b"
-    with pytest.raises(TransferRefused, match="under way"):
+    with pytest.raises(TransferRefused, match="in progress"):
         transfer(leader, "c")
 
 
@@ -123,7 +123,8 @@ def test_a_step_down_during_a_transfer_clears_it_for_the_next_term_of_leadership
 
 
 @pytest.mark.parametrize(
-    ("target", "why"), [("a", "leads already"), ("z", "no member"), ("d", "learner"), ("c", "silent")]
+    ("target", "why"),
+    [("a", "already the leader"), ("z", "not a member"), ("d", "learner"), ("c", "has not responded")],
 )
 def test_a_transfer_to_who_cannot_take_over_is_refused(target: str, why: str) -> None:
     cluster, leader = ready("abc", "d")
