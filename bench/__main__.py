@@ -14,7 +14,7 @@ import click
 
 from bench import compare as comparing
 from bench import scale
-from bench.goals import BROKERS, GOALS, Goal, publish, table
+from bench.goals import BROKERS, GOALS, Goal, publish, report
 from bench.loads import LOADS, ROOT, SideBySide, side_by_side
 
 _PAGE = ROOT / "docs" / "performance.md"
@@ -68,11 +68,10 @@ def main(
     results = {}
     for together in dict.fromkeys(goal.brokers for goal in goals):
         results[together] = _measure(together, goals, rounds, seconds)
-    about = "; ".join(dict.fromkeys(each for found in results.values() for each in found.about if each))
-    method = f"{facts} {rounds} rounds of {seconds:g} s. {about}.\n\n"
-    click.echo(method + table(goals, results))
+    method = f"{facts} {rounds} rounds of {seconds:g} s.\n\n"
+    click.echo(method + report(goals, results))
     if everything and len(goals) == len(GOALS):
-        publish(_PAGE, method + table(goals, results, verdicts=False))
+        publish(_PAGE, method + report(goals, results, verdicts=False))
         click.echo(text := _measure_scale(facts))
         publish(_PAGE, text, "scale")
 
@@ -103,7 +102,7 @@ def _facts() -> str:
     model = models[0].partition(": ")[2] if models else platform.machine()
     return (
         f"{now.day} {now:%B %Y}, commit {commit.strip()}. {len(os.sched_getaffinity(0))} cores ({model}), "
-        f"{platform.system()} {platform.release()}, Python {platform.python_version()}; load before the start "
+        f"{platform.system()} {platform.release()}, Python {platform.python_version()}; load average "
         f"{os.getloadavg()[0]:.1f}."
     )
 

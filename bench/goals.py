@@ -16,7 +16,7 @@ from bench.peers import grpc, kafka, nats, rabbitmq, rocketmq, trimq
 from bench.peers.base import Open
 from trimq.wire.signature import Credentials
 
-__all__ = ["BROKERS", "GOALS", "Goal", "Results", "publish", "table"]
+__all__ = ["BROKERS", "GOALS", "Goal", "Results", "publish", "report", "table"]
 
 BROKERS: Mapping[str, Open] = {
     "trimq": trimq.opener(),
@@ -67,7 +67,7 @@ _LIBRARY = "library, 1 KiB, 256 in flight"
 _POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
 _SEND, _CONNECTIONS = "mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"
 _RECEIVE = "Java gRPC, receive and acknowledge"
-_CELERY = "Celery's empty tasks a second with acks_late"
+_CELERY = "Celery, empty tasks"
 _JAVA = {
     "Java, 64 threads": 1.6,
     "Java, 64 threads and a push consumer": 1.6,
@@ -120,11 +120,11 @@ GOALS: Sequence[Goal] = (
     Goal(_W256, "trimq", ours="trimq, gRPC"),
     Goal(_W256, "RocketMQ, gRPC", 1.5, 2, ours="trimq, gRPC"),
 )
-_CALLED = {
-    "per_second": "",
-    "p99_ms": ": p99",
-    "nodes_cpu_ms": ": processor time of all nodes a message",
-    "client_cpu_ms": ": processor time of the client a message",
+_TITLES = {
+    "per_second": "Throughput in messages per second",
+    "p99_ms": "Latency at the 99th percentile",
+    "nodes_cpu_ms": "CPU time of all nodes per message",
+    "client_cpu_ms": "CPU time of the client per message",
 }
 
 
@@ -141,7 +141,7 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
     if goal.bound is not None and goal.stretch is not None:
         bounds = f"{sign} {_number(goal.bound)}{'' if goal.peer else unit} ({_number(goal.stretch)})"
     ours = goal.ours.partition(", ")[2]
-    head = [f"{goal.load}{f', {ours}' if ours else ''}{_CALLED[goal.figure]}", goal.peer or "–"]
+    head = [goal.load if ours in goal.load else f"{goal.load}, {ours}", goal.peer or "–"]
     rounds = found.rounds.get(goal.load) if found else None
     if not rounds:
         why = found.failed.get(goal.load) if found else None
@@ -163,10 +163,22 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
 
 def table(goals: Sequence[Goal], results: Results, *, verdicts: bool = True) -> str:
     """Format the results as a Markdown table. With `verdicts`, include each row's goal and whether it is met."""
-    head = ["load", "beside", "trimq", "other", "ratio", "lowest to highest", "goal (stretch goal)", "verdict"]
+    head = ["load", "compared with", "trimq", "other", "ratio", "range", "goal (stretch goal)", "verdict"]
     rule = ["---", "---", "---:", "---:", "---:", "---:", "---", "---"]
     lines = [head, rule, *(_line(goal, results.get(goal.brokers)) for goal in goals)]
     return "\n".join(f"| {' | '.join(line if verdicts else line[:-2])} |" for line in lines)
+
+
+def report(goals: Sequence[Goal], results: Results, *, verdicts: bool = True) -> str:
+    """Format the results in Markdown: a table for each kind of figure, then the brokers' versions and settings."""
+    sections = {
+        title: table(rows, results, verdicts=verdicts)
+        for figure, title in _TITLES.items()
+        if (rows := [goal for goal in goals if goal.figure == figure])
+    }
+    brokers = sorted({each for found in results.values() for each in found.about if each}, key=str.lower)
+    sections["Brokers"] = "\n".join(f"- {each}" for each in brokers)
+    return "\n\n".join(f"### {title}\n\n{text}" for title, text in sections.items())
 
 
 def publish(path: Path, text: str, section: str = "figures") -> None:

@@ -62,7 +62,7 @@ LOADS: Mapping[str, Load] = {
     "Java, 64 threads, timer messages": Load(kind="java", window=64, variant="timer"),
     "Java, 64 threads, transactions": Load(kind="java", window=64, variant="transaction"),
     "Java gRPC, receive and acknowledge": Load(kind="receive", window=8),
-    "Celery's empty tasks a second with acks_late": Load(kind="celery"),
+    "Celery, empty tasks": Load(kind="celery"),
     "1 KiB, 200 connections, one in flight each": Load(kind="connections", window=200),
     "1 KiB, 256 in flight": Load(),
     "100 B, 256 in flight": Load(body_bytes=100),

@@ -279,7 +279,7 @@ def folder(default: str) -> Parser:
             raise InvalidValue("it contains control characters")
         return name
 
-    return Parser(read, "the path of a folder or file", literal=True)
+    return Parser(read, "a file or directory path", literal=True)
 
 
 def expand(path: str, environment: Mapping[str, str]) -> str:

@@ -34,7 +34,7 @@ Both serve until SIGTERM or Ctrl-C.
 
 LOG_LEVEL = "`DEBUG`, `INFO` (default), `WARNING` or `ERROR`"
 BROKER = {
-    "--config": "`-c FILE`: one replica of one group; several make one process host several groups",
+    "--config": "`-c FILE`: the configuration of one replica; repeat it to host several replica groups",
     "--namesrv": "`-n HOST:PORT;...`: name servers, instead of the files' `namesrvAddr`",
     "--log-level": LOG_LEVEL,
 }
@@ -81,6 +81,7 @@ def _usage(path: str, command: click.Command) -> str:
     for parameter in command.params:
         if isinstance(parameter, click.Argument):
             name = (parameter.metavar or str(parameter.name)).upper().strip("[].") + " ..." * (parameter.nargs < 0)
+            name = name.replace("|", "\\|")  # or it would end the table cell
             words.append(name if parameter.required else f"[{name}]")
         elif isinstance(parameter, click.Option) and not parameter.hidden and not COMMON & set(parameter.opts):
             option = " \\| ".join([parameter.opts[0], *parameter.secondary_opts])
@@ -102,7 +103,7 @@ def document() -> str:
         row = f"| `{_usage(path, command)}` | {command.get_short_help_str(300).rstrip('.')} |"
         sections[section if section in sections else "trimq"].append(row)
     for title, rows in sections.items():
-        lines += [f"## {title}", "", "| command | does |", "|---|---|", *rows, ""]
+        lines += [f"## {title}", "", "| command | description |", "|---|---|", *rows, ""]
     return "\n".join(lines)
 
 

@@ -187,7 +187,7 @@ NAMESRV: Mapping[str, str] = {
     "enableTopicList": "serve requests for the topics of a cluster or a unit, and for system topics",
     "adminAllowFrom": "addresses, besides this machine, that may [administer](security.md#administration-without-accounts) the name server",
     "proxyProtocolFrom": "[load balancers](security.md#behind-a-load-balancer) whose connections begin with a PROXY header",
-    "addressesByNetwork": "`REGISTERED=TOLD@NETWORK`: [the address of a broker](operations.md#addresses) for clients of that network",
+    "addressesByNetwork": "`REGISTERED=ADVERTISED@NETWORK`: [the address of a broker](operations.md#addresses) for clients of that network",
     "namespaceIsolationEnable": "as for a broker",
     "webSocketEnable": "serve the WebSocket gateway on `listenPort` + 4",
     "webSocketAllowedOrigins": "origins that may connect to the gateway, besides its own address",
@@ -234,7 +234,7 @@ class Key:
             return ""
         number = re.match(r"a whole number from (-?\d+) to (\d+)(?: (\w+))?", words)
         if number is None:
-            return words.partition(" with every id")[0].replace("|", "\\|")
+            return words.partition(" with unique ids")[0].replace("|", "\\|")
         low, high, unit = int(number[1]), int(number[2]), number[3] or ""
         if unit == "bytes":
             return f"{_size(low)} to {_size(high)}"

@@ -142,7 +142,7 @@ def test_getting_started_with_three_nodes(tmp_path: Path) -> None:
             )
             state = json.loads((folder / "cluster.json").read_text())
             environment["NAMESRV_ADDR"] = f"127.0.0.1:{state['base_port']}"
-        assert "held: nothing lost" in printed
+        assert "passed: no messages lost" in printed
     finally:
         shell(f"deploy/run3.sh wipe --dir {folder}")
 
