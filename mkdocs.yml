@@ -3,9 +3,15 @@ site_name: trimq
 site_description: A message broker on Trio that speaks RocketMQ's protocol
 docs_dir: docs
 hooks: [deploy/manual.py]
+plugins:
+  - search:
+      pipeline: [stemmer, stopWordFilter, trimmer]
+      separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)|&[lg]t;'
+      fields: {title: {boost: 3}}
+extra_javascript: [search.js]
 theme:
   name: material
-  features: [navigation.sections, navigation.top, content.code.copy, search.suggest]
+  features: [navigation.sections, navigation.top, content.code.copy]
   font: false # nothing is loaded from elsewhere
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: indigo, toggle: {icon: material/weather-night, name: Dark}}

@@ -10,6 +10,11 @@ from mkdocs.structure.files import File
 
 ROOT = Path(__file__).resolve().parents[1]
 LINK = re.compile(r"\[([^\]]*)\]\((?![a-z]+:|#)([^)\s]+)\)")
+SEARCH_BOOSTS = {
+    **dict.fromkeys(("decisions", "protocol.md", "contributing.md", "simulation.md", "architecture.md"), 0.4),
+    **dict.fromkeys(("commands.md", "configuration.md", "index.zh.md", "getting-started.zh.md"), 0.7),
+}
+"""Internals and generated reference pages rank below the guides in search results."""
 
 
 def on_files(files: Any, config: Any) -> Any:  # Any: MkDocs' types
@@ -24,4 +29,5 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Any) -> str:
         target = (Path(page.file.src_uri).parent / link[2].partition("#")[0]).as_posix()
         return link[0] if link[2].partition("#")[0].endswith(".md") and not target.startswith("../") else link[1]
 
+    page.meta["search"] = {"boost": SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)}
     return LINK.sub(shown, markdown)
