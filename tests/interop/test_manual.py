@@ -1,4 +1,4 @@
-"""Builds the manual's site, and runs its code blocks in a network namespace that has only loopback."""
+"""Runs the manual's code blocks in a network namespace that has only loopback."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ import pytest
 
 from tests.docs.blocks import ROOT, Block, lines_of
 from tests.interop import java_home
-from tests.interop.environments import python_with
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
 
@@ -107,13 +106,6 @@ class Machine:
 def machine(tmp_path: Path) -> Iterator[Machine]:
     with ExitStack() as stack:
         yield Machine(tmp_path, stack)
-
-
-def test_the_manual_is_a_site(tmp_path: Path) -> None:
-    command = [python_with("mkdocs-material>=9.6,<10"), "-m", "mkdocs", "build", "--strict", "-d", str(tmp_path)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "CommitLog" in (tmp_path / "index.html").read_text(encoding="utf-8")
 
 
 def test_a_checkout_is_installed_and_its_grpc_code_made_again(machine: Machine) -> None:

@@ -1,0 +1,98 @@
+"""Builds the manual's site, and searches it in headless Chromium with a newcomer's questions."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from tests.docs.blocks import ROOT
+from tests.interop import chromium
+from tests.interop.environments import python_with
+from tests.support.ports import free_port
+
+pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
+
+ANSWERS = {
+    "is delivery exactly-once?": "guarantees",
+    "how do I monitor lag?": "monitoring",
+    "when does it fsync?": "guarantees",
+    "how do I migrate?": "migration",
+    "how do I install it?": "getting-started",
+    "can I lose messages?": "guarantees",
+    "are messages ordered?": "guarantees",
+    "how do I delay a message?": "client",
+    "how do I retry a failed message?": "retries",
+    "how do I replay messages?": "client",
+    "how long are messages kept?": "retention",
+    "what is the maximum message size?": "limits",
+    "how do I enable TLS?": "security",
+    "how do I set up authentication?": "security",
+    "how do I back up my data?": "backup",
+    "can I upgrade without downtime?": "upgrade",
+    "how do I add a node?": "operations",
+    "is there backpressure?": "client",
+    "are duplicates deduplicated?": "guarantees",
+    "how fast is failover?": "performance",
+}
+"""Each question, and the page that answers it."""
+
+SEARCH = """
+const input = document.querySelector('[data-md-component=search-query]');
+const status = document.querySelector('.md-search-result__meta');
+const enter = async (text, expected) => {
+  input.focus();
+  input.value = text;
+  input.dispatchEvent(new KeyboardEvent('keyup'));
+  while (!expected.test(status.textContent)) await new Promise((resolve) => setTimeout(resolve, 20));
+};
+await enter('', /Type to start/);
+await enter(args[0], /matching/);
+await new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve, 100)));
+return [...document.querySelectorAll('.md-search-result__item')].map((item) => {
+  const best = new URL([...item.querySelectorAll(':scope > a')].at(-1).href);
+  return best.pathname.slice(1) + best.hash;
+});
+"""
+"""Types a query, and returns the best section of each page in the results."""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("site")
+    command = [python_with("mkdocs-material>=9.6,<10"), "-m", "mkdocs", "build", "--strict", "-d", str(directory)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return directory
+
+
+@contextmanager
+def browse(site: Path, profile: Path) -> Iterator[chromium.Browser]:
+    """Serve a site on loopback, and open its first page."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            with chromium.open_browser(profile, free_port()) as browser:
+                browser.open(f"http://127.0.0.1:{server.server_port}/")
+                yield browser
+        finally:
+            server.shutdown()
+
+
+def test_the_first_page_is_the_readme(site: Path) -> None:
+    assert "CommitLog" in (site / "index.html").read_text(encoding="utf-8")
+
+
+def test_the_first_search_result_answers_the_question(site: Path, tmp_path: Path) -> None:
+    try:
+        with browse(site, tmp_path) as browser:
+            found = {question: browser.run(SEARCH, question)[0].partition("/")[0] for question in ANSWERS}
+    except chromium.Unavailable as error:
+        pytest.skip(str(error))
+    assert found == ANSWERS
