@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.goals import BROKERS, GOALS, Goal, publish, table
+from bench.goals import BROKERS, GOALS, Goal, publish, report, table
 from bench.loads import LOADS, Figure, SideBySide, side_by_side
 from bench.peers.base import Unavailable
 from bench.peers.nats import _Publishes as NatsPublishes
@@ -178,6 +178,17 @@ def test_ratios_are_taken_round_by_round() -> None:
     assert wait.endswith("| ≤ 0.40 (0.30) | not met |")
     assert "2.50 ms" in cpu
     assert cpu.endswith("| ≤ 2 ms (1) | not met |")
+
+
+def test_report_has_a_table_for_each_kind_of_figure() -> None:
+    results = {BOTH: SideBySide(rounds={LOAD: [(figure(100), figure(50))]}, about=["trimq", "NATS 2"])}
+    goals = [Goal(LOAD, "NATS, synced", figure="p99_ms"), Goal(LOAD, "NATS, synced")]
+    _, throughput, latency, brokers = report(goals, results, verdicts=False).split("### ")
+    assert throughput.startswith("Throughput")
+    assert throughput.count(LOAD) == throughput.count("| 100/s | 50.0/s | **2.00** |") == 1
+    assert latency.startswith("Latency")
+    assert latency.count(LOAD) == latency.count("| 10.0 ms | 20.0 ms | **0.50** |") == 1
+    assert brokers == "Brokers\n\n- NATS 2\n- trimq"
 
 
 def test_the_page_says_what_was_not_measured_and_why(tmp_path: Path) -> None:

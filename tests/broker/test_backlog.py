@@ -131,7 +131,7 @@ async def test_a_topic_shrinks_when_nothing_in_the_other_queues_is_owed(autojump
             await user.send("T", b"x", queue=1, props={"TAGS": tag})
         shrink = CreateTopicHeader(topic="T", read_queue_nums=1, write_queue_nums=1, perm=6).to_ext()
         refused = await user.request(RequestCode.UPDATE_AND_CREATE_TOPIC, shrink)
-        assert "would hide unread messages (1 not read by" in refused.remark
+        assert "would hide unread messages (1 not consumed by" in refused.remark
         assert await consumer.ack_all(await consumer.pop(exp="paid")) == 0
         await user.send("T", b"x", queue=1, props={"TAGS": "open"})
         assert (await user.request(RequestCode.UPDATE_AND_CREATE_TOPIC, shrink)).code == 0

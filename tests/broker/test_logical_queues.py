@@ -439,7 +439,7 @@ async def test_a_group_is_drained_only_when_everything_is_read(site: Site) -> No
     await site.send([3])
     assert await drain.left(release=True) == [
         f"T: 2 messages of queues now in {B} not consumed by G",
-        "PLAIN: 1 message not read by any consumer group",
+        "PLAIN: 1 message not consumed by any consumer group",
     ]
     assert len(await site.read()) == 4
     await site.api.commit("G", Q, 3)

@@ -80,7 +80,7 @@ async def test_a_time_that_cannot_be_meant_is_refused(sim: Simulation) -> None:
         for fields in ({"ttl": -SHORT}, {"ttl": SHORT, "delay": LONG}):
             with pytest.raises(BadRequest, match="before it is due"):
                 await mq.send("T", "x", **fields)
-        with pytest.raises(BadRequest, match="ttl must be timedelta, got int"):
+        with pytest.raises(BadRequest, match="ttl must be a timedelta, got int"):
             await mq.send("T", "x", ttl=30)
         await mq.admin.create_topic("T")
         with pytest.raises(BadRequest, match=r"time to live|ttl"):

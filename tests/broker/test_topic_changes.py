@@ -90,7 +90,7 @@ async def test_fewer_read_queues_are_taken_when_every_consumer_group_has_read_th
         await read_up_to(user, 1, 1, "h")
         refused = await put(user, 1, 1)
         assert "unread messages (2 not read" in refused.remark
-        assert "not read by h)" in refused.remark, "who has not read them"
+        assert "not consumed by h)" in refused.remark, "who has not read them"
         await read_up_to(user, 1, 3, "h")
         assert (await put(user, 1, 1)).code == ResponseCode.SUCCESS
 

@@ -112,12 +112,12 @@ async def test_a_wrong_handler_fails_with_advice(sim: Simulation, warned: Warned
 @pytest.mark.parametrize(
     ("fields", "reported"),
     [
-        ({"delay": 5}, "delay must be timedelta, got int"),
-        ({"at": 1.5}, "at must be datetime, got float"),
-        ({"keys": [42]}, "a key must be str, got int"),
-        ({"keys": 42}, "a key must be str, got int"),
-        ({"order_key": 42}, "order_key must be str, got int"),
-        ({"properties": {"price": 15}}, "'price' must be str, got int"),
+        ({"delay": 5}, "delay must be a timedelta, got int"),
+        ({"at": 1.5}, "at must be a datetime, got float"),
+        ({"keys": [42]}, "a key must be a str, got int"),
+        ({"keys": 42}, "a key must be a str, got int"),
+        ({"order_key": 42}, "order_key must be a str, got int"),
+        ({"properties": {"price": 15}}, "'price' must be a str, got int"),
     ],
 )
 def test_a_field_of_the_wrong_type_is_named(fields: dict[str, Any], reported: str) -> None:

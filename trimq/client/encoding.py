@@ -123,7 +123,7 @@ def _check_types(message: Message) -> None:
     for name, value, wanted, how in fields:
         if value is not None and not isinstance(value, wanted):
             raise BadRequest(
-                f"{name} must be {wanted.__name__}, got {type(value).__name__}", advice=f"pass {how}"
+                f"{name} must be a {wanted.__name__}, got {type(value).__name__}", advice=f"pass {how}"
             ) from None
 
 

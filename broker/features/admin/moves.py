@@ -510,7 +510,7 @@ def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:
 def _describe_unread(topic: str, unread: Unprocessed) -> str:
     group = topic.removeprefix(names.DLQ_PREFIX)
     if group == topic or not all(each.startswith(REDRIVE_PREFIX) for each in unread.groups):
-        return f"{topic}: {plural(unread.messages, 'message')} not read by {unread.by}"
+        return f"{topic}: {plural(unread.messages, 'message')} not consumed by {unread.by}"
     return (
         f"{topic}: {plural(unread.messages, 'dead letter')} not redriven (`trimq dlq redrive {group} --all` sends"
         f" them again, `trimq dlq purge {group}` discards them in all replica groups)"

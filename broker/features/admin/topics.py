@@ -271,8 +271,8 @@ class TopicAdmin(Feature):
         if unread := hidden.messages + sum(queue.pending_end() - end for queue, _, end in spans):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"removing read queues {read} to {known.read_queues - 1} of topic {header.topic} would hide "
-                f"unread messages ({unread} not read by {hidden.by}): reduce the write queues first (-r "
+                f"reducing the read queues of topic {header.topic} from {known.read_queues} to {read} would hide "
+                f"unread messages ({unread} not consumed by {hidden.by}): reduce the write queues first (-r "
                 f"{known.read_queues} -w {write}, or `trimq topic update --write-queues {write}`) and the read "
                 "queues once consumers have caught up, or force it with `trimq admin updateTopic --hide-unread`",
             )
