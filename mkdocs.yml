@@ -9,6 +9,7 @@ plugins:
       separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)|&[lg]t;'
       fields: {title: {boost: 3}}
 extra_javascript: [search.js]
+extra_css: [search.css]
 theme:
   name: material
   features: [navigation.sections, navigation.top, content.code.copy]
