@@ -71,7 +71,7 @@ def main(
     method = f"{facts} {rounds} rounds of {seconds:g} s.\n\n"
     click.echo(method + report(goals, results))
     if everything and len(goals) == len(GOALS):
-        publish(_PAGE, method + report(goals, results, verdicts=False))
+        publish(_PAGE, method + report(goals, results, with_goals=False))
         click.echo(text := _measure_scale(facts))
         publish(_PAGE, text, "scale")
 

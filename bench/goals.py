@@ -44,12 +44,12 @@ class Goal:
     stretch: float | None = None
     figure: str = "per_second"
     """The `Figure` attribute to compare. `bound` is a minimum for rates and a maximum for times."""
-    ours: str = "trimq"
+    subject: str = "trimq"
 
     @property
     def brokers(self) -> tuple[str, ...]:
         """The brokers that run side by side for this goal."""
-        return (self.ours, self.peer) if self.peer else (self.ours,)
+        return (self.subject, self.peer) if self.peer else (self.subject,)
 
     def of(self, figure: Figure) -> float:
         value: float = getattr(figure, self.figure)
@@ -90,8 +90,8 @@ GOALS: Sequence[Goal] = (
         for load, bound in _JAVA.items()
         for goal in (Goal(load, "RocketMQ, synced", bound, 2), Goal(load, "RocketMQ, synced", figure="nodes_cpu_ms"))
     ),
-    Goal(_RECEIVE, "RocketMQ, gRPC", 2, 3, ours="trimq, gRPC"),
-    Goal(_RECEIVE, "RocketMQ, gRPC", figure="nodes_cpu_ms", ours="trimq, gRPC"),
+    Goal(_RECEIVE, "RocketMQ, gRPC", 2, 3, subject="trimq, gRPC"),
+    Goal(_RECEIVE, "RocketMQ, gRPC", figure="nodes_cpu_ms", subject="trimq, gRPC"),
     Goal(_CELERY, "RabbitMQ", 1, 1.5),
     Goal(_CELERY, "RabbitMQ", figure="client_cpu_ms"),
     Goal(_CELERY, "RabbitMQ", figure="nodes_cpu_ms"),
@@ -103,7 +103,7 @@ GOALS: Sequence[Goal] = (
     Goal(_SMALL, "RabbitMQ", 5, 8),
     Goal(_ONE, "NATS, synced", 1.1, 1.4),
     Goal(_ONE, "RabbitMQ", 1.1, 1.4),
-    Goal(_W256, "NATS, cached", 1.2, 2, ours="trimq, asynchronous flush"),
+    Goal(_W256, "NATS, cached", 1.2, 2, subject="trimq, asynchronous flush"),
     Goal("batches of 32 × 100 B, 16 in flight", "", 150_000, 300_000),
     Goal(_PULL, "NATS, synced", 3, 4),
     Goal(_PULL, "RabbitMQ", 4, 8),
@@ -114,11 +114,11 @@ GOALS: Sequence[Goal] = (
     Goal("library, 1,000 a second", "NATS, synced", 1, 0.5, figure="p99_ms"),
     Goal("library, 5,000 a second", "NATS, synced", 1, 0.5, figure="p99_ms"),
     Goal(_ONE, "", 2, 1.2, figure="nodes_cpu_ms"),
-    Goal(_W256, "trimq", ours="trimq, pure Python"),
-    Goal(_W256, "trimq", 0.9, 1, ours="trimq, accounts"),
-    Goal(_W256, "trimq", 0.7, 0.9, ours="trimq, TLS"),
-    Goal(_W256, "trimq", ours="trimq, gRPC"),
-    Goal(_W256, "RocketMQ, gRPC", 1.5, 2, ours="trimq, gRPC"),
+    Goal(_W256, "trimq", subject="trimq, pure Python"),
+    Goal(_W256, "trimq", 0.9, 1, subject="trimq, accounts"),
+    Goal(_W256, "trimq", 0.7, 0.9, subject="trimq, TLS"),
+    Goal(_W256, "trimq", subject="trimq, gRPC"),
+    Goal(_W256, "RocketMQ, gRPC", 1.5, 2, subject="trimq, gRPC"),
 )
 _TITLES = {
     "per_second": "Throughput in messages per second",
@@ -140,8 +140,8 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
     bounds = ""
     if goal.bound is not None and goal.stretch is not None:
         bounds = f"{sign} {_number(goal.bound)}{'' if goal.peer else unit} ({_number(goal.stretch)})"
-    ours = goal.ours.partition(", ")[2]
-    head = [goal.load if ours in goal.load else f"{goal.load}, {ours}", goal.peer or "–"]
+    subject = goal.subject.partition(", ")[2]
+    head = [goal.load if subject in goal.load else f"{goal.load}, {subject}", goal.peer or "–"]
     rounds = found.rounds.get(goal.load) if found else None
     if not rounds:
         why = found.failed.get(goal.load) if found else None
@@ -149,7 +149,7 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
     columns = [[goal.of(figure) for figure in figures] for figures in zip(*rounds, strict=True)]
     ratios = [first / second for first, second in zip(*columns, strict=True)] if goal.peer else columns[0]
     value = median(ratios)
-    verdict = "–" if goal.bound is None else "met" if goal.reached(value, goal.bound) else "not met"
+    result = "–" if goal.bound is None else "met" if goal.reached(value, goal.bound) else "not met"
     return [
         *head,
         f"{_number(median(columns[0]))}{unit}",
@@ -157,22 +157,22 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
         f"**{value:.2f}**" if goal.peer else "–",
         f"{_number(min(ratios))} to {_number(max(ratios))}",
         bounds or "–",
-        verdict + (", stretch goal too" if goal.reached(value, goal.stretch) else ""),
+        result + (", stretch goal too" if goal.reached(value, goal.stretch) else ""),
     ]
 
 
-def table(goals: Sequence[Goal], results: Results, *, verdicts: bool = True) -> str:
-    """Format the results as a Markdown table. With `verdicts`, include each row's goal and whether it is met."""
-    head = ["load", "compared with", "trimq", "other", "ratio", "range", "goal (stretch goal)", "verdict"]
+def table(goals: Sequence[Goal], results: Results, *, with_goals: bool = True) -> str:
+    """Format the results as a Markdown table. With `with_goals`, include each row's goal and whether it is met."""
+    head = ["load", "compared with", "trimq", "other", "ratio", "range", "goal (stretch goal)", "result"]
     rule = ["---", "---", "---:", "---:", "---:", "---:", "---", "---"]
     lines = [head, rule, *(_line(goal, results.get(goal.brokers)) for goal in goals)]
-    return "\n".join(f"| {' | '.join(line if verdicts else line[:-2])} |" for line in lines)
+    return "\n".join(f"| {' | '.join(line if with_goals else line[:-2])} |" for line in lines)
 
 
-def report(goals: Sequence[Goal], results: Results, *, verdicts: bool = True) -> str:
+def report(goals: Sequence[Goal], results: Results, *, with_goals: bool = True) -> str:
     """Format the results in Markdown: a table for each kind of figure, then the brokers' versions and settings."""
     sections = {
-        title: table(rows, results, verdicts=verdicts)
+        title: table(rows, results, with_goals=with_goals)
         for figure, title in _TITLES.items()
         if (rows := [goal for goal in goals if goal.figure == figure])
     }

@@ -95,7 +95,7 @@ def _fill(peer: Trimq, backlog: int) -> Iterator[Row]:
         for _ in range(10)
     ]
     yield (
-        f"send rate while the backlog grows to {backlog:,} messages: first tenth; last tenth",
+        f"send rate while the backlog grows to {backlog:,} messages: first 10 %; last 10 %",
         f"{rates[0]:,.0f}/s; {rates[-1]:,.0f}/s",
     )
     yield "memory of the leader with that backlog", _leader_memory(peer)
@@ -135,7 +135,7 @@ def _live_latency(peer: Trimq, backlog: int) -> Iterator[Row]:
         time.sleep(_LIVE_S)
         return ""
 
-    yield beside("alone", idle)
+    yield beside("with no other load", idle)
     _evict(peer.cluster.directory)
     yield beside("while another client reads the backlog from disk", partial(_read_backlog, peer, backlog))
     yield beside("while retention deletes the backlog", partial(_delete_backlog, peer))
@@ -217,7 +217,7 @@ async def _wake_long_polls(address: str) -> Row:
                 began = trio.current_time()
                 await producer.send(trimq.Message(topic="polled", body=b"wake"), queue=queue)
             took.append(trio.current_time() - began)
-    return f"from a send until the last of {_POLLS} long polls has the message, median", f"{median(took) * 1e3:.0f} ms"
+    return f"time to deliver a message to {_POLLS} long polls, median", f"{median(took) * 1e3:.0f} ms"
 
 
 async def _reroute(peer: Trimq) -> Row:
@@ -233,7 +233,7 @@ async def _reroute(peer: Trimq) -> Row:
             took.append(trio.current_time() - began)
             cluster.start(victim)
             await trio.to_thread.run_sync(status.wait_ready_blocking, cluster)
-    return "a send whose route names a dead leader that was already replaced, median", f"{median(took) * 1e3:.0f} ms"
+    return "send latency with a stale route after a failover, median", f"{median(took) * 1e3:.0f} ms"
 
 
 def _replace_leader(cluster: LocalCluster) -> str:

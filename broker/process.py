@@ -90,7 +90,7 @@ async def _start_node(
             tick_ms=max(TICK_MIN_MS, min(TICK_MAX_MS, first.election_ms // TICKS_PER_ELECTION))
             if grouped
             else TICK_MAX_MS,
-            beat_ms=first.heartbeat_ms,
+            heartbeat_ms=first.heartbeat_ms,
             election_ms=first.election_ms,
             key=_cluster_key(configs),
         ),

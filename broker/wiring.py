@@ -315,7 +315,7 @@ class Wiring:
         revive = add(PopRevive(replica))
         pops = add(PopProcessor(replica, revive, pools.disk, pools.remote))
         acks = add(AckProcessor(replica, revive, add(pops.waking)))
-        add(PopQueries(replica, pops.choosing, add(pops.waits)))
+        add(PopQueries(replica, pops.selector, add(pops.waits)))
         add(StrandedRetries(replica, revive))
         add(RedriveMarks(replica))
         lite = add(LiteProcessor(replica, revive, peers))

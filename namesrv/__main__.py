@@ -25,6 +25,7 @@ from trimq.errors import first_cause
 from trimq.logs import setup
 from trimq.remoting.listening import ServerLimits
 from trimq.remoting.system import TrioNetwork, connection_limit
+from trimq.remoting.tls import CertificateError
 from trimq.version import full_version
 
 log = logging.getLogger("namesrv")
@@ -67,7 +68,7 @@ def explain(error: BaseException, config: NamesrvConfig) -> str:
     tls_files = config.tls_server_cert_path, config.tls_server_key_path, config.tls_server_trust_cert_path
     if isinstance(error, OSError) and error.filename in tls_files:
         return f"TLS: cannot read {error.filename}: {error.strerror}"
-    if isinstance(error, ssl.SSLError) or (config.tls is not None and str(error).startswith(tls_files[0])):
+    if isinstance(error, ssl.SSLError | CertificateError):
         return f"TLS: {error}"
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
         return (

@@ -25,7 +25,7 @@ class Endpoint(Protocol):
     """A group, as seen by the transport. All methods are synchronous, and raise only the documented CodecError."""
 
     def hello(self) -> dict[str, Any]:
-        """Return the hello that identifies this replica."""
+        """Return the handshake message that identifies this replica."""
         ...
 
     def check_hello(self, addr: Address, hello: dict[str, Any]) -> Mismatch | None:

@@ -90,7 +90,7 @@ class GroupHost(Protocol):
         """Rewind the store to `to`, because entries that were dispatched after it conflict with the leader's log."""
         ...
 
-    def parted(self, why: str) -> None:
+    def on_divergence(self, why: str) -> None:
         """Called when this log has diverged from the group's history. It must not be served to clients or peers."""
         ...
 
@@ -359,7 +359,7 @@ class RaftGroup:
         self.core = RaftCore(
             RaftConfig(
                 node_id=self.node_id,
-                beat_ms=config.beat_ms,
+                heartbeat_ms=config.heartbeat_ms,
                 election_ms=config.election_ms,
                 tick_ms=config.tick_ms,
             ),
@@ -549,8 +549,8 @@ class RaftGroup:
             self._host.role_changed(ready.role)
 
     def _notify(self, ready: Ready) -> None:
-        if ready.parted:
-            self._host.parted(ready.parted)
+        if ready.divergence:
+            self._host.on_divergence(ready.divergence)
         if ready.rewind is not None:
             self._host.rewind_needed(ready.rewind)
         for grant in ready.reads:
@@ -675,7 +675,7 @@ class RaftGroup:
                 if not self.core.plain and (refusal := self.settings.rules.refuses(self.core, message)):
                     raise CodecError(refusal)
                 if type(message) is AppendRequest:
-                    self._witness.heard(message)
+                    self._witness.observe(message)
                 self._inbox.append(message)
         self.turn_now()
 
@@ -687,7 +687,7 @@ class RaftGroup:
     def _driver_message(self, sender: NodeId, fields: list[Any], body: memoryview) -> None:
         if fields[0] == FORM and len(fields) == 4 and take_int(fields[1], 1) == KNOW and isinstance(fields[3], bytes):
             membership = self.storage.unpack_membership(fields[3])
-            self._members.hear(take_int(fields[2], 1), membership)
+            self._members.observe(take_int(fields[2], 1), membership)
             self._note_members()
         elif fields[0] == FORM:
             self._bootstrap.offered(sender, fields, body)

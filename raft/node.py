@@ -31,7 +31,7 @@ class NodeConfig:
     """Settings of all groups in the process: timing in milliseconds, the transport, and the cluster key."""
 
     tick_ms: int = _CORE.tick_ms
-    beat_ms: int = _CORE.beat_ms
+    heartbeat_ms: int = _CORE.heartbeat_ms
     election_ms: int = _CORE.election_ms
     transport: TransportConfig = field(default_factory=TransportConfig)
     key: ClusterKey | None = None

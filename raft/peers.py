@@ -93,7 +93,7 @@ class PeerDirectory:
             self._was_listed |= listed
         self._look_up()
 
-    def hear(self, index: int, membership: Membership) -> None:
+    def observe(self, index: int, membership: Membership) -> None:
         """Record a later membership that a peer has sent."""
         if index <= max(self.index, self._hint[0] if self._hint is not None else 0):
             return

@@ -55,7 +55,7 @@ class OldCopyDetector:
         if index > self._held.get(node, 0):
             self._held[node] = index
 
-    def heard(self, request: AppendRequest) -> None:
+    def observe(self, request: AppendRequest) -> None:
         """Record the leader's committed and durable index from the commit hint in its entries."""
         if request.entries and self._keeps:
             self._hold(request.sender, request.entries[-1].commit_hint)

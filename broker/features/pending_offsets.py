@@ -92,7 +92,7 @@ class PendingCollector(Component):
         self._complete = term
         self._note()
         if entering.count or silent:
-            facts = {"term": term, "asked": len(others), "silent": silent, "rows": entering.count}
+            facts = {"term": term, "replicas": len(others), "silent": silent, "rows": entering.count}
             log.info("pending consumer offsets collected", extra={**facts, "took_s": trio.current_time() - began})
 
     @on_term_end

@@ -261,7 +261,10 @@ class Admission:
 
     @property
     def fenced(self) -> bool:
-        """Whether a consumer has yet to follow an offset reset. If so, report pulls with `note_pull`."""
+        """Whether an offset reset is pending, because a consumer has not pulled from the new offset yet.
+
+        While this is true, call `note_pull` for each pull.
+        """
         return self.leader_term.present is not None and self.leader_term.present.commits.fenced
 
     def note_pull(self, group: str, topic: str, queue: int, offset: int) -> None:

@@ -183,7 +183,7 @@ class LogicalTopic(Topic):
         return found
 
     def changed(self, mapping: QueueMapping, physical: int = 0) -> LogicalTopicPut:
-        """Return the op that sets a new mapping, with at least `physical` physical queues."""
+        """Return the op that replaces the queue mapping, and raises the physical queue count to at least `physical`."""
         physical = max(physical, self.write_queues)
         return replace(self.op, read_queues=physical, write_queues=physical, mapping=mapping)
 

@@ -64,7 +64,7 @@ class DivergedMessages:
         forwarder.channels[PROBE] = self._on_probe
         forwarder.channels[MATCH] = self._on_match
 
-    async def run(self, parted: Callable[[], bool]) -> None:
+    async def run(self, has_diverged: Callable[[], bool]) -> None:
         """Save the log if it is found to have diverged, and notice deleted files. Runs until cancelled."""
         listed = False
         while True:
@@ -72,7 +72,7 @@ class DivergedMessages:
                 if self.files or not listed:
                     await self._list()
                     listed = True
-                if parted():
+                if has_diverged():
                     await self.save_fork()
             except (OSError, StoreError, LookupError) as error:
                 log.warning("cannot save or list diverged messages", extra={"error": str(error)})

@@ -430,14 +430,14 @@ def replica_status(
     commit: int,
     visible: int,
     failure: str,
-    parted: bool,
+    has_diverged: bool,
     diverged: Mapping[str, int],
     strategy: str,
 ) -> ReplicatorStatus:
     """Assemble a replica's status from its components."""
     core = group.core if group is not None else None
     health, detail = _health(group, store, failure)
-    if parted and group is not None and not failure:
+    if has_diverged and group is not None and not failure:
         health = StorageHealth.DAMAGED
         detail = (
             "diverged from its replica group; to replace its log with the group's, run "

@@ -178,7 +178,7 @@ class GroupTurns:
     @property
     def serves(self) -> bool:
         """Whether, under Raft, this log may be served to clients and other replicas."""
-        if self.trust.parted:
+        if self.trust.has_diverged:
             return False
         return self.proof.given or self.proof.holds(self.core, trio.current_time())
 
@@ -299,7 +299,7 @@ class GroupTurns:
             self.rewinding.begun = True
             self._nursery.start_soon(self.rewinding.run, self._running, to)
 
-    def parted(self, why: str) -> None:
+    def on_divergence(self, why: str) -> None:
         core = self._running.core
         assert core is not None, "only a core detects divergence"
         assert self._nursery is not None, "a core exists only while the group runs"

@@ -117,7 +117,7 @@ async def open_group(
         if not own.address:
             _check_alone(storage.membership, own, hard.state.store_uuid)
         await trust.validate(store.log)
-        storage.parted = trust.parted
+        storage.has_diverged = trust.has_diverged
         settings = RaftSettings(
             cluster=config.cluster,
             group=config.group,
@@ -300,7 +300,7 @@ class RaftReplicator:
             commit=self.proposals.commit,
             visible=self.visible(),
             failure=self._failure,
-            parted=self._turns.trust.parted,
+            has_diverged=self._turns.trust.has_diverged,
             diverged=self._turns.diverged.files,
             strategy=self.strategy,
         )
@@ -413,7 +413,7 @@ class RaftReplicator:
                     await nursery.start(self.proposals.run)
                     await nursery.start(group.run)
                     nursery.start_soon(self.forwarder.run)
-                    nursery.start_soon(turns.diverged.run, lambda: turns.trust.parted)
+                    nursery.start_soon(turns.diverged.run, lambda: turns.trust.has_diverged)
                     if group.members.alone and self._store.log.fault is None:
                         with trio.move_on_after(LONE_START_S):
                             await self._until_ready()
@@ -465,7 +465,7 @@ class RaftReplicator:
         Returns a description of what may be lost. Raises TrustRefused.
         """
         turns = self._turns
-        unsaved = accept_loss and turns.trust.parted and not await self._save_diverged()
+        unsaved = accept_loss and turns.trust.has_diverged and not await self._save_diverged()
         lost = await trust_log(self._check_alive(), turns.trust, turns.replace_log, accept_loss=accept_loss)
         if unsaved:
             lost += ". They were not saved: the leader runs an earlier version"

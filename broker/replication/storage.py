@@ -132,7 +132,7 @@ class RaftStorage:
         self._wall_ms = wall_ms
         self._committed = committed
         self._notes: list[_Note] = []
-        self.parted = False
+        self.has_diverged = False
         """Whether the log has diverged (`suspect_log.py`). It then opens, but the replica does not participate."""
 
     # the core's view
@@ -177,7 +177,7 @@ class RaftStorage:
         health = Health.OK
         if commit_log.fault is not None:
             health = Health.DAMAGED if commit_log.fault.damage is not None else Health.IMPAIRED
-        elif self.parted:
+        elif self.has_diverged:
             health = Health.DAMAGED
         elif commit_log.suspect or state.suspect:
             health = Health.SUSPECT
@@ -421,7 +421,7 @@ class ReplicatedStore(Protocol):
 
     @property
     def dispatched_end(self) -> int:
-        """Position at which that entry ends."""
+        """Log position at which the last dispatched entry ends."""
         ...
 
     def allow(self, index: int) -> None:

@@ -575,7 +575,7 @@ async def open_commit_log(
         found = await recover(fs, marks.values, marks_lost=lost, machine_stayed_up=stayed_up)
         await self._adopt(found)
         if self.result not in (LogCondition.NORMAL, LogCondition.UNFORMED):
-            log.warning("log recovered", extra={"verdict": self.result.value, "detail": self.detail})
+            log.warning("log recovered", extra={"result": self.result.value, "detail": self.detail})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._files.keep, self._impair)
             yield self

@@ -89,7 +89,7 @@ class LogTrust(Enum):
     """A stop may have lost entries, and no leader has since shown what the log must hold."""
     ACCEPTED = "accepted"
     """Entries may be missing, and an operator has chosen to continue without them."""
-    PARTED = "parted"
+    DIVERGED = "parted"
     """The log has committed entries that differ from the group's, such as `LastIncarnation.diverged_at`."""
 
 
@@ -112,7 +112,7 @@ async def last_incarnation(fs: FileSystem, boot_id: str) -> LastIncarnation:
     boot, _, rest = noted.partition("\n")
     word, _, entry = rest.partition("\n")
     belief = next((each for each in LogTrust if each.value == word), LogTrust.DOUBTED)
-    diverged_at = StoredEntryId(*map(int, entry.split())) if belief is LogTrust.PARTED else None
+    diverged_at = StoredEntryId(*map(int, entry.split())) if belief is LogTrust.DIVERGED else None
     return LastIncarnation(same_boot=bool(boot_id) and boot == boot_id, belief=belief, diverged_at=diverged_at)
 
 

@@ -247,7 +247,7 @@ class Ready(Struct):
 
     Reported once. The core accepts no more entries from that leader until it is restarted.
     """
-    parted: str = ""
+    divergence: str = ""
     """Evidence that this log has diverged from the group's history. Reported once; the core stops participating."""
     membership: tuple[int, Membership] | None = None
     """The new effective (index, membership), if an append or a truncation changed it."""
@@ -263,6 +263,6 @@ class Ready(Struct):
             or self.transfer
             or self.acknowledged
             or self.rewind
-            or self.parted
+            or self.divergence
             or self.membership
         )

@@ -211,7 +211,7 @@ class RaftCore:
         """Latest commit index received from a leader. Used only for status, never for decisions."""
         self.proven = self.commit == 0
         """Whether all locally committed entries have matched a leader's log in this incarnation and may be served."""
-        self.parted = ""
+        self.divergence = ""
         """Evidence that this log has diverged from the group's history (`_mark_diverged`), or "" if there is none."""
         self.diverged_at = ZERO
         """The local entry that conflicts with the group's history."""
@@ -260,7 +260,7 @@ class RaftCore:
         self._installs: list[InstallNeeded] = []
         self._transfer_end: TransferEnd | None = None
         self._rewind: EntryId | None = None
-        self._reported_parted = False
+        self._reported_divergence = False
         self._reported_commit = self.commit
         self._reported_acknowledged = self.acknowledged
         self._reported_role: tuple[Role, int, NodeId, int] | None = None
@@ -411,7 +411,7 @@ class RaftCore:
             peer.paused = True  # until the link is up or a heartbeat reply arrives
         if node == self.leader and self.role in (Role.FOLLOWER, Role.LEARNER):
             config = self.config
-            if self._contact_ms is not None and self._clock_ms - self._contact_ms > 2 * config.beat_ms:
+            if self._contact_ms is not None and self._clock_ms - self._contact_ms > 2 * config.heartbeat_ms:
                 self._silent_since_ms = self._contact_ms
             self._contact_ms = None
             soon = self._rng.randint(config.link_down_min_ms, config.link_down_max_ms)
@@ -438,9 +438,9 @@ class RaftCore:
         out = Ready(send=self._out, appends=self.writes.take(), reads=self._grants, installs=self._installs)
         self._out, self._grants, self._installs = [], [], []
         out.rewind, self._rewind = self._rewind, None
-        if self.parted and not self._reported_parted:
-            self._reported_parted = True
-            out.parted = self.parted
+        if self.divergence and not self._reported_divergence:
+            self._reported_divergence = True
+            out.divergence = self.divergence
         if self.commit > self._reported_commit:
             out.committed = (self._reported_commit + 1, self.commit)
             self._reported_commit = self.commit
@@ -768,7 +768,7 @@ class RaftCore:
             # A voter that recently had contact with the leader rejects the pre-vote. If the leader is dead, that
             # stickiness expires soon. This round may stay undecided for long (a dead voter never responds), so start
             # the next one without waiting for it.
-            self._deadline_ms = min(self._deadline_ms, self._clock_ms + self.config.beat_ms // 2)
+            self._deadline_ms = min(self._deadline_ms, self._clock_ms + self.config.heartbeat_ms // 2)
         self._tally()
 
     def _on_campaign_now(self, order: CampaignNow) -> None:
@@ -866,7 +866,7 @@ class RaftCore:
         ):
             return
         if not self._prev_matches(request):
-            if not self.parted and request.term != self._ignored_term:
+            if not self.divergence and request.term != self._ignored_term:
                 self._reject(request)
             return
         check_chain(request.prev, request.entries)
@@ -930,7 +930,7 @@ class RaftCore:
             self._contact_ms = None
             self.leader = NO_NODE
             return
-        self.parted, self.diverged_at = difference, own
+        self.divergence, self.diverged_at = difference, own
         self.health = Health.DAMAGED
         self._suspect = True
         self._persist()
@@ -1067,7 +1067,7 @@ class RaftCore:
         self._advance(now_ms)
         self._persist()
 
-    def trust_by_order(self, now_ms: int) -> None:
+    def force_trust(self, now_ms: int) -> None:
         """Trust this suspect replica's log as it is, on an operator's command.
 
         The group may then elect a leader without the entries that this log lacks. Raises RaftRefused if the log is not
@@ -1342,7 +1342,7 @@ class RaftCore:
     def _send_heartbeats(self) -> None:
         """Send a round of heartbeats to all peers. Heartbeats never wait for a disk write or for bulk data."""
         self._round += 1
-        self._next_heartbeat_ms = self._clock_ms + self.config.beat_ms
+        self._next_heartbeat_ms = self._clock_ms + self.config.heartbeat_ms
         for peer in self.peers.values():
             commit = min(self.commit, peer.match)
             self._send(Heartbeat(self.term, self.id, peer.id, commit, self._round, peer.incarnation))

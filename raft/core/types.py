@@ -360,7 +360,7 @@ class RaftConfig:
     """
 
     node_id: NodeId
-    beat_ms: int = 100
+    heartbeat_ms: int = 100
     """The heartbeat interval, H."""
     election_ms: int = 400
     """The minimum election timeout, E. Every reset draws a new timeout from [E, 2E).
@@ -387,9 +387,9 @@ class RaftConfig:
     """Maximum lag of the target of a leadership transfer."""
 
     def __post_init__(self) -> None:
-        if self.beat_ms * 4 > self.election_ms:
+        if self.heartbeat_ms * 4 > self.election_ms:
             raise ValueError(
-                f"heartbeat interval {self.beat_ms} ms must be at most a quarter of the election timeout "
+                f"heartbeat interval {self.heartbeat_ms} ms must be at most a quarter of the election timeout "
                 f"{self.election_ms} ms"
             )
         if self.window_requests < 1 or self.request_bytes > self.window_bytes:

@@ -76,7 +76,7 @@ async def _applied(replica: Replica) -> None:
     await trio.sleep(0.05)
 
 
-async def test_everybody_has_to_log_in_once_there_is_an_account(autojump_clock: MockClock) -> None:
+async def test_authentication_is_required_once_an_account_exists(autojump_clock: MockClock) -> None:
     async with with_accounts() as (replica, nobody, _admin, orders, world):
         refused = await nobody.send("orders", b"x")
         assert (refused.code, "not signed" in refused.remark) == (ResponseCode.NO_PERMISSION, True)
@@ -87,7 +87,7 @@ async def test_everybody_has_to_log_in_once_there_is_an_account(autojump_clock: 
         assert (await nobody.request(Code.HELLO)).code == 0
 
 
-async def test_each_right_ends_where_its_policy_does(autojump_clock: MockClock) -> None:
+async def test_each_permission_is_limited_to_its_policy(autojump_clock: MockClock) -> None:
     async with with_accounts() as (_replica, _nobody, admin, orders, _world):
         await orders.send("orders", b"read me")
         await admin.send("secrets", b"not for orders")
@@ -117,7 +117,7 @@ async def test_each_right_ends_where_its_policy_does(autojump_clock: MockClock) 
             assert (pulled.code == ResponseCode.NO_PERMISSION) is refused_too, (group, topic, pulled.remark)
 
 
-async def test_a_reply_is_no_way_around_the_right_to_send(autojump_clock: MockClock) -> None:
+async def test_a_reply_does_not_bypass_the_send_permission(autojump_clock: MockClock) -> None:
     async with with_accounts() as (_replica, _nobody, admin, orders, _world):
         await admin.send("secrets", b"x")
         header = SendHeader(producer_group="p", topic="secrets", queue_id=0, sys_flag=0, born_timestamp=0)
@@ -132,7 +132,9 @@ async def test_a_reply_is_no_way_around_the_right_to_send(autojump_clock: MockCl
         assert (await orders.request(Code.SEND_REPLY_MESSAGE, allowed, b"x")).code != ResponseCode.NO_PERMISSION
 
 
-async def test_what_is_touched_counts_where_a_request_names_only_its_place(autojump_clock: MockClock) -> None:
+async def test_a_request_by_log_position_is_authorized_against_the_topic_of_the_message(
+    autojump_clock: MockClock,
+) -> None:
     async with with_accounts() as (_replica, _nobody, admin, orders, _world):
         place = {}
         for topic in ("orders", "secrets"):
@@ -156,7 +158,7 @@ async def test_lists_show_what_an_account_may_use(autojump_clock: MockClock) -> 
         assert ("orders" in seen, "secrets" in seen) == (True, False)
 
 
-async def test_an_account_ends_at_once_on_open_connections(autojump_clock: MockClock) -> None:
+async def test_account_revocation_applies_at_once_to_open_connections(autojump_clock: MockClock) -> None:
     async with with_accounts() as (_replica, _nobody, admin, orders, _world):
         assert (await orders.send("orders", b"x")).code == 0
         disable = body({"username": "orders", "userStatus": "disable"})
@@ -169,7 +171,7 @@ async def test_an_account_ends_at_once_on_open_connections(autojump_clock: MockC
         assert (await orders.send("orders", b"x")).code == ResponseCode.NO_PERMISSION
 
 
-async def test_a_secret_is_changed_without_a_refusal(autojump_clock: MockClock) -> None:
+async def test_a_secret_is_rotated_without_failed_requests(autojump_clock: MockClock) -> None:
     newer = Credentials("orders", "s3cret-two")
     async with with_accounts() as (replica, _nobody, admin, orders, world):
         change = body({"username": "orders", "password": newer.secret, "rotate": True})
@@ -209,7 +211,7 @@ async def test_the_last_admin_stays(autojump_clock: MockClock) -> None:
             assert (response.code, "last admin" in response.remark) == (ResponseCode.INVALID_PARAMETER, True)
 
 
-async def test_no_answer_holds_a_secret(autojump_clock: MockClock) -> None:
+async def test_no_response_contains_a_secret(autojump_clock: MockClock) -> None:
     async with with_accounts() as (_replica, _nobody, admin, orders, _world):
         requested = [
             await admin.request(Code.AUTH_GET_USER, {"username": "orders"}),
@@ -228,7 +230,7 @@ async def test_no_answer_holds_a_secret(autojump_clock: MockClock) -> None:
         assert (await orders.request(Code.AUTH_GET_USER, {"username": "root"})).code == ResponseCode.NO_PERMISSION
 
 
-async def test_the_first_account_is_an_admin_made_at_the_machine(autojump_clock: MockClock) -> None:
+async def test_the_first_account_must_be_an_admin_created_from_the_brokers_host(autojump_clock: MockClock) -> None:
     async with open_local(admin_allow=()) as (replica, far, world):
         first = body({"username": "me", "password": "s3cret-me", "userType": "Super"})
         assert (await far.request(Code.AUTH_CREATE_USER, {}, first)).code == ResponseCode.NO_PERMISSION
@@ -260,7 +262,7 @@ async def test_accounts_of_acl_1_are_the_same_accounts(autojump_clock: MockClock
         assert "reader" not in replica.state.accounts.by_name
 
 
-async def test_a_broker_that_needs_accounts_serves_nobody_before_there_is_one(autojump_clock: MockClock) -> None:
+async def test_a_broker_that_requires_accounts_rejects_all_clients_until_one_exists(autojump_clock: MockClock) -> None:
     async with open_local(acl=True) as (_replica, user, _world):
         assert (await user.send("t", b"x")).code == ResponseCode.NO_PERMISSION
 
@@ -284,7 +286,7 @@ async def test_pages_are_under_the_same_rights(autojump_clock: MockClock) -> Non
         assert await get("/metrics", Credentials("grafana", "wrong-secret")) == 401
 
 
-async def test_who_waits_for_messages_is_not_given_any_after_his_account_ended(autojump_clock: MockClock) -> None:
+async def test_a_long_poll_gets_no_messages_after_its_account_is_revoked(autojump_clock: MockClock) -> None:
     async with with_accounts() as (_replica, _nobody, admin, orders, _world):
         await orders.send("orders", b"first")
         assert (await orders.heartbeat("c", "orders", {"orders": "*"})).code == 0
@@ -307,7 +309,7 @@ async def test_who_waits_for_messages_is_not_given_any_after_his_account_ended(a
             await admin.send("orders", b"not for you")
 
 
-async def test_a_plain_acl_is_taken_over_at_the_first_start(autojump_clock: MockClock, tmp_path: Path) -> None:
+async def test_a_plain_acl_is_imported_at_the_first_start(autojump_clock: MockClock, tmp_path: Path) -> None:
     file = tmp_path / "plain_acl.yml"
     file.write_text(
         "globalWhiteRemoteAddresses: []\naccounts:\n- accessKey: rootroot\n  secretKey: s3cret-root\n  admin: true\n"
@@ -374,7 +376,7 @@ async def test_locking_a_queue_needs_the_right_to_read_its_topic(autojump_clock:
         ([policy("Topic:S*", "Sub"), policy("Topic:r*", "Sub")], False),
     ],
 )
-async def test_what_mixes_all_topics_needs_the_right_to_read_them_all(
+async def test_system_topics_that_mix_all_topics_require_read_access_to_all(
     autojump_clock: MockClock, policies: list[dict[str, Any]], allowed: bool
 ) -> None:
     account = Credentials("wide", "s3cret-wide")

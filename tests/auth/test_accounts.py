@@ -45,7 +45,7 @@ def orders(*policies: Policy) -> Account:
     return Account("orders", (), policies=policies)
 
 
-def test_the_most_exact_policy_decides_and_denies_at_a_tie() -> None:
+def test_the_most_specific_policy_wins_and_deny_wins_a_tie() -> None:
     account = orders(
         Policy("*", ("Sub",)),
         Policy("Topic:bill*", ("Pub",)),
@@ -93,7 +93,7 @@ def test_a_denied_action_does_not_hide_what_another_shows() -> None:
         (Policy("Topic:t", ("Pub",), ("10.0.0.999",)), "10.0.0.999"),
     ],
 )
-def test_a_policy_that_means_nothing_is_refused(policy: Policy, words: str) -> None:
+def test_an_invalid_policy_is_refused(policy: Policy, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         policy.check()
 
@@ -130,7 +130,7 @@ accounts:
 """The file as RocketMQ's distribution ships it."""
 
 
-def test_the_file_that_rocketmq_ships_is_taken_over() -> None:
+def test_rocketmqs_sample_acl_file_is_imported() -> None:
     found = read_plain_acl(SHIPPED, 5)
     user, admin = found.accounts
     assert (user.name, user.admin, user.secrets[0].text) == ("RocketMQ", False, "12345678")
@@ -163,7 +163,7 @@ def test_the_file_that_rocketmq_ships_is_taken_over() -> None:
         ("accounts:\n- accessKey: someone\n  secretKey: !short 1", "line 3: .* must be quoted"),
     ],
 )
-def test_a_file_that_is_wrong_says_where(text: str, words: str) -> None:
+def test_an_invalid_file_reports_the_error_location(text: str, words: str) -> None:
     with pytest.raises(ValueError, match=words) as error:
         read_plain_acl(text)
     assert "short" not in str(error.value).partition(":")[2]
@@ -193,7 +193,7 @@ def test_a_file_is_read_as_editors_save_it(encoding: str, secret: str, declared:
         assert found.notices == ["someone is an admin, so its topic and group permissions do not restrict it"]
 
 
-def test_all_files_that_rocketmq_reads_are_taken_over(tmp_path: Path) -> None:
+def test_every_file_that_rocketmq_accepts_is_imported(tmp_path: Path) -> None:
     account = "accounts:\n- accessKey: {}\n  secretKey: s3cret-{}\n"
     (tmp_path / "acl" / "shop").mkdir(parents=True)
     for name, words in (("plain_acl.yml", "one"), ("acl/a.yaml", "two"), ("acl/shop/b.yml", "one"), ("other.yml", "x")):

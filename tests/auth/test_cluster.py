@@ -19,7 +19,7 @@ pytestmark = pytest.mark.trio
 FIRST = json.dumps({"username": ADMIN.user, "password": ADMIN.secret, "userType": "Super"}).encode()
 
 
-async def test_every_replica_checks_and_a_new_leader_knows_no_less(autojump_clock: MockClock) -> None:
+async def test_every_replica_enforces_access_control_also_after_a_failover(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         address = leader.replica().address
@@ -101,7 +101,7 @@ async def test_a_removed_account_ends_within_a_second_and_others_do_not_notice(a
     assert {code for at, code in codes["bills"] if at > removed + 1} == {ResponseCode.NO_PERMISSION}
 
 
-async def test_a_replica_that_starts_alone_lets_nobody_in(autojump_clock: MockClock) -> None:
+async def test_a_replica_that_starts_alone_rejects_all_clients(autojump_clock: MockClock) -> None:
     """It cannot tell which entries are committed, and its last snapshot predates the accounts."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
@@ -121,7 +121,7 @@ async def test_a_replica_that_starts_alone_lets_nobody_in(autojump_clock: MockCl
                 assert (await nobody.request(code, {"offset": "0"})).code == ResponseCode.NO_PERMISSION
 
 
-async def test_a_replica_that_never_heard_of_the_first_accounts_commit_lets_nobody_in_either(
+async def test_a_replica_that_missed_the_first_accounts_commit_rejects_all_clients(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster() as cluster:
@@ -147,7 +147,7 @@ async def test_a_replica_that_never_heard_of_the_first_accounts_commit_lets_nobo
 
 @pytest.mark.parametrize("seconds", [0.0, 2.0])
 @pytest.mark.parametrize("more", [False, True])
-async def test_a_replica_that_crashes_just_after_the_first_account_opens_for_nobody(
+async def test_a_replica_that_crashes_just_after_the_first_account_rejects_all_clients(
     autojump_clock: MockClock, more: bool, seconds: float
 ) -> None:
     """Its last snapshot predates the account, and replay is still far from that entry when it starts serving."""

@@ -20,7 +20,7 @@ fields = st.dictionaries(names, st.text(max_size=12), max_size=12)
 
 
 @given(fields, st.binary(max_size=50), st.integers(0, 400))
-def test_the_signed_bytes_are_those_of_the_long_way(ext: dict[str, str], body: bytes, code: int) -> None:
+def test_the_signed_bytes_match_those_of_the_slow_path(ext: dict[str, str], body: bytes, code: int) -> None:
     Credentials("orders", "s3cret-orders").sign(ext, body)
     frame = encode(Command(code=code, ext=ext, body=body))[4:]
     command, read = decode(frame), read_signed(frame)
@@ -33,7 +33,7 @@ def test_the_signed_bytes_are_those_of_the_long_way(ext: dict[str, str], body: b
 
 @pytest.mark.parametrize("direct", [True, False], ids=["OpenSSL", "hmac"])
 @given(fields, st.binary(max_size=200), st.text(min_size=7, max_size=100), st.data())
-def test_who_signed_is_known_and_nobody_else(
+def test_only_the_actual_signer_is_authenticated(
     direct: bool, ext: dict[str, str], body: bytes, secret: str, data: st.DataObject
 ) -> None:
     Credentials("orders", secret).sign(ext, body)
@@ -54,7 +54,9 @@ def test_who_signed_is_known_and_nobody_else(
 
 
 @given(fields, fields)
-def test_equal_words_ask_for_equal_rights(one: dict[str, str], other: dict[str, str]) -> None:
+def test_cache_keys_are_equal_only_for_the_same_account_and_resources(
+    one: dict[str, str], other: dict[str, str]
+) -> None:
     requested = []
     for ext in (one, other):
         Credentials("orders", "s3cret-orders").sign(ext, b"")
@@ -84,12 +86,12 @@ def test_equal_words_ask_for_equal_rights(one: dict[str, str], other: dict[str, 
         b"",
     ],
 )
-def test_a_header_that_could_mean_two_things_is_left_to_the_long_way(header: bytes) -> None:
+def test_an_ambiguous_header_falls_back_to_the_slow_path(header: bytes) -> None:
     assert read_signed(len(header).to_bytes(4) + header) is None
 
 
 @given(st.binary(max_size=60), st.integers(0, 200))
-def test_no_bytes_confuse_it(noise: bytes, at: int) -> None:
+def test_the_fast_path_handles_arbitrary_bytes(noise: bytes, at: int) -> None:
     header = json.dumps({"code": 310, "extFields": {"b": "t", "Signature": "x"}}, separators=(",", ":")).encode()
     spoiled = header[:at] + noise + header[at + len(noise) :]
     read = read_signed(len(spoiled).to_bytes(4) + spoiled)

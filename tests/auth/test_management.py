@@ -43,7 +43,7 @@ def test_all_allows_no_management_but_denies_it(action):
         ("Cluster", "c"),
     ],
 )
-def test_what_belongs_to_the_system_is_for_admins(kind, name):
+def test_system_resources_are_for_admins_only(kind, name):
     assert not any(allowed(kind, name, action, Policy("*", MANAGE)) for action in MANAGE)
 
 

@@ -206,7 +206,7 @@ async def test_a_restricted_account_never_receives_the_marker(
             assert await leaking(admin, [code], ["pay"], positions[:1]) == {code}
 
 
-def test_logical_queues_and_messages_in_transit_are_as_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logical_queues_and_messages_in_transit_do_not_leak_the_marker(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replica groups forward these requests under their own account, and read mapping items from each other."""
     readers = (Code.PULL_MESSAGE, Code.LITE_PULL_MESSAGE, Code.QUERY_MESSAGE, Code.VIEW_MESSAGE_BY_ID)
     between_groups = ({}, {"lo": "false", "generation": "0"}, {"hops": "1", "origin": "10.0.0.1:1"})

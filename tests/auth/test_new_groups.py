@@ -138,7 +138,7 @@ async def test_a_group_on_another_machine_learns_from_the_name_server_that_it_ne
             assert await has_the_accounts(world, address)
 
 
-async def test_a_replica_that_lost_its_disk_serves_nobody_until_it_has_caught_up(autojump_clock: MockClock) -> None:
+async def test_a_replica_that_lost_its_disk_rejects_clients_until_it_has_caught_up(autojump_clock: MockClock) -> None:
     async with (
         name_server() as world,
         open_cluster(world=world, namesrv=(NAMESRV,), admin_allow=("10.0.9.1/32",)) as cluster,

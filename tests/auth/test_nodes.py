@@ -46,7 +46,7 @@ async def test_a_broker_without_the_clusters_account_is_not_registered(
     assert "s3cret" not in to_properties(config)
 
 
-async def test_a_slave_signs_when_it_asks_its_master_to_join(autojump_clock: MockClock) -> None:
+async def test_a_slave_signs_its_join_request(autojump_clock: MockClock) -> None:
     async with open_master_slave(Strategy.SYNC, slaves=1, inner_account=BROKERS) as cluster:
         states = [node.replica().state for node in cluster.nodes]
         await until(lambda: all("brokers" in state.accounts.by_name for state in states))
@@ -57,7 +57,7 @@ async def test_a_slave_signs_when_it_asks_its_master_to_join(autojump_clock: Moc
         await until(lambda: slave.replica().state.applied_index == last.applied_index, 30)
 
 
-async def test_a_rolling_restart_brings_the_key_and_another_one_asks_for_it(
+async def test_one_rolling_restart_adds_the_key_and_a_second_one_requires_it(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Under authenticated load. No acknowledged message is lost, and in the end a node without the key is refused."""
@@ -121,7 +121,7 @@ async def test_a_master_takes_no_slave_without_the_required_key(autojump_clock: 
         await until(lambda: len(in_sync(cluster)) == 2, 30)
 
 
-async def test_a_key_is_required_where_there_is_one_and_it_is_one_for_the_process() -> None:
+async def test_requiring_a_key_needs_credentials_that_are_the_same_across_the_process() -> None:
     with pytest.raises(ConfigError, match="requires innerClientAuthenticationCredentials"):
         raft_config(0, peers_proven=True).check()
     one = raft_config(0, peers_proven=True, inner_account=BROKERS)

@@ -72,7 +72,7 @@ async def met(here: Network, there: Network) -> AsyncIterator[tuple[Stream, Stre
 
 
 @pytest.mark.parametrize("prompt_bytes", [0, 7, 100, 1 << 20])
-async def test_what_is_sent_promptly_arrives_in_order_whatever_goes_out_at_once(files: Path, prompt_bytes: int) -> None:
+async def test_nonblocking_tls_sends_arrive_in_order_despite_partial_writes(files: Path, prompt_bytes: int) -> None:
     net = MemoryNetwork()
     tls = [TlsNetwork(net.host(host), tls_of(files, host, required=True)) for host in (HERE, THERE)]
     async with met(*tls) as (near, far, heard):
@@ -160,7 +160,7 @@ async def test_a_running_cluster_gets_tls_node_by_node_and_then_requires_it(
                 await until(lambda node=node, end=end: node.replica().state.applied_index >= end)
 
 
-async def test_a_name_server_may_answer_those_with_a_certificate_only(files: Path, autojump_clock: MockClock) -> None:
+async def test_a_name_server_can_require_client_certificates(files: Path, autojump_clock: MockClock) -> None:
     world = World()
     where = NAMESRV.partition(":")[0]
     config = NamesrvConfig(

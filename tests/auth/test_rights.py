@@ -86,7 +86,7 @@ def meets(need: Need, held: list[tuple[str, str]]) -> bool:
     return sees_all or any((need.kind, action) in held for action in need.actions)
 
 
-async def test_every_request_is_served_to_those_whom_the_table_names(autojump_clock: MockClock) -> None:
+async def test_every_request_is_authorized_as_the_permission_table_specifies(autojump_clock: MockClock) -> None:
     async with with_accounts() as (_replica, nobody, admin, _orders, world), AsyncExitStack() as stack:
         thief = await stack.enter_async_context(
             open_user(world, nobody.address, account=Credentials(ROOT.user, "s3cret-guess"))

@@ -93,7 +93,7 @@ def test_a_broker_refuses_client_settings_that_it_does_not_follow(line: str) -> 
         f"{CERTIFICATE}tls.client.trustCertPath=ca.pem\ntls.client.authServer=true\ntls.client.certPath=a.pem",
     ],
 )
-def test_a_setting_that_asks_for_nothing_more_is_accepted(text: str) -> None:
+def test_a_security_setting_that_needs_no_extra_support_is_accepted(text: str) -> None:
     assert parse_settings(read_properties(text)).notices
     assert namesrv.config.parse(text)[1]
 
@@ -122,7 +122,7 @@ def test_one_account_cannot_have_two_secrets() -> None:
 
 
 @pytest.mark.trio
-async def test_nor_can_it_in_two_files_of_one_process() -> None:
+async def test_one_account_cannot_have_two_secrets_in_two_files_of_one_process() -> None:
     configs = [
         local_config(
             broker_name=name, store_dir=name, listen_port=0, first_account=Credentials("chief", f"s3cret-{name}")

@@ -62,13 +62,13 @@ async def requested(address: str, tls: bool | str | ssl.SSLContext | None) -> in
         return len((await mq.admin.cluster()).groups)
 
 
-async def test_one_port_speaks_both(files: Path) -> None:
+async def test_one_port_serves_tls_and_plain_text(files: Path) -> None:
     async with name_server(files) as address:
         assert await requested(address, None) == 0
         assert await requested(address, f"{files}/ca.pem") == 0
 
 
-async def test_a_server_of_another_authority_is_not_believed(files: Path) -> None:
+async def test_a_server_certificate_of_another_authority_is_not_trusted(files: Path) -> None:
     async with name_server(files) as address:
         for trusted in (True, f"{files}/other/ca.pem"):
             with pytest.raises(NoRoute, match=r"certificate|self.signed"):
@@ -82,7 +82,7 @@ async def test_plain_text_is_refused_where_tls_is_required(files: Path) -> None:
             await requested(address, None)
 
 
-async def test_clients_have_to_show_a_certificate_where_an_authority_is_named(files: Path) -> None:
+async def test_client_certificates_are_required_when_an_authority_is_configured(files: Path) -> None:
     async with name_server(files, f"tls.server.trustCertPath={files}/ca.pem") as address:
         with pytest.raises(TrimqError):
             await requested(address, f"{files}/ca.pem")
@@ -91,7 +91,7 @@ async def test_clients_have_to_show_a_certificate_where_an_authority_is_named(fi
         assert await requested(address, context) == 0
 
 
-async def test_a_changed_certificate_counts_for_new_connections_and_a_wrong_one_never(
+async def test_a_valid_new_certificate_is_reloaded_and_a_mismatched_one_is_not(
     files: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     certificate, key = tmp_path / "127.0.0.1.pem", tmp_path / "127.0.0.1.key"
@@ -112,7 +112,7 @@ async def test_a_changed_certificate_counts_for_new_connections_and_a_wrong_one_
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_answers_arrive_whole_and_in_order_whenever_they_are_read(files: Path, late: bool) -> None:
+async def test_responses_arrive_complete_and_in_order_whenever_they_are_read(files: Path, late: bool) -> None:
     server = RemotingServer(Echo(), tls=ServerTls(f"{files}/127.0.0.1.pem", f"{files}/127.0.0.1.key"))
     async with trio.open_nursery() as nursery:
         port = await nursery.start(server.serve, TrioNetwork(), "127.0.0.1", 0)
@@ -136,7 +136,7 @@ async def test_a_half_finished_handshake_costs_one_connection(files: Path) -> No
             assert await requested(address, f"{files}/ca.pem") == 0
 
 
-async def test_the_files_must_fit(files: Path) -> None:
+async def test_mismatched_tls_files_are_refused(files: Path) -> None:
     with pytest.raises(ValueError, match="must be matching PEM files"):
         ServerTls(f"{files}/127.0.0.1.pem", f"{files}/other/127.0.0.1.key").context()
     assert NamesrvConfig().tls is None

@@ -101,7 +101,7 @@ def test_a_restored_cluster_has_every_message_and_group_where_it_was(
     assert trio.run(everything, new, topic, [group]) == after
 
 
-def test_an_interrupted_restore_goes_on_and_other_messages_are_left_alone(
+def test_an_interrupted_restore_resumes_and_leaves_other_messages_alone(
     old: str, new: str, fresh: Names, tmp_path: Path
 ) -> None:
     topic, group = fresh("t"), fresh("g")
@@ -129,9 +129,7 @@ def test_an_interrupted_restore_goes_on_and_other_messages_are_left_alone(
     assert "has messages that are not from this backup" in refused
 
 
-def test_an_interrupted_backup_goes_on_with_the_messages_of_its_beginning(
-    old: str, fresh: Names, tmp_path: Path
-) -> None:
+def test_an_interrupted_backup_resumes_with_its_original_end_offsets(old: str, fresh: Names, tmp_path: Path) -> None:
     topic, group = fresh("t"), fresh("g")
     trio.run(fill, old, topic, group)
 
@@ -159,7 +157,7 @@ async def waiting(namesrv: str, broker: str, topic: str) -> set[tuple[object, ..
     return found
 
 
-def test_delayed_messages_wait_on_after_a_restore_and_come_once(
+def test_delayed_messages_stay_delayed_after_a_restore_and_are_delivered_once(
     old: str, new: str, fresh: Names, tmp_path: Path
 ) -> None:
     topic = fresh("t")
@@ -192,7 +190,7 @@ def test_delayed_messages_wait_on_after_a_restore_and_come_once(
         assert sorted(message[1] for queue in queues for message in queue) == [b"near", b"now"]
 
 
-def test_an_open_transaction_is_said_aloud(new: str, tmp_path: Path) -> None:
+def test_a_backup_warns_about_open_transactions(new: str, tmp_path: Path) -> None:
     async def main() -> None:
         async with trimq.connect(new) as mq, open_remoting_client(TrioNetwork()) as client:
             user = User(client, (await mq.admin.cluster()).groups[0].addresses[0])
@@ -202,7 +200,7 @@ def test_an_open_transaction_is_said_aloud(new: str, tmp_path: Path) -> None:
     assert "not included: up to 1 message in open transactions" in run("backup", tmp_path, "-n", new).stderr
 
 
-def test_limits_come_along_and_a_missing_file_is_noticed_first(
+def test_limits_are_restored_and_a_missing_file_is_detected_first(
     old: str, new: str, fresh: Names, tmp_path: Path
 ) -> None:
     topic = fresh("t")
@@ -236,7 +234,7 @@ def test_a_damaged_byte_is_noticed_and_half_a_chunk_is_fetched_again(tmp_path: P
             list(read_chunks(path))
 
 
-def test_brokers_take_over_from_those_of_the_same_name_else_in_order_else_as_told() -> None:
+def test_brokers_are_paired_by_name_by_order_or_by_explicit_mapping() -> None:
     assert pair(["a", "b"], ["a", "b", "c"], {}) == {"a": "a", "b": "b"}
     assert pair(["x", "y"], ["b", "a"], {}) == {"x": "a", "y": "b"}
     assert pair(["a", "b"], ["a", "c"], {"b": "c"}) == {"a": "a", "b": "c"}
@@ -254,7 +252,7 @@ def test_a_folder_with_other_files_is_left_alone(old: str, tmp_path: Path) -> No
     assert archive.load(tmp_path) is None
 
 
-def test_a_table_comes_back_whole_though_its_cut_was_compacted_away(
+def test_a_table_is_restored_in_full_though_its_savepoint_was_compacted_away(
     old: str, new: str, fresh: Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     topic = fresh("t")

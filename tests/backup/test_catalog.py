@@ -87,7 +87,9 @@ async def check(namesrv: str) -> None:
 
 
 @pytest.mark.parametrize("tool", ["restore", "mirror"])
-def test_consumers_get_at_the_destination_what_they_were_owed(source: str, new: str, tmp_path: Path, tool: str) -> None:
+def test_consumers_get_their_unconsumed_messages_at_the_destination(
+    source: str, new: str, tmp_path: Path, tool: str
+) -> None:
     trio.run(fill, source)
     assert copy(tool, source, new, tmp_path)["left_out"] == ["accounts"]
     trio.run(check, new)

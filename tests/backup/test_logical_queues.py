@@ -66,7 +66,7 @@ async def compare(namesrv: str, delayed: list[trimq.Queue]) -> None:
         assert [destination(unpack_record(raw), LOGICAL_GROUP) async for raw in waiting] == delayed
 
 
-def test_a_backup_has_all_pieces_the_offsets_and_what_waits(moved: str, new: str, tmp_path: Path) -> None:
+def test_a_backup_has_all_mapping_items_offsets_and_pending_messages(moved: str, new: str, tmp_path: Path) -> None:
     run("backup", tmp_path / "b", "-n", moved)
     assert check(tmp_path / "b", lambda _: None).expired == 0, "a gap is no loss"
     for _ in range(2):
@@ -74,7 +74,7 @@ def test_a_backup_has_all_pieces_the_offsets_and_what_waits(moved: str, new: str
         trio.run(compare, new, [MOVES])
 
 
-def test_a_mirror_spreads_them_anew(moved: str, tmp_path: Path) -> None:
+def test_a_mirror_redistributes_logical_queues(moved: str, tmp_path: Path) -> None:
     with local_cluster(tmp_path / "new", groups=2, nodes=1) as cluster:
         run("mirror", tmp_path / "m", "--from", moved, "-n", cluster.namesrv_address, "--until-quiet", "1")
         trio.run(compare, cluster.namesrv_address, [])

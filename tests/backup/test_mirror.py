@@ -75,7 +75,7 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
     assert done >= set(sent)
 
 
-def test_what_the_source_deleted_before_it_was_copied_is_said_aloud(
+def test_a_mirror_reports_messages_deleted_at_the_source_before_the_copy(
     old: str, new: str, fresh: Names, tmp_path: Path
 ) -> None:
     topic = fresh("t")
@@ -89,7 +89,7 @@ def test_what_the_source_deleted_before_it_was_copied_is_said_aloud(
     assert '"behind": 0' in result.stdout, "also in queues that had nothing new"
 
 
-def test_a_copy_that_got_no_answer_says_that_it_can_go_on(old: str, fresh: Names) -> None:
+def test_a_copy_with_an_unknown_outcome_reports_that_it_can_be_resumed(old: str, fresh: Names) -> None:
     topic = fresh("t")
 
     async def main() -> None:
@@ -120,7 +120,7 @@ async def everything_up_to(namesrv: str, topic: str, groups: list[str]) -> dict[
     return found
 
 
-def test_a_group_is_placed_so_that_it_misses_nothing() -> None:
+def test_a_mirrored_consumer_group_offset_skips_no_messages() -> None:
     track = MirroredQueue(source=100, target=0)
     track.note([(offset, offset - 100) for offset in range(100, 110)], 110)
     assert [track.place(offset) for offset in (90, 100, 105, 110, 500)] == [0, 0, 5, 10, 10]

@@ -50,7 +50,7 @@ def replica() -> Replica:
     return made
 
 
-def test_garbage_of_others_is_not_counted() -> None:
+def test_unrelated_garbage_collection_is_not_counted() -> None:
     class Garbage:
         def __init__(self) -> None:
             self.itself = self

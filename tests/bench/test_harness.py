@@ -66,7 +66,7 @@ def test_an_error_is_no_acknowledgement() -> None:
         sends.settled(response_to(decode(frame), 2, remark="too busy"))
 
 
-def test_pulls_walk_through_the_queue_and_begin_again() -> None:
+def test_pulls_read_through_the_queue_and_wrap_around() -> None:
     pulls = Pulls("t", batch=32, messages=70)
     read = [decode(frame) for frame in frames(pulls.requests(3))]
     assert [each.ext["queueOffset"] for each in read] == ["0", "32", "0"]
@@ -127,7 +127,7 @@ class Echo:
 
 
 @pytest.mark.parametrize("window", [1, 16])
-def test_the_thin_client_counts_what_was_answered(window: int) -> None:
+def test_the_thin_client_counts_responses(window: int) -> None:
     server = Echo()
     run = drive(server.address, Sends("t", 10), window=window, seconds=0.2)
     server.close()
@@ -136,7 +136,7 @@ def test_the_thin_client_counts_what_was_answered(window: int) -> None:
     assert run.per_second == pytest.approx(run.messages / run.seconds)
 
 
-def test_connections_count_what_was_answered() -> None:
+def test_connections_count_responses() -> None:
     server = Echo()
     run = drive_connections(server.address, Sends("t", 10), connections=1, seconds=0.2)
     server.close()
@@ -144,7 +144,7 @@ def test_connections_count_what_was_answered() -> None:
     assert 0 < run.p50_ms <= run.p99_ms
 
 
-def test_a_server_that_hangs_up_is_no_figure() -> None:
+def test_a_server_disconnect_fails_the_measurement() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def hang_up() -> None:
@@ -183,7 +183,7 @@ def test_ratios_are_taken_round_by_round() -> None:
 def test_report_has_a_table_for_each_kind_of_figure() -> None:
     results = {BOTH: SideBySide(rounds={LOAD: [(figure(100), figure(50))]}, about=["trimq", "NATS 2"])}
     goals = [Goal(LOAD, "NATS, synced", figure="p99_ms"), Goal(LOAD, "NATS, synced")]
-    _, throughput, latency, brokers = report(goals, results, verdicts=False).split("### ")
+    _, throughput, latency, brokers = report(goals, results, with_goals=False).split("### ")
     assert throughput.startswith("Throughput")
     assert throughput.count(LOAD) == throughput.count("| 100/s | 50.0/s | **2.00** |") == 1
     assert latency.startswith("Latency")
@@ -195,12 +195,12 @@ def test_the_page_says_what_was_not_measured_and_why(tmp_path: Path) -> None:
     results = {BOTH: SideBySide(failed={LOAD: "no nats-server"})}
     path = tmp_path / "performance.md"
     path.write_text("# P\n<!-- figures begin -->\nold\n<!-- figures end -->\ntail\n")
-    publish(path, table(GOALS, results, verdicts=False))
+    publish(path, table(GOALS, results, with_goals=False))
     text = path.read_text()
     assert text.count("not measured: ") == len(GOALS)
     assert "not measured: no nats-server" in text
     assert "old" not in text
-    assert not {"≥", "goal", "verdict"} & set(text.split())
+    assert not {"≥", "goal", "result"} & set(text.split())
     assert text.endswith("tail\n")
 
 

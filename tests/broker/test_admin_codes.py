@@ -62,7 +62,7 @@ async def consumed(user: User, topic: str, queue: int, offset: int, group: str =
         (Code.CLEAN_EXPIRED_CONSUMEQUEUE, {}),
     ],
 )
-async def test_what_destroys_or_reconfigures_is_served_to_this_machine_only(
+async def test_destructive_and_configuration_requests_are_served_to_localhost_only(
     code: Code, ext: dict[str, str], autojump_clock: MockClock
 ) -> None:
     async with at_the_machine() as (_, far, near, _world):
@@ -115,7 +115,7 @@ async def test_other_keys_and_bad_values_change_nothing(text: str, autojump_cloc
         assert (await near.request(Code.UPDATE_BROKER_CONFIG, {}, b"")).code == ResponseCode.SYSTEM_ERROR
 
 
-async def test_the_configuration_has_what_export_tools_read_without_asking(autojump_clock: MockClock) -> None:
+async def test_the_configuration_has_the_keys_that_export_tools_assume(autojump_clock: MockClock) -> None:
     async with open_local(delay_levels_ms=(1_000, 90_000, 600_000, 7_200_000)) as (_, user, _world):
         shown = dict(
             line.split("=", 1) for line in (await user.request(Code.GET_BROKER_CONFIG)).body.decode().splitlines()
@@ -208,7 +208,7 @@ async def test_progress_of_every_group_time_spans_and_copies(autojump_clock: Moc
 # --- internals
 
 
-async def test_index_units_with_what_a_groups_filter_takes(autojump_clock: MockClock) -> None:
+async def test_query_consume_queue_returns_index_units_with_filter_results(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         for tag in ("A", "B", "A"):
             await user.send("T", b"x", props={"TAGS": tag})
@@ -223,7 +223,7 @@ async def test_index_units_with_what_a_groups_filter_takes(autojump_clock: MockC
         assert (await user.request(Code.QUERY_CONSUME_QUEUE, {**wanted, "queueId": "99"})).code == 29
 
 
-async def test_statistics_count_what_topics_took_and_groups_finished(autojump_clock: MockClock) -> None:
+async def test_statistics_count_messages_per_topic_and_consumer_group(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         await user.heartbeat("c1", "g", {"T": "*"})
         await user.send("T", b"before")
@@ -247,7 +247,7 @@ async def test_statistics_count_what_topics_took_and_groups_finished(autojump_cl
         assert missing.code == ResponseCode.SYSTEM_ERROR
 
 
-async def test_statistics_weigh_messages_and_count_what_came_back(autojump_clock: MockClock) -> None:
+async def test_statistics_count_message_sizes_and_send_backs(autojump_clock: MockClock) -> None:
     async def minute(name: str, key: str) -> tuple[int, float]:
         found = body(await user.request(Code.VIEW_BROKER_STATS_DATA, {"statsName": name, "statsKey": key}))[
             "statsMinute"
@@ -284,7 +284,7 @@ sendThreadPoolQueueHeadWaitTimeMills sendThreadPoolQueueSize startAcceptSendRequ
 """The fields that rocketmq-exporter parses as integers. A missing one aborts its scrape."""
 
 
-async def test_the_runtime_figures_have_what_exporters_read_without_asking(autojump_clock: MockClock) -> None:
+async def test_runtime_statistics_have_the_keys_that_exporters_assume(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         for _ in range(3):
             await user.send("T", b"x")
@@ -309,7 +309,7 @@ async def test_replication_and_terms_of_a_single_replica(autojump_clock: MockClo
 
 
 @pytest.mark.parametrize("code", [54, 353, 355, 902, 1002, 2001])
-async def test_a_request_that_will_not_be_served_says_why(code: int, autojump_clock: MockClock) -> None:
+async def test_an_unsupported_request_is_refused_with_a_reason(code: int, autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         response = await user.request(code)
         assert response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
@@ -319,7 +319,7 @@ async def test_a_request_that_will_not_be_served_says_why(code: int, autojump_cl
 # --- connected clients
 
 
-async def test_a_consumer_is_asked_and_its_answer_passed_on(autojump_clock: MockClock) -> None:
+async def test_a_request_is_relayed_to_a_consumer_and_its_response_returned(autojump_clock: MockClock) -> None:
     requested: list[Command] = []
 
     def on_request(addr: str, command: Command) -> Command | None:
@@ -375,7 +375,7 @@ class Wire:
         self.sent.append(decode(frame[4:]))
 
 
-async def test_a_client_that_does_not_answer_or_leaves_is_given_up(autojump_clock: MockClock) -> None:
+async def test_a_request_to_an_unresponsive_or_disconnected_client_fails(autojump_clock: MockClock) -> None:
     calls, wire, other = ClientCalls(), Wire(), Wire()
     question = Command(code=Code.GET_CONSUMER_RUNNING_INFO)
     with pytest.raises(ClientSilent):

@@ -130,7 +130,7 @@ async def prepare(user: User) -> None:
 
 @pytest.mark.trio
 @pytest.mark.parametrize("code", CHANGES, ids=lambda code: Code(code).name)
-async def test_what_is_answered_0_has_its_effect(code: int, autojump_clock: MockClock) -> None:
+async def test_a_successful_admin_request_takes_effect(code: int, autojump_clock: MockClock) -> None:
     word = CHANGES[code]
     async with open_local(admin_allow=("10.0.9.0/24",)) as (replica, user, _world):
         await prepare(user)
@@ -144,7 +144,9 @@ async def test_what_is_answered_0_has_its_effect(code: int, autojump_clock: Mock
 
 @pytest.mark.trio
 @pytest.mark.parametrize("code", REFUSED_HERE, ids=lambda code: Code(code).name)
-async def test_what_a_group_of_one_cannot_do_is_refused_with_the_reason(code: int, autojump_clock: MockClock) -> None:
+async def test_operations_that_a_single_replica_cannot_do_are_refused_with_the_reason(
+    code: int, autojump_clock: MockClock
+) -> None:
     async with open_local(admin_allow=("10.0.9.0/24",)) as (replica, user, _world):
         before = tables(replica)
         response = await user.request(code, {key: str(value) for key, value in REFUSED_HERE[code].items()})
@@ -155,7 +157,7 @@ async def test_what_a_group_of_one_cannot_do_is_refused_with_the_reason(code: in
 
 
 @pytest.mark.trio
-async def test_a_deleted_topics_queues_are_gone_before_anybody_asks_to_tidy_up(autojump_clock: MockClock) -> None:
+async def test_a_deleted_topics_queues_are_removed_without_a_cleanup_request(autojump_clock: MockClock) -> None:
     async with open_local(admin_allow=("10.0.9.0/24",)) as (replica, user, _world):
         await prepare(user)
         info = replica.state.topics.get(b"T")
@@ -169,7 +171,7 @@ async def test_a_deleted_topics_queues_are_gone_before_anybody_asks_to_tidy_up(a
 
 
 @pytest.mark.trio
-async def test_expired_segments_go_when_the_operator_says_so_at_any_hour(autojump_clock: MockClock) -> None:
+async def test_expired_segments_are_deleted_on_request_at_any_hour(autojump_clock: MockClock) -> None:
     async with open_local(admin_allow=("10.0.9.0/24",), segment_bytes=1 << 20) as (replica, user, _world):
         for _ in range(8):
             await user.send("T", b"x" * 700_000)
@@ -225,7 +227,7 @@ OF_OPERATORS = (
 )
 
 
-def test_every_code_of_operators_is_listed_here() -> None:
+def test_every_admin_request_code_is_listed_here() -> None:
     served = {code for code, (owner, _) in DECLARED.items() if owner.__module__.startswith(OF_OPERATORS)}
     served.add(Code.SET_MESSAGE_REQUEST_MODE)
     assert served == {

@@ -60,7 +60,7 @@ async def test_several_topics_go_into_one_entry(autojump_clock: MockClock) -> No
         (encode_atomic([AtomicMessage("A", 0, 0, 0, b"TRAN_MSG\x01TRUE\x02", b"")]), "cannot contain delayed"),
     ],
 )
-async def test_what_cannot_be_stored_is_refused_with_the_reason(
+async def test_an_invalid_atomic_send_is_refused_with_the_reason(
     autojump_clock: MockClock, body: bytes, words: str
 ) -> None:
     async with open_local() as (replica, user, _world):
@@ -72,13 +72,13 @@ async def test_what_cannot_be_stored_is_refused_with_the_reason(
         assert replica.parts.counters.put_refused == 1
 
 
-async def test_a_delay_of_zero_is_none_as_in_any_send(autojump_clock: MockClock) -> None:
+async def test_a_delay_of_zero_means_no_delay(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _):
         assert (await send(user, [AtomicMessage("A", 0, 0, 0, b"DELAY\x010\x02", b"now")], 0)).code == 0
         assert [each.body for each in await drained(user, "A", 0, 1)] == [b"now"]
 
 
-async def test_the_next_leader_recognises_it(autojump_clock: MockClock) -> None:
+async def test_the_next_leader_deduplicates_an_atomic_send(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         old = await cluster.ready()
         given = messages(("A", 0), ("B", 0), ("B", 0))

@@ -122,7 +122,7 @@ async def test_a_large_backlog_is_examined_once_and_a_part_at_a_time(
 
 
 @pytest.mark.trio
-async def test_a_topic_shrinks_when_nothing_in_the_other_queues_is_owed(autojump_clock: MockClock) -> None:
+async def test_a_topic_shrinks_when_the_removed_queues_have_no_backlog(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _):
         await create(user, "T", 2)
         consumer = PopUser(user, "g", "T")

@@ -85,7 +85,7 @@ async def test_a_new_replica_group_has_the_settings_and_patterns_before_it_is_ro
             assert b'"mode":"POP"' in (await b.request(Code.GET_ALL_MESSAGE_REQUEST_MODE)).body
 
 
-async def test_it_takes_the_newest_settings_and_nothing_that_was_deleted(autojump_clock: MockClock) -> None:
+async def test_a_new_replica_group_copies_the_newest_settings_and_nothing_deleted(autojump_clock: MockClock) -> None:
     async with name_server() as world, running(world, "a") as a, running(world, "b") as b:
         for name in ("changed", "deleted", "recreated"):
             for each in (a, b):
@@ -99,7 +99,9 @@ async def test_it_takes_the_newest_settings_and_nothing_that_was_deleted(autojum
         assert await merge(a, await read(b)) == []
 
 
-async def test_it_serves_while_another_is_down_and_copies_when_that_returns(autojump_clock: MockClock) -> None:
+async def test_a_new_replica_group_serves_while_another_is_down_and_copies_on_its_return(
+    autojump_clock: MockClock,
+) -> None:
     async with name_server() as world:
         async with running(world, "a") as a:
             await configure(a, "billing", 3)

@@ -40,7 +40,7 @@ def test_a_first_heartbeat_changes_the_group_and_a_repeated_one_does_not() -> No
     assert group.client_ids == ["c1"]
 
 
-def test_a_newer_version_with_the_same_words_is_no_news_but_counts_for_later_pulls() -> None:
+def test_a_newer_version_of_the_same_subscription_is_no_change_but_is_stored() -> None:
     table = ClientTable()
     link = FakeLink("a:1")
     table.put_consumer("g", consumer(link, "c1", {"T": "A"}, version=5))
@@ -64,7 +64,7 @@ def test_an_older_subscription_does_not_replace_a_newer_one() -> None:
     assert subscription.expression == "A"
 
 
-def test_members_with_different_subscriptions_each_keep_their_own_and_the_table_says_so() -> None:
+def test_members_keep_their_own_subscriptions_and_the_conflict_is_reported() -> None:
     table = ClientTable()
     one, two = FakeLink("a:1"), FakeLink("b:1")
     table.put_consumer("g", consumer(one, "c1", {"T": "A"}))
@@ -96,7 +96,7 @@ def test_a_closed_connection_leaves_all_its_groups() -> None:
     assert table.closed(link) == []
 
 
-def test_silence_drops_clients() -> None:
+def test_inactive_clients_expire() -> None:
     table = ClientTable()
     link = FakeLink("a:1")
     table.put_consumer("g", consumer(link, "c1", {}, seen=10.0))

@@ -107,7 +107,7 @@ async def test_consumers_get_the_newest_messages_at_their_offsets(sim: Simulatio
 
 
 @simulate(1, settings=SETTINGS)
-async def test_a_table_outlives_retention_a_power_cut_and_an_installation(sim: Simulation) -> None:
+async def test_a_table_survives_retention_power_loss_and_an_installation(sim: Simulation) -> None:
     values = {f"key {number}": sim.rng.randbytes(600) for number in range(40)}
     async with sim.client() as mq:
         await mq.admin.create_topic("T", queues=2, compacted=True)
@@ -139,7 +139,7 @@ async def test_a_table_outlives_retention_a_power_cut_and_an_installation(sim: S
 
 
 @simulate(1, settings=SETTINGS)
-async def test_retention_waits_while_compaction_stands_still(sim: Simulation) -> None:
+async def test_retention_waits_while_compaction_is_stalled(sim: Simulation) -> None:
     async with sim.client() as mq:
         await mq.admin.create_topic("T", queues=1, compacted=True)
         await mq.send("T", "kept", keys=["a"])
@@ -152,7 +152,7 @@ async def test_retention_waits_while_compaction_stands_still(sim: Simulation) ->
 
 
 @simulate(1, settings=SETTINGS)
-async def test_a_table_follows_others_and_tells_what_changed(sim: Simulation) -> None:
+async def test_a_table_follows_other_writers_and_reports_changes(sim: Simulation) -> None:
     async with sim.client() as mq, mq.producer() as producer:
         await mq.admin.create_topic("T", queues=2, compacted=True)
         async with mq.table("T") as table:
@@ -174,7 +174,7 @@ async def test_a_table_follows_others_and_tells_what_changed(sim: Simulation) ->
 
 
 @simulate(1, settings=SimSettings(groups=2))
-async def test_a_table_takes_up_the_queues_of_another_group(sim: Simulation) -> None:
+async def test_a_table_picks_up_the_queues_of_another_replica_group(sim: Simulation) -> None:
     async with sim.client() as mq, mq.producer() as producer:
         await mq.admin.create_topic("T", queues=1, groups=[GROUP], compacted=True)
         async with mq.table("T") as table:
@@ -185,7 +185,7 @@ async def test_a_table_takes_up_the_queues_of_another_group(sim: Simulation) -> 
 
 
 @simulate(1, settings=SETTINGS)
-async def test_what_would_cost_a_key_its_value_is_refused(sim: Simulation) -> None:
+async def test_operations_that_would_lose_a_keys_value_are_refused(sim: Simulation) -> None:
     async with sim.client() as mq, mq.producer() as producer:
         await mq.admin.create_topic("T", queues=1, compacted=True)
         for send in (producer.send_batch, producer.send_atomic):
@@ -224,7 +224,7 @@ async def test_the_attribute_of_an_early_version_compacts_nothing(sim: Simulatio
 
 
 @simulate(1, settings=SETTINGS)
-async def test_every_member_has_to_know_compaction(sim: Simulation) -> None:
+async def test_every_replica_must_support_compaction(sim: Simulation) -> None:
     async with sim.client() as mq:
         with (
             patch.dict(peers._FEATURE_OF_LEVEL, {4: "unheard of"}),
@@ -235,7 +235,7 @@ async def test_every_member_has_to_know_compaction(sim: Simulation) -> None:
 
 
 @simulate(1, settings=SETTINGS)
-async def test_producers_cannot_run_away_from_slow_passes(sim: Simulation) -> None:
+async def test_slow_compaction_applies_backpressure_to_producers(sim: Simulation) -> None:
     replica, backlog = leader(sim), 0
     read = replica.store.get_from_disk
 
@@ -259,7 +259,7 @@ async def test_producers_cannot_run_away_from_slow_passes(sim: Simulation) -> No
 
 
 @simulate(1, settings=SETTINGS)
-async def test_retention_looks_early_when_much_was_written(sim: Simulation) -> None:
+async def test_retention_runs_early_after_heavy_writes(sim: Simulation) -> None:
     store = leader(sim).store
     store.config = replace(store.config, snapshot_every_bytes=SEGMENT)
     async with sim.client() as mq:

@@ -76,7 +76,7 @@ def test_both_spellings_of_the_segment_size_count(key: str) -> None:
     assert parse_settings({key: "64MiB"}).config.segment_bytes == 64 << 20
 
 
-def test_a_key_we_do_not_have_is_reported_once_by_name() -> None:
+def test_an_unknown_key_is_reported_once_by_name() -> None:
     loaded = parse_settings({"brokerNmae": "x", "flushCommitLogLeastPages": "4", "mapedFileSizeConsumeQueue": "300000"})
     assert "unknown setting, ignored: brokerNmae (did you mean brokerName?)" in loaded.notices
     assert sum("flushCommitLogLeastPages" in notice for notice in loaded.notices) == 1
@@ -125,7 +125,7 @@ def test_peer_hosts_may_contain_hyphens_and_brackets() -> None:
         ({"enableControllerMode": "true"}, "controller mode"),
     ],
 )
-def test_settings_that_contradict_or_promise_too_much_stop_the_start(settings: dict[str, str], words: str) -> None:
+def test_contradictory_or_unsupported_settings_fail_startup(settings: dict[str, str], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         parse_settings(settings)
 
@@ -138,7 +138,7 @@ def test_the_letter_case_of_keys_does_not_count() -> None:
         parse_settings({"UseTls": "true"})
 
 
-def test_values_that_rocketmq_takes_and_we_do_in_part_say_so() -> None:
+def test_partly_supported_rocketmq_values_produce_a_notice() -> None:
     loaded = parse_settings({"maxMessageSize": "8388608", "traceOn": "false"})
     assert loaded.config.max_message_bytes == 4 << 20
     assert loaded.notices == ("maxMessageSize = 8388608: capped at 4194304 bytes; larger messages are rejected",)
@@ -147,9 +147,7 @@ def test_values_that_rocketmq_takes_and_we_do_in_part_say_so() -> None:
 
 @pytest.mark.trio
 @pytest.mark.parametrize("wanted", [True, False])
-async def test_the_answer_to_a_send_says_whether_clients_shall_write_traces(
-    wanted: bool, autojump_clock: object
-) -> None:
+async def test_the_send_response_carries_the_trace_flag(wanted: bool, autojump_clock: object) -> None:
     async with open_local(trace_on=wanted) as (_, user, _world):
         assert (await user.send("T", b"x")).ext["TRACE_ON"] == str(wanted).lower()
 
@@ -212,15 +210,13 @@ def test_a_file_means_the_same_however_it_was_saved(form: str, tmp_path: Path) -
         (b"a=b\0", "is not a text file"),
     ],
 )
-def test_what_would_be_a_guess_is_refused_with_line_key_and_remedy(
-    content: bytes, message: str, tmp_path: Path
-) -> None:
+def test_an_ambiguous_value_is_refused_with_line_key_and_remedy(content: bytes, message: str, tmp_path: Path) -> None:
     (tmp_path / "b.conf").write_bytes(content)
     with pytest.raises(ConfigError, match=rf"b\.conf: {message}"):
         load_config(tmp_path / "b.conf")
 
 
-def test_a_key_that_stands_twice_and_a_file_without_settings_are_told(tmp_path: Path) -> None:
+def test_a_duplicate_key_and_an_empty_file_produce_notices(tmp_path: Path) -> None:
     (tmp_path / "b.conf").write_text("brokername=a\n\nbrokerName=b\n")
     loaded = load_config(tmp_path / "b.conf")
     assert loaded.config.broker_name == "b"
@@ -252,7 +248,7 @@ def test_a_variable_that_is_not_set_is_refused(tmp_path: Path) -> None:
         load_config(tmp_path / "b.conf", environment={})
 
 
-def test_what_the_environment_says_wrongly_is_not_blamed_on_the_file(tmp_path: Path) -> None:
+def test_an_invalid_environment_variable_is_not_blamed_on_the_file(tmp_path: Path) -> None:
     (tmp_path / "b.conf").write_text("brokerName=a\n")
     with pytest.raises(ConfigError, match=r"namesrvAddr = 'a': .* \(from the environment; the file does not set it\)"):
         load_config(tmp_path / "b.conf", defaults={"namesrvAddr": "a"})
@@ -310,7 +306,7 @@ def test_an_unreadable_file_is_one_clear_error(tmp_path: Path) -> None:
         load_config(tmp_path / "missing.conf")
 
 
-def test_defaults_count_only_where_the_file_is_silent() -> None:
+def test_defaults_apply_only_to_keys_missing_from_the_file() -> None:
     config = parse_settings({"brokerName": "b"}, defaults={"brokerName": "host", "namesrvAddr": "ns:9876"}).config
     assert config.broker_name == "b"
     assert config.namesrv == ("ns:9876",)

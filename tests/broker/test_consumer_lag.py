@@ -30,7 +30,7 @@ async def commit(user: User, group: str, offset: int) -> None:
 
 
 @pytest.mark.trio
-async def test_lag_is_what_a_group_has_not_finished_and_as_old_as_the_oldest_of_it(autojump_clock: MockClock) -> None:
+async def test_lag_counts_unfinished_messages_and_has_the_age_of_the_oldest(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, _):
         for number in range(5):
             await user.send("T", b"%d" % number)
@@ -45,7 +45,7 @@ async def test_lag_is_what_a_group_has_not_finished_and_as_old_as_the_oldest_of_
 
 
 @pytest.mark.trio
-async def test_lag_is_told_queue_by_queue_and_the_oldest_counts_for_the_topic(autojump_clock: MockClock) -> None:
+async def test_lag_is_reported_per_queue_and_the_topic_takes_the_oldest_age(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, _):
         for queue in (2, 0, 0):
             await user.send("T", b"x", queue=queue)
@@ -58,7 +58,7 @@ async def test_lag_is_told_queue_by_queue_and_the_oldest_counts_for_the_topic(au
 
 
 @pytest.mark.trio
-async def test_a_slow_disk_takes_ages_from_the_page_and_not_the_page(autojump_clock: MockClock) -> None:
+async def test_a_slow_disk_omits_lag_ages_but_does_not_block_the_metrics_page(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, world):
         await user.send("T", b"x")
         await commit(user, "g", 0)
@@ -72,7 +72,9 @@ async def test_a_slow_disk_takes_ages_from_the_page_and_not_the_page(autojump_cl
 
 
 @pytest.mark.trio
-async def test_a_group_without_members_is_told_and_a_deleted_topic_is_not(autojump_clock: MockClock) -> None:
+async def test_lag_is_reported_for_a_group_without_members_but_not_for_a_deleted_topic(
+    autojump_clock: MockClock,
+) -> None:
     async with open_local() as (replica, user, _):
         await user.send("T", b"x")
         await commit(user, "g", 0)

@@ -101,7 +101,7 @@ async def test_each_occurrence_comes_once_through_failovers(sim: Simulation) -> 
 
 
 @simulate(seeds=1, settings=CALM(nodes=1))
-async def test_after_a_night_come_the_last_minute_and_one_more(sim: Simulation) -> None:
+async def test_after_long_downtime_only_the_last_minute_and_one_earlier_occurrence_fire(sim: Simulation) -> None:
     async with sim.client() as mq:
         await trio.sleep(1)
         await mq.repeat("ticks", "x", name="tick", cron="*/20 * * * * *")
@@ -145,7 +145,7 @@ async def test_there_is_one_schedule_however_often_and_wherever_it_is_declared(s
 
 
 @simulate(seeds=1, settings=CALM(nodes=1))
-async def test_what_cannot_repeat_is_refused(sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_invalid_schedule_is_refused(sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cron_schedules, "SCHEDULES_MAX", 1)
     good = {"name": "tick", "cron": "* * * * *"}
     async with sim.client() as mq:

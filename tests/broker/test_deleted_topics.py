@@ -42,7 +42,7 @@ def position_of(sent: Command) -> str:
 
 
 @pytest.mark.parametrize("props", [*WAITING, {"TIMER_DELAY_SEC": "25"}], ids=["level", "timer", "rolled timer"])
-async def test_a_delayed_message_is_dropped_and_the_successors_own_arrives(props, autojump_clock) -> None:
+async def test_a_delayed_message_is_dropped_and_one_for_the_recreated_topic_arrives(props, autojump_clock) -> None:
     async with open_local(timer_roll_s=20) as (_, user, _world):
         await user.send("T", b"old", props=props)
         await recreate(user)

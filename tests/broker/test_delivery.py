@@ -100,7 +100,7 @@ async def test_an_ordered_queue_goes_on_after_the_last_attempt_of_its_first_mess
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_a_pop_gets_what_failed_while_its_group_pulled(autojump_clock, ordered):
+async def test_a_pop_gets_the_retries_from_when_its_group_pulled(autojump_clock, ordered):
     async with open_local() as (_, user, _):
         await create(user, "T", 1)
         await configure(user)

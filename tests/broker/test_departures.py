@@ -55,7 +55,7 @@ def logged(node: Node) -> tuple[str, ...]:
     return node.replica().state.members.get(info.gid) if info is not None else ()
 
 
-async def test_a_goodbye_just_before_leadership_is_handed_over(autojump_clock: MockClock) -> None:
+async def test_an_unregister_just_before_a_leadership_transfer_is_not_lost(autojump_clock: MockClock) -> None:
     """The next leader has no connection to the member, so the pending member set is logged before the transfer."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
@@ -72,7 +72,7 @@ async def test_a_goodbye_just_before_leadership_is_handed_over(autojump_clock: M
                 assert await listed(target, cluster) == ["c1", "c3"]
 
 
-async def test_a_goodbye_that_only_a_follower_hears_is_passed_on(autojump_clock: MockClock) -> None:
+async def test_an_unregister_that_only_a_follower_receives_is_forwarded(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         old = await cluster.ready()
         successor, other = cluster.followers()
@@ -86,7 +86,7 @@ async def test_a_goodbye_that_only_a_follower_hears_is_passed_on(autojump_clock:
             assert await listed(successor, cluster) == ["c1"]
 
 
-async def test_a_goodbye_that_the_old_leader_never_heard_was_heard_by_the_next(autojump_clock: MockClock) -> None:
+async def test_an_unregister_that_the_old_leader_missed_reaches_the_next_leader(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         old = await cluster.ready()
         others = cluster.followers()

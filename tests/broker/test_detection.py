@@ -22,7 +22,7 @@ def declared(caplog: pytest.LogCaptureFixture, words: str) -> int:
 
 
 @pytest.mark.trio
-async def test_different_subscriptions_are_said_once_counted_and_shown(
+async def test_conflicting_subscriptions_are_logged_once_counted_and_shown(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -57,7 +57,7 @@ async def test_members_that_pop_may_read_different_topics(autojump_clock: MockCl
 
 
 @pytest.mark.trio
-async def test_a_client_id_used_twice_is_said_once_and_shown(
+async def test_a_duplicate_client_id_is_logged_once_and_shown(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -76,7 +76,7 @@ async def test_a_client_id_used_twice_is_said_once_and_shown(
 
 
 @pytest.mark.trio
-async def test_a_client_that_reconnects_is_not_taken_for_two(
+async def test_a_client_that_reconnects_is_not_a_duplicate(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -89,7 +89,9 @@ async def test_a_client_that_reconnects_is_not_taken_for_two(
 
 
 @pytest.mark.trio
-async def test_strict_brokers_refuse_the_odd_one_and_the_double(autojump_clock: MockClock) -> None:
+async def test_strict_brokers_refuse_conflicting_subscriptions_and_duplicate_client_ids(
+    autojump_clock: MockClock,
+) -> None:
     async with (
         open_local(strict_subscription=True) as (replica, user, world),
         open_user(world, replica.address) as other,
@@ -126,13 +128,13 @@ async def test_strict_brokers_refuse_the_odd_one_and_the_double(autojump_clock: 
             assert (await other.heartbeat("same", "g", {"T": "*"})).code == ResponseCode.NO_PERMISSION, "and stays out"
 
 
-def test_differences_name_what_each_wants() -> None:
+def test_conflicts_list_each_members_subscription() -> None:
     tag, sql = {"T": ("TAG", "A")}, {"T": ("SQL92", "a > 1"), "U": ("TAG", "*")}
     assert differences({"1": tag, "2": tag}) == {}
     assert differences({"1": tag, "2": sql}) == {"T": ("A", "SQL92: a > 1"), "U": ("*", "not subscribed")}
 
 
-def test_an_id_is_doubled_when_the_older_connection_speaks_after_the_newer_began() -> None:
+def test_an_id_is_a_duplicate_when_the_older_connection_is_used_after_the_newer_one() -> None:
     duplicate_ids = DuplicateClientIds()
     duplicate_ids.record_use("c", "old", 0.0)
     duplicate_ids.record_use("c", "new", 10.0)

@@ -74,7 +74,9 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.trio
 @pytest.mark.parametrize("outcome", [NO, KeyError("private"), SystemExit(), False], ids=repr)
-async def test_every_way_in_is_refused_and_other_sends_go_on(outcome: object, autojump_clock: object) -> None:
+async def test_an_extension_rejects_on_every_send_path_and_other_sends_continue(
+    outcome: object, autojump_clock: object
+) -> None:
     RULES["store", b"1"] = outcome
     ext = SendHeader(producer_group="p", topic="T", queue_id=0, sys_flag=0, born_timestamp=1).to_ext()
     packed, flag = compress(b"1")
@@ -111,7 +113,7 @@ async def test_a_message_for_a_retry_topic_is_checked_as_one_of_its_real_topic(a
 
 
 @pytest.mark.trio
-async def test_a_repeat_of_what_is_stored_is_not_refused(autojump_clock: object) -> None:
+async def test_a_duplicate_of_a_stored_message_is_not_rejected(autojump_clock: object) -> None:
     async with open_local(extensions=("picky",)) as (_, user, _):
         given = test_atomic.messages(("T", 0))
         await test_atomic.send(user, given, 0)
@@ -124,7 +126,9 @@ async def test_a_repeat_of_what_is_stored_is_not_refused(autojump_clock: object)
 
 @pytest.mark.trio
 @pytest.mark.parametrize("cold", [False, True], ids=["memory", "disk"])
-async def test_a_refused_message_holds_up_its_queue_alone_and_comes_later(cold: bool, autojump_clock: object) -> None:
+async def test_a_rejected_delivery_blocks_only_its_queue_and_is_delivered_later(
+    cold: bool, autojump_clock: object
+) -> None:
     world, RULES["deliver", b"b"] = World(), ZeroDivisionError()
     sent = ((0, b"a"), (0, b"b"), (0, b"c"), (1, b"other"))
     async with open_local(world) as (_, user, _):
@@ -154,7 +158,7 @@ async def test_a_refused_message_holds_up_its_queue_alone_and_comes_later(cold: 
         assert [each.body for each in await drained(user, "T", 0, 3, start=1)] == [b"b", b"c"]
 
 
-def test_logical_queues_ask_where_their_messages_lie() -> None:
+def test_extensions_apply_to_logical_queues_after_a_move() -> None:
     async def scenario(sim: Simulation) -> None:
         async with sim.client() as mq:
             site = Site(sim, mq, None)
@@ -175,7 +179,7 @@ def test_logical_queues_ask_where_their_messages_lie() -> None:
     run_simulation(scenario, seed=1, settings=SimSettings(groups=2, nodes=1, broker=keys), limit_s=200)
 
 
-def test_grpc_clients_are_told_why() -> None:
+def test_grpc_clients_get_the_rejection_reason() -> None:
     RULES["deliver", b"{}"] = NO
     with (
         BrokerThread(configure=BrokerConfig(extensions=("orders", "picky"))) as server,
@@ -191,7 +195,7 @@ def test_grpc_clients_are_told_why() -> None:
 
 
 @pytest.mark.trio
-async def test_a_login_ends_when_an_extension_says_so_but_not_that_of_brokers(autojump_clock: object) -> None:
+async def test_an_extension_can_reject_a_login_except_the_brokers_own(autojump_clock: object) -> None:
     shop, inner = Credentials("shop", "s3cret-1"), Credentials("root", "s3cret-2")
     keys = {"acl": True, "first_account": shop, "inner_account": inner, "extensions": ("door", "local-root")}
     async with (

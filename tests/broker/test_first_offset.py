@@ -34,7 +34,7 @@ async def popped(consumer: PopUser) -> list[int]:
     return sorted(found)
 
 
-async def test_what_came_back_before_a_restart_is_popped_after_it(autojump_clock: MockClock) -> None:
+async def test_expired_pop_leases_are_redelivered_after_a_restart(autojump_clock: MockClock) -> None:
     world = World()
     async with open_local(world) as (_, user, _):
         await create(user, "T", 1)
@@ -48,7 +48,9 @@ async def test_what_came_back_before_a_restart_is_popped_after_it(autojump_clock
 
 
 @pytest.mark.parametrize("queue", [-1, 0])
-async def test_what_is_sent_after_a_vain_pop_is_popped_after_a_restart(autojump_clock: MockClock, queue: int) -> None:
+async def test_messages_sent_after_an_empty_pop_are_popped_after_a_restart(
+    autojump_clock: MockClock, queue: int
+) -> None:
     world = World()
     async with open_local(world) as (_, user, _):
         await create(user, "T", 4)
@@ -60,7 +62,7 @@ async def test_what_is_sent_after_a_vain_pop_is_popped_after_a_restart(autojump_
         assert await popped(PopUser(user, "g", "T")) == list(range(8))
 
 
-async def test_a_pop_that_is_full_fixes_the_position_in_the_other_queues_too(autojump_clock: MockClock) -> None:
+async def test_a_full_pop_sets_the_start_offset_of_the_other_queues_too(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _):
         await create(user, "T", 4)
         consumer = PopUser(user, "g", "T")
@@ -69,7 +71,7 @@ async def test_a_pop_that_is_full_fixes_the_position_in_the_other_queues_too(aut
         assert [await reported(user, "T", queue, default=False) for queue in range(4)] == [0, 0, 0, 0]
 
 
-async def test_a_young_queue_is_one_whether_its_index_is_in_memory_or_not(autojump_clock: MockClock) -> None:
+async def test_a_new_queue_starts_at_zero_whether_or_not_its_index_is_in_memory(autojump_clock: MockClock) -> None:
     world = World()
     async with open_local(world) as (_, user, _):
         await create(user, "T", 2)
@@ -80,7 +82,7 @@ async def test_a_young_queue_is_one_whether_its_index_is_in_memory_or_not(autoju
         assert await popped(PopUser(user, "pop", "T")) == list(range(6))
 
 
-async def test_where_a_member_begins_to_pull_is_committed(autojump_clock: MockClock) -> None:
+async def test_a_members_first_pull_offset_is_committed(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _):
         await create(user, "T", 2)
         await send(PopUser(user, "g", "T"), 6, queues=2)

@@ -34,7 +34,7 @@ async def topic(user: User, name: str) -> Any:
     return json.loads(bytes(response.body)) if response.code == ResponseCode.SUCCESS else None
 
 
-async def test_an_empty_value_goes_back_to_the_files(autojump_clock: MockClock) -> None:
+async def test_an_empty_value_reverts_to_the_configuration_file(autojump_clock: MockClock) -> None:
     async with open_local(**HERE, reserved_hours=24) as (replica, user, _world):
         assert (await change(user, "fileReservedTime=48\ndefaultTopicQueueNums=3\n")).code == ResponseCode.SUCCESS
         assert await shown(user, "fileReservedTime") == "48"
@@ -46,7 +46,7 @@ async def test_an_empty_value_goes_back_to_the_files(autojump_clock: MockClock) 
         assert (refused.code, "listenPort" in refused.remark) == (ResponseCode.NO_PERMISSION, True)
 
 
-async def test_a_higher_limit_of_disk_space_moves_the_one_above_it_along_as_in_a_file(
+async def test_raising_the_disk_usage_limit_also_raises_the_forced_cleanup_ratio(
     autojump_clock: MockClock,
 ) -> None:
     async with open_local(**HERE) as (replica, user, _world):
@@ -70,7 +70,7 @@ async def test_a_line_that_is_no_setting_changes_nothing(autojump_clock: MockClo
         assert await shown(user, "fileReservedTime") == "72"
 
 
-async def test_the_number_of_queues_of_created_topics_changes_at_once_and_for_good(autojump_clock: MockClock) -> None:
+async def test_the_default_queue_count_changes_immediately_and_permanently(autojump_clock: MockClock) -> None:
     world = World()
     async with open_local(world, **HERE) as (_, user, _w):
         assert (await change(user, "defaultTopicQueueNums=3\n")).code == ResponseCode.SUCCESS
@@ -102,7 +102,7 @@ async def test_automatic_creation_can_be_switched_on_while_the_group_runs(autoju
             assert (await other.send("New", b"x")).code == ResponseCode.SUCCESS
 
 
-async def test_tools_can_read_where_consumer_groups_are_not_created_by_themselves(autojump_clock: MockClock) -> None:
+async def test_tools_can_read_when_consumer_group_auto_creation_is_off(autojump_clock: MockClock) -> None:
     async with open_local(auto_create_group=False) as (_, user, _world):
         await user.send("T", b"x")
         for group in ("TOOLS_CONSUMER", "SELF_TEST_C_GROUP", "TRIMQ_PULL"):

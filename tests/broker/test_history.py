@@ -39,7 +39,9 @@ async def moment() -> datetime:
 @pytest.mark.trio
 @pytest.mark.parametrize("resets", [False, True])
 @pytest.mark.parametrize("way", ["commit", "pop", "ordered pop"])
-async def test_the_log_gives_what_the_table_said_at_every_time(way, resets, autojump_clock, monkeypatch) -> None:
+async def test_past_offsets_from_the_log_match_the_committed_offsets_at_every_time(
+    way, resets, autojump_clock, monkeypatch
+) -> None:
     monkeypatch.setattr(history, "READ_BYTES", 2_000)
     monkeypatch.setattr(history, "WORK_S", 0)
     rng = random.Random(f"{way} {resets}")
@@ -77,7 +79,7 @@ async def test_the_log_gives_what_the_table_said_at_every_time(way, resets, auto
 
 
 @simulate(seeds=1, settings=CALM(groups=2))
-async def test_a_cut_under_load_divides_no_atomic_send_and_outlives_its_leader(sim: Simulation) -> None:
+async def test_a_savepoint_under_load_splits_no_atomic_send_and_survives_a_failover(sim: Simulation) -> None:
     async with sim.client() as mq, mq.producer() as producer:
         await trio.sleep(1)
         for topic in "ab":
@@ -123,7 +125,7 @@ async def test_a_cut_under_load_divides_no_atomic_send_and_outlives_its_leader(s
 
 
 @simulate(seeds=1, settings=CALM(nodes=1))
-async def test_what_retention_took_is_refused(sim: Simulation) -> None:
+async def test_history_deleted_by_retention_is_refused(sim: Simulation) -> None:
     async with sim.client() as mq:
         await trio.sleep(1)
         api, store = BrokerApi(mq.instance), sim.replica(sim.nodes[0], A).store

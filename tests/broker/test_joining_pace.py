@@ -13,7 +13,7 @@ from tests.broker.cluster import in_sync, open_master_slave, until
 pytestmark = pytest.mark.trio
 
 
-async def test_a_slave_without_a_master_asks_ever_less_often_and_joins_soon_all_the_same(
+async def test_a_slave_without_a_master_backs_off_and_still_joins_quickly(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requested: list[float] = []

@@ -84,7 +84,7 @@ async def test_pulls_that_wait(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.trio
-async def test_pulls_of_a_client_that_does_not_read_rest_until_it_does(
+async def test_pulls_of_a_client_that_does_not_read_are_paused_until_it_does(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks: list[HeldPull] = []
@@ -137,7 +137,7 @@ async def test_filters(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.trio
-async def test_messages_that_a_filter_looks_at(autojump_clock: MockClock) -> None:
+async def test_messages_scanned_by_a_filter(autojump_clock: MockClock) -> None:
     """Only the message after the scan limit matches. Pulls from offsets 2 and 1 find it; from 0 it takes two pulls."""
     async with open_local() as (_, user, _):
         for number in range(SCAN_UNITS + 1):
@@ -232,7 +232,7 @@ def test_compressed_bodies(method: str) -> None:
 
 
 @pytest.mark.trio
-async def test_connections_that_have_not_logged_in(autojump_clock: MockClock) -> None:
+async def test_unauthenticated_connections(autojump_clock: MockClock) -> None:
     """With accounts, merely sending a request does not count as logging in."""
     world, root = World(), Credentials("root", "s3cret-of-root")
     env = replace(world.env(), connections_max=4)
@@ -257,7 +257,7 @@ async def test_connections_that_have_not_logged_in(autojump_clock: MockClock) ->
 
 @pytest.mark.trio
 @pytest.mark.parametrize("unsigned", [Command(code=RequestCode.HELLO), Command(code=0, flag=FLAG_RESPONSE)])
-async def test_frames_that_need_no_signature_are_no_login(autojump_clock: MockClock, unsigned: Command) -> None:
+async def test_frames_that_need_no_signature_do_not_authenticate(autojump_clock: MockClock, unsigned: Command) -> None:
     world, root = World(), Credentials("root", "s3cret-of-root")
     env = replace(world.env(), connections_max=4)
     async with open_broker([local_config(first_account=root, authentication=True, authorization=True)], env) as broker:
@@ -272,7 +272,7 @@ async def test_frames_that_need_no_signature_are_no_login(autojump_clock: MockCl
 
 
 @pytest.mark.trio
-async def test_a_flood_of_hellos_fills_no_lane(autojump_clock: MockClock) -> None:
+async def test_a_flood_of_hellos_does_not_fill_a_worker_pool(autojump_clock: MockClock) -> None:
     async with open_local(pool_queue=16) as (replica, _, world):
         stream = await world.at("10.0.9.7").connect("10.0.0.1", replica.port)
         beat = Command(code=RequestCode.HEART_BEAT, body=HeartbeatData(clientID="c").to_json())
@@ -284,7 +284,7 @@ async def test_a_flood_of_hellos_fills_no_lane(autojump_clock: MockClock) -> Non
 
 
 @pytest.mark.trio
-async def test_further_heartbeats_pass_no_limit_of_a_connection(autojump_clock: MockClock) -> None:
+async def test_repeated_heartbeats_cannot_exceed_connection_limits(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _):
 
         async def join(*groups: str) -> Command:

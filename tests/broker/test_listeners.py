@@ -36,7 +36,7 @@ async def test_the_gateway_serves_what_the_main_port_serves(autojump_clock: obje
         assert [family.samples for family in replica.listeners.metrics()] == [[({}, 1)], [({}, 0)]]
 
 
-async def test_who_comes_by_websocket_is_never_at_the_brokers_own_machine(autojump_clock: object) -> None:
+async def test_a_websocket_client_is_never_treated_as_local(autojump_clock: object) -> None:
     async with (
         open_local() as (replica, _, world),
         open_remoting_client(world.at("10.0.0.1"), through_gateways=True) as page,
@@ -55,7 +55,7 @@ async def test_the_gateway_can_be_switched_off(autojump_clock: object) -> None:
             await world.at("10.0.9.2").connect("10.0.0.1", 10915)
 
 
-async def test_the_vip_port_is_opened_when_asked(autojump_clock: object) -> None:
+async def test_the_vip_port_is_opened_when_configured(autojump_clock: object) -> None:
     async with (
         open_local(vip_channel=True) as (replica, user, world),
         open_remoting_client(world.at("10.0.9.2")) as old,

@@ -48,7 +48,7 @@ async def test_an_acknowledged_message_is_readable_by_a_pull_that_does_not_wait(
             assert [message.body for message in messages(response)] == [b"%d" % number]
 
 
-async def test_a_held_pull_is_answered_when_a_matching_message_arrives(autojump_clock: MockClock) -> None:
+async def test_a_held_pull_returns_when_a_matching_message_arrives(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, world), open_user(world, replica.address) as other:
         await user.send("T", b"0", props={"TAGS": "A"})
         got: list[Command] = []
@@ -79,7 +79,7 @@ async def test_a_held_pull_ends_at_its_deadline_with_not_found(autojump_clock: M
         assert 5.0 <= trio.current_time() - began <= 5.0 + 4 * SLOT_S
 
 
-async def test_at_the_deadline_what_did_not_match_is_skipped(autojump_clock: MockClock) -> None:
+async def test_unmatched_messages_are_skipped_at_the_deadline(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         await user.send("T", b"0", props={"TAGS": "A"})
         response = await user.pull("T", 0, 0, tags="B", hold_ms=3_000)
@@ -88,7 +88,7 @@ async def test_at_the_deadline_what_did_not_match_is_skipped(autojump_clock: Moc
 
 
 @pytest.mark.parametrize(("offset", "code", "following"), [(5, 21, "1"), (1, 19, "1")])
-async def test_where_an_offset_outside_the_queue_is_sent(
+async def test_an_out_of_range_offset_is_corrected(
     autojump_clock: MockClock, offset: int, code: int, following: str
 ) -> None:
     async with open_local() as (_, user, _world):
@@ -98,7 +98,7 @@ async def test_where_an_offset_outside_the_queue_is_sent(
         assert (response.code, response.ext["nextBeginOffset"]) == (code, following)
 
 
-async def test_an_empty_queue_answers_by_the_offset_asked_for(autojump_clock: MockClock) -> None:
+async def test_the_response_for_an_empty_queue_depends_on_the_requested_offset(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         await user.send("T", b"0", queue=0)
         await user.pull("T", 0, 0)
@@ -128,7 +128,7 @@ async def test_selection_limits_count_and_bytes_but_return_at_least_one(autojump
         assert len(messages(await user.pull("T", 0, 1, count=3))) == 3
 
 
-async def test_a_thousand_pulls_at_once_do_not_pile_up_answers(autojump_clock: MockClock) -> None:
+async def test_a_thousand_concurrent_pulls_do_not_accumulate_responses(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         for _ in range(40):
             await user.send("T", bytes(250_000))
@@ -144,7 +144,7 @@ async def test_a_thousand_pulls_at_once_do_not_pile_up_answers(autojump_clock: M
         assert codes == [0] * 600
 
 
-async def test_a_client_that_said_hello_may_pull_more_at_once(autojump_clock: MockClock) -> None:
+async def test_a_client_that_sent_hello_may_pull_more_at_once(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         for _ in range(100):
             await user.send("T", b"x")
@@ -154,7 +154,7 @@ async def test_a_client_that_said_hello_may_pull_more_at_once(autojump_clock: Mo
         assert len(messages(await user.pull("T", 0, 0, count=100))) == 100
 
 
-async def test_a_numbered_send_repeated_is_stored_once(autojump_clock: MockClock) -> None:
+async def test_a_retried_sequenced_send_is_stored_once(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         first = await user.send("T", b"a", pid="00000000000000ab", pe=0, ps=0, pf=0)
         again = await user.send("T", b"a", pid="00000000000000ab", pe=0, ps=0, pf=0)
@@ -227,7 +227,7 @@ async def test_unknown_codes_bad_headers_and_configuration_writes(autojump_clock
         )
 
 
-async def test_oneway_requests_are_never_answered(autojump_clock: MockClock) -> None:
+async def test_oneway_requests_get_no_response(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         header = SendHeader(producer_group="p", topic="T", queue_id=0, sys_flag=0, born_timestamp=START_MS)
         await user.client.oneway(
@@ -247,7 +247,7 @@ def offset_of(response: Command) -> int:
     return int(response.ext["offset"])
 
 
-async def test_offsets_are_committed_and_asked_for(autojump_clock: MockClock) -> None:
+async def test_offsets_are_committed_and_queried(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         for _ in range(5):
             await user.send("T", b"x")
@@ -282,7 +282,9 @@ async def test_an_unknown_topic_has_no_offset_and_queues_have_ends(autojump_cloc
         assert int(earliest.ext["timestamp"]) >= START_MS
 
 
-async def test_a_heartbeat_creates_the_group_its_retry_topic_and_tells_every_member(autojump_clock: MockClock) -> None:
+async def test_a_heartbeat_creates_the_group_and_its_retry_topic_and_notifies_members(
+    autojump_clock: MockClock,
+) -> None:
     async with open_local() as (replica, user, world), open_user(world, replica.address) as other:
         assert (await user.heartbeat("c1", "g", {"T": "*"})).code == ResponseCode.SUCCESS
         assert replica.state.groups.get("g") is not None
@@ -497,7 +499,7 @@ async def test_topics_are_created_changed_listed_and_deleted(autojump_clock: Moc
         )
 
 
-async def test_admin_answers_have_bodies(autojump_clock: MockClock) -> None:
+async def test_admin_responses_have_bodies(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         await user.heartbeat("c1", "g", {"T": "*"})
         await user.send("T", b"x")
@@ -524,7 +526,7 @@ async def test_admin_answers_have_bodies(autojump_clock: MockClock) -> None:
         ).code == ResponseCode.SUCCESS
 
 
-async def test_everything_is_there_again_after_a_restart(autojump_clock: MockClock) -> None:
+async def test_all_state_survives_a_restart(autojump_clock: MockClock) -> None:
     world = World()
     async with open_local(world) as (_, user, _world):
         for number in range(10):

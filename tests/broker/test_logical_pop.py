@@ -322,7 +322,7 @@ async def test_a_grpc_consumer_acknowledges_a_retry_in_the_replica_group_that_st
 
 
 @simulated
-async def test_a_repeated_acknowledgement_is_confirmed_after_a_queue_has_arrived(site: Site) -> None:
+async def test_a_retried_acknowledgement_is_confirmed_after_a_queue_has_arrived(site: Site) -> None:
     await site.place(B)
     async with grpc_at(site, (await site.session.leaders())[B]) as client:
         await client.send(0, "key")

@@ -112,7 +112,9 @@ def foreign(number: int) -> Command:
 
 
 @given(st.lists(st.sampled_from("abcd"), max_size=12), st.integers(0, 5), st.sets(st.sampled_from("abcd"), min_size=1))
-def test_shares_are_even_and_no_group_both_gives_and_takes(owners: list[str], more: int, groups: set[str]) -> None:
+def test_shares_are_even_and_no_replica_group_both_gives_and_takes(
+    owners: list[str], more: int, groups: set[str]
+) -> None:
     wanted = even_shares(dict(enumerate(owners)), len(owners) + more, sorted(groups))
     shares = [Counter(wanted.values())[group] for group in groups]
     assert sum(shares) == len(owners) + more
@@ -122,7 +124,7 @@ def test_shares_are_even_and_no_group_both_gives_and_takes(owners: list[str], mo
 
 
 @simulated
-async def test_offsets_times_and_filters_run_through_all_pieces(site: Site) -> None:
+async def test_offsets_times_and_filters_span_all_mapping_items(site: Site) -> None:
     times = []
     for step, home in enumerate((B, C, A, B)):
         await trio.sleep(0.01)
@@ -176,7 +178,7 @@ async def test_offsets_and_locks_move_with_the_queue_and_survive_a_restart(site:
 
 
 @pytest.mark.parametrize("account", [None, Credentials("inner", "s3cret-of-inner")], ids=["open", "accounts"])
-def test_a_message_that_fails_comes_back_from_the_group_that_has_it(account: Credentials | None) -> None:
+def test_a_failed_message_is_retried_from_the_replica_group_that_stores_it(account: Credentials | None) -> None:
     run(fail_once, account=account)
 
 
@@ -199,7 +201,7 @@ async def fail_once(site: Site) -> None:
 
 
 @simulated
-async def test_a_send_that_is_repeated_after_a_move_is_stored_once(site: Site) -> None:
+async def test_a_send_that_is_retried_after_a_move_is_stored_once(site: Site) -> None:
     message = Message(topic="T", body=b"0")
     async with site.mq.producer() as producer:
         await producer.send(message)
@@ -232,7 +234,7 @@ async def test_a_client_that_knows_no_logical_queues_sees_plain_ones_at_any_grou
 
 
 @pytest.mark.parametrize("dies", [A, B], ids=["the group that passed it on", "the home"])
-def test_an_answer_that_may_have_died_on_its_way_excuses_one_resend(dies: str) -> None:
+def test_a_possibly_lost_response_deduplicates_one_resend(dies: str) -> None:
     async def test(site: Site) -> None:
         properties = ["UNIQ_KEY\x01ID0", "TAGS\x01a"]
 
@@ -304,7 +306,7 @@ async def test_only_a_drained_group_is_removed_and_the_others_go_on(site: Site) 
 
 
 @pytest.mark.parametrize("account", [None, Credentials("inner", "s3cret-of-inner")], ids=["open", "accounts"])
-def test_what_waits_follows_its_queue(account: Credentials | None) -> None:
+def test_delayed_and_half_messages_follow_their_queue(account: Credentials | None) -> None:
     async def check(_: Received) -> Outcome:
         return Outcome.UNKNOWN
 
@@ -337,7 +339,7 @@ def test_what_waits_follows_its_queue(account: Credentials | None) -> None:
     run(test, account=account)
 
 
-def test_a_courier_that_dies_brings_nothing_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transit_forwarder_crash_causes_no_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
     bring = TransitForwarder._forward
 
     async def hangs(self: TransitForwarder, record: Record, pieces: Any, *, again: bool) -> None:
@@ -382,7 +384,7 @@ def test_a_group_that_never_had_a_queue_waits_for_its_move(monkeypatch: pytest.M
     run(test)
 
 
-def test_the_next_leader_finishes_a_move_that_was_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_next_leader_finishes_an_interrupted_move(monkeypatch: pytest.MonkeyPatch) -> None:
     async def unreachable(*_: object) -> bool:
         raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "the new home does not answer")
 
@@ -406,7 +408,7 @@ def test_the_next_leader_finishes_a_move_that_was_broken_off(monkeypatch: pytest
 
 
 @simulated
-async def test_an_mqadmin_that_is_broken_off_hides_nothing_for_good(site: Site) -> None:
+async def test_an_interrupted_mqadmin_hides_no_messages_permanently(site: Site) -> None:
     chain = MappingItem(bname=A), MappingItem(bname=B, gen=1, logicOffset=-1)
     await site.as_mqadmin(B, *chain)
     assert await site.send([0]) == [0]
@@ -452,7 +454,7 @@ async def test_a_group_is_drained_only_when_everything_is_read(site: Site) -> No
 
 
 @simulated
-async def test_pieces_whose_messages_are_gone_leave_the_chain(site: Site) -> None:
+async def test_mapping_items_without_messages_leave_the_chain(site: Site) -> None:
     await site.send(range(3))
     await site.place(B)
     await site.send([3])
@@ -463,7 +465,7 @@ async def test_pieces_whose_messages_are_gone_leave_the_chain(site: Site) -> Non
 
 
 @simulated
-async def test_a_piece_that_cannot_be_read_is_an_error_and_not_skipped(site: Site) -> None:
+async def test_an_unreadable_mapping_item_is_an_error_and_not_skipped(site: Site) -> None:
     await site.send([0])
     await site.place(B)
     await site.request(A, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
@@ -473,7 +475,7 @@ async def test_a_piece_that_cannot_be_read_is_an_error_and_not_skipped(site: Sit
 
 
 @simulated
-async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
+async def test_operations_unsupported_on_logical_queues_are_refused(site: Site) -> None:
     send = foreign(0)
     resize = CreateTopicHeader(topic="T", read_queue_nums=8, write_queue_nums=8, perm=6)
     for code, ext, body, why in (

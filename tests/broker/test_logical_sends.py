@@ -78,7 +78,7 @@ async def test_an_atomic_send_with_an_unknown_outcome_is_stored_once_after_a_mov
     messages = [Message(topic="T", body=b"%d" % number) for number in (1, 2)]
     async with site.sim.client() as mq, mq.producer() as producer:
         await producer.send_atomic([Message(topic="T", body=b"0")])
-        site.sim.net.cut(site.sim.nodes[0].ip, CLIENT_IP)
+        site.sim.net.partition(site.sim.nodes[0].ip, CLIENT_IP)
         with trio.move_on_after(2), suppress(SendUnknown):
             await producer.send_atomic(messages)
         await site.sim.heal()

@@ -48,7 +48,7 @@ def test_pulls_of_touched_queues_are_released_oldest_first() -> None:
     assert len(table) == 1
 
 
-def test_deadlines_release_what_is_due_and_nothing_else() -> None:
+def test_deadlines_release_only_expired_pulls() -> None:
     table = HoldTable(total_max=10)
     reply = Reply()
     soon, late = pull(reply, 1, 10.0), pull(reply, 1, 20.0)
@@ -61,7 +61,7 @@ def test_deadlines_release_what_is_due_and_nothing_else() -> None:
     assert len(table) == 0
 
 
-def test_a_pull_may_be_held_again_after_a_look() -> None:
+def test_a_released_pull_may_be_held_again() -> None:
     table = HoldTable(total_max=10)
     reply = Reply()
     each = pull(reply, 1, 10.0)
@@ -87,7 +87,7 @@ def test_limits_in_all_and_per_connection() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "*", " * ", "A || *"])
-def test_everything(text: str) -> None:
+def test_expressions_that_match_all_tags(text: str) -> None:
     assert parse_tags(text).codes is None
 
 
@@ -98,6 +98,6 @@ def test_codes_are_computed_from_the_text() -> None:
 
 
 @pytest.mark.parametrize(("text", "kind"), [("||", "TAG"), ("a > 1", "SQL92")])
-def test_what_is_no_tag_expression(text: str, kind: str) -> None:
+def test_invalid_tag_expressions(text: str, kind: str) -> None:
     with pytest.raises(FilterError):
         parse_tags(text, kind)

@@ -29,7 +29,7 @@ def config_file(tmp_path: Path, **settings: object) -> Path:
     return path
 
 
-def test_it_says_ready_and_ends_with_status_0_on_sigterm(tmp_path: Path) -> None:
+def test_it_reports_ready_and_exits_with_status_0_on_sigterm(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "broker", "-c", str(config_file(tmp_path, brokerNmae="typo"))]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
@@ -47,7 +47,7 @@ def test_it_says_ready_and_ends_with_status_0_on_sigterm(tmp_path: Path) -> None
     assert err.count("unknown setting, ignored: brokerNmae") == 1
 
 
-def test_clients_are_told_the_address_that_it_listens_on(tmp_path: Path) -> None:
+def test_the_listen_address_is_advertised_to_clients(tmp_path: Path) -> None:
     path = config_file(tmp_path, brokerIP1="", bindAddress="127.0.0.2", replicationStrategy="local")
     process = subprocess.Popen([sys.executable, "-m", "broker", "-c", str(path)], stdout=subprocess.PIPE, text=True)
     try:
@@ -95,7 +95,7 @@ def test_a_port_in_use_stops_the_start(tmp_path: Path) -> None:
 
 
 def test_a_store_of_another_cluster_stops_the_start(tmp_path: Path) -> None:
-    test_it_says_ready_and_ends_with_status_0_on_sigterm(tmp_path)
+    test_it_reports_ready_and_exits_with_status_0_on_sigterm(tmp_path)
     reason = stopped(["-c", str(config_file(tmp_path, brokerClusterName="Elsewhere"))])
     assert "Elsewhere" in reason
     assert "\n" not in reason
@@ -113,7 +113,7 @@ def test_a_store_in_use_stops_the_start(tmp_path: Path) -> None:
         process.communicate()
 
 
-def test_an_installation_without_compiled_loops_is_told_once(
+def test_missing_compiled_modules_are_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("broker.__main__.COMPILED", False)

@@ -21,7 +21,7 @@ MARKED = {**KEPT, **{mark.decode(): "7" for mark in MARKS}}
 
 
 @pytest.mark.parametrize("asks", [{"DELAY": "2"}, {"TIMER_DELAY_MS": "5000"}, {"TIMER_DELAY_SEC": "5"}], ids=str)
-async def test_a_delayed_message_that_is_sent_on_is_not_delayed_again(
+async def test_a_forwarded_delayed_message_is_not_delayed_again(
     autojump_clock: MockClock, asks: dict[str, str]
 ) -> None:
     async with open_local() as (_, user, _world):
@@ -35,13 +35,13 @@ async def test_a_delayed_message_that_is_sent_on_is_not_delayed_again(
         assert KEPT.items() <= forwarded.properties.items()
 
 
-async def test_the_answer_to_a_delayed_send_names_the_queue_of_its_own_topic(autojump_clock: MockClock) -> None:
+async def test_the_response_to_a_delayed_send_names_the_queue_of_its_own_topic(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         response = await user.send("T", b"x", queue=2, props={"DELAY": "18"})
         assert (response.code, response.ext["queueId"]) == (0, "2")
 
 
-async def test_every_message_says_region_cluster_and_whether_to_trace(autojump_clock: MockClock) -> None:
+async def test_every_message_carries_region_cluster_and_trace_flag(autojump_clock: MockClock) -> None:
     async with open_local(region_id="north", trace_on=False) as (_, user, _world):
         await user.send("T", b"plain", props=KEPT)
         await user.send("T", b"numbered", pid="00000000000000ab", pe=0, ps=0, pf=0)

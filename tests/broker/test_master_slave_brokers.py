@@ -55,9 +55,7 @@ async def test_slaves_find_their_master_and_register_under_their_ids(autojump_cl
 @pytest.mark.parametrize(
     ("strategy", "code"), [(Strategy.SYNC, ResponseCode.SLAVE_NOT_AVAILABLE), (Strategy.ASYNC, ResponseCode.SUCCESS)]
 )
-async def test_what_a_producer_hears_without_slaves(
-    autojump_clock: MockClock, strategy: Strategy, code: ResponseCode
-) -> None:
+async def test_send_status_without_slaves(autojump_clock: MockClock, strategy: Strategy, code: ResponseCode) -> None:
     async with open_master_slave(strategy, slaves=1) as cluster:
         await cluster.nodes[1].kill()
         await until(lambda: len(in_sync(cluster)) == 1)
@@ -68,7 +66,7 @@ async def test_what_a_producer_hears_without_slaves(
             assert [m.body for m in messages(await user.pull("T", 0, 0, hold_ms=1000))] == [b"alone"]
 
 
-async def test_a_slave_that_stands_still_costs_slave_timeout(autojump_clock: MockClock) -> None:
+async def test_an_unresponsive_slave_causes_a_slave_timeout(autojump_clock: MockClock) -> None:
     async with (
         open_master_slave(Strategy.SYNC, slaves=1, slave_timeout_s=1.0) as cluster,
         open_user(cluster.world, cluster.nodes[0].replica().address) as user,
@@ -78,7 +76,7 @@ async def test_a_slave_that_stands_still_costs_slave_timeout(autojump_clock: Moc
         assert response.code == ResponseCode.FLUSH_SLAVE_TIMEOUT
 
 
-async def test_too_few_in_sync_are_refused_where_the_operator_wants_it(autojump_clock: MockClock) -> None:
+async def test_sends_are_refused_with_too_few_in_sync_replicas_if_configured(autojump_clock: MockClock) -> None:
     async with (
         open_master_slave(Strategy.SYNC, slaves=1, min_in_sync_replicas=2) as cluster,
         open_user(cluster.world, cluster.nodes[0].replica().address) as user,
@@ -125,7 +123,7 @@ async def test_slaves_serve_reads_and_keep_offsets_while_the_master_is_down_and_
             assert reported.ext["offset"] == "20"
 
 
-async def test_a_promoted_slave_is_the_master_for_everybody(autojump_clock: MockClock) -> None:
+async def test_a_promoted_slave_becomes_the_master_for_all_clients(autojump_clock: MockClock) -> None:
     async with open_master_slave(Strategy.SYNC) as cluster:
         old, slave, other = cluster.nodes
         async with open_user(cluster.world, old.replica().address) as user:
@@ -150,7 +148,7 @@ async def test_a_promoted_slave_is_the_master_for_everybody(autojump_clock: Mock
                 assert found == [b"%d" % number for number in range(31)]
 
 
-async def test_an_order_does_not_wait_for_a_master_that_is_known_to_be_dead(autojump_clock: MockClock) -> None:
+async def test_a_promotion_does_not_wait_for_a_master_known_to_be_dead(autojump_clock: MockClock) -> None:
     async with open_master_slave(Strategy.SYNC) as cluster:
         old, slave, _other = cluster.nodes
         began = trio.current_time()
@@ -160,7 +158,7 @@ async def test_an_order_does_not_wait_for_a_master_that_is_known_to_be_dead(auto
         assert trio.current_time() - began < 0.4, "less than one election timeout"
 
 
-async def test_an_old_master_whose_tail_was_given_up_is_taken_back_whole(autojump_clock: MockClock) -> None:
+async def test_an_old_master_rejoins_after_its_tail_is_truncated(autojump_clock: MockClock) -> None:
     async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
         old, slave = cluster.nodes
         async with open_user(cluster.world, old.replica().address) as user:

@@ -34,7 +34,7 @@ async def test_many_members_that_join_cost_a_notice_each_not_one_for_each_pair(a
         assert all(len(member.notices) == 1 for member in members), "after a rest at once again"
 
 
-async def test_a_member_that_leaves_just_after_another_is_told_too(autojump_clock: MockClock) -> None:
+async def test_a_member_leaving_just_after_another_also_triggers_a_notification(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, stays, world):
         await stays.heartbeat("c0", "g", {"T": "*"})
         async with open_user(world, replica.address) as one, open_user(world, replica.address) as two:

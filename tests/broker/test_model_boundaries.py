@@ -38,7 +38,7 @@ def offences(source: str) -> list[str]:
     return found
 
 
-def test_each_kind_of_offence_is_seen():
+def test_each_kind_of_violation_is_detected():
     source = "t.compacted; isinstance(t, LogicalTopic); name.startswith(RETRY_PREFIX); t.name; store.queues.compacted"
     assert len(offences(source)) == 3
 

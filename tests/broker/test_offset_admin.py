@@ -41,7 +41,7 @@ async def reset_queue(tool: User, offset: int) -> None:
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_a_queue_is_reset_while_its_messages_are_out(autojump_clock: MockClock, ordered: bool) -> None:
+async def test_a_queue_is_reset_while_its_messages_are_in_flight(autojump_clock: MockClock, ordered: bool) -> None:
     async with two_users() as (_, tool, consumer):
         old = await consumer.pop(order=ordered)
         assert len(old) == 10
@@ -66,7 +66,7 @@ async def test_a_queue_is_reset_forward(autojump_clock: MockClock) -> None:
         assert [int(each.body) for each in await consumer.pop()] == [8, 9]
 
 
-async def test_a_pop_that_waits_gets_what_a_reset_gives_back(autojump_clock: MockClock) -> None:
+async def test_a_held_pop_gets_the_messages_rewound_by_a_reset(autojump_clock: MockClock) -> None:
     async with two_users() as (_, tool, consumer):
         for each in await consumer.pop():
             await consumer.ack(each)
@@ -96,7 +96,7 @@ async def test_a_group_is_cloned_to_a_lower_offset_by_updates(autojump_clock: Mo
         assert (response.code, response.ext["nextBeginOffset"]) == (ResponseCode.PULL_OFFSET_MOVED, "5")
 
 
-async def test_a_late_commit_of_a_member_still_counts_for_nothing(autojump_clock: MockClock) -> None:
+async def test_a_stale_commit_of_a_member_is_still_ignored(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, newer, world), open_user(world, replica.address) as late:
         await create(newer, "T", 1)
         await send(PopUser(newer, "g", "T"), 10, queues=1)

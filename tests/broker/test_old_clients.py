@@ -160,7 +160,7 @@ async def test_unit_mode_marks_the_topics_that_it_creates_and_name_servers_list_
         assert listed == {311: {"Old"}, 312: {"%RETRY%units"}, 313: {"%RETRY%units"}}
 
 
-async def test_a_client_with_a_route_of_yesterday_goes_on_sending_and_reading(autojump_clock: MockClock) -> None:
+async def test_a_client_with_a_stale_route_keeps_sending_and_reading(autojump_clock: MockClock) -> None:
     """Routes are polled every 30 s. Until then an old client keeps using one address, even if the leader changed."""
     world = World()
     async with open_cluster(world=world) as cluster:

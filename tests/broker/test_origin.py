@@ -25,7 +25,7 @@ async def test_an_origin_is_dropped_from_a_send(entrance, autojump_clock):
         assert "B" not in stored.properties.values()
 
 
-async def test_an_origin_that_an_older_version_stored_is_not_believed(autojump_clock):
+async def test_an_origin_stored_by_an_older_version_is_not_trusted(autojump_clock):
     async with open_local() as (replica, user, _):
         await user.heartbeat("c", "g", {"A": "*"})
         replica.admission.ensure_topic(b"A")

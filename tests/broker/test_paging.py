@@ -86,7 +86,7 @@ async def test_accounts_and_a_clusters_topics(autojump_clock: MockClock, monkeyp
             assert len(json.loads((await mq.admin.session.request("broker-a", code, {"after": ""})).body)) == 1
 
 
-async def test_a_server_without_paging_is_asked_once() -> None:
+async def test_a_server_without_paging_gets_one_request() -> None:
     responses = [Command(code=0, body=b'{"offsetTable":{{"queueId":0}:{}}}')]
 
     async def send(command: Command) -> Command:

@@ -84,7 +84,7 @@ def group() -> list[Member]:
     return members
 
 
-async def test_the_first_answer_waits_for_what_members_kept(autojump_clock: MockClock) -> None:
+async def test_the_first_response_waits_for_the_replicas_provisional_offsets(autojump_clock: MockClock) -> None:
     leader, one, two = group()
     leader.lead()
     one.admission.leader_term.provisional.put("billing", "orders", 0, 4)
@@ -109,7 +109,9 @@ async def test_the_first_answer_waits_for_what_members_kept(autojump_clock: Mock
         nursery.cancel_scope.cancel()
 
 
-async def test_a_silent_member_costs_half_a_second_and_its_late_answer_counts(autojump_clock: MockClock) -> None:
+async def test_an_unresponsive_replica_costs_half_a_second_and_its_late_response_is_applied(
+    autojump_clock: MockClock,
+) -> None:
     leader, one, two = group()
     leader.lead()
     one.deaf = True
@@ -129,7 +131,7 @@ async def test_a_silent_member_costs_half_a_second_and_its_late_answer_counts(au
         nursery.cancel_scope.cancel()
 
 
-async def test_members_out_of_reach_are_not_waited_for(autojump_clock: MockClock) -> None:
+async def test_unreachable_replicas_are_not_waited_for(autojump_clock: MockClock) -> None:
     leader, _, two = group()
     leader.lead()
     leader.links.pop("n1")
@@ -140,7 +142,7 @@ async def test_members_out_of_reach_are_not_waited_for(autojump_clock: MockClock
     assert two.admission.leader_term.provisional.rows() == []
 
 
-async def test_unknown_topics_and_ends_that_were_lost_hold_nothing_up(autojump_clock: MockClock) -> None:
+async def test_unknown_topics_and_offsets_past_the_end_do_not_block_collection(autojump_clock: MockClock) -> None:
     leader, one, _ = group()
     leader.lead()
     one.admission.leader_term.provisional.put("billing", "gone", 0, 4)
@@ -150,7 +152,7 @@ async def test_unknown_topics_and_ends_that_were_lost_hold_nothing_up(autojump_c
     assert leader.stored() is None
 
 
-async def test_many_rows_come_in_pieces(autojump_clock: MockClock) -> None:
+async def test_many_rows_are_sent_in_chunks(autojump_clock: MockClock) -> None:
     leader, one, _ = group()
     leader.lead()
     for number in range(CHUNK_ROWS + 1):
@@ -159,7 +161,7 @@ async def test_many_rows_come_in_pieces(autojump_clock: MockClock) -> None:
     assert [fields for fields in one.frames if fields[0] == ROWS] == [[ROWS, 1, False], [ROWS, 1, True]]
 
 
-async def test_the_end_of_a_term_tells_those_who_wait(autojump_clock: MockClock) -> None:
+async def test_the_end_of_a_term_fails_waiting_requests(autojump_clock: MockClock) -> None:
     leader, one, two = group()
     leader.lead()
     one.deaf = two.deaf = True

@@ -115,7 +115,7 @@ async def test_a_popped_message_that_fails_goes_to_the_dead_letters_of_its_group
 
 
 @pytest.mark.trio
-async def test_a_message_without_room_for_a_retry_becomes_a_dead_letter(autojump_clock):
+async def test_a_message_too_large_for_a_retry_becomes_a_dead_letter(autojump_clock):
     async with open_local() as (_, user, _):
         await user.heartbeat("c", "g", {"T": "*"})
         assert (await user.send("T", b"x", props={"UNIQ_KEY": "1", "big": "v" * 32_690})).code == 0

@@ -21,7 +21,7 @@ def text_page(labels: dict[str, str], families: list[Family]) -> str:
 
 
 @pytest.mark.trio
-async def test_a_full_lane_refuses_by_count_and_by_bytes(autojump_clock: MockClock) -> None:
+async def test_a_full_worker_pool_refuses_by_count_and_by_bytes(autojump_clock: MockClock) -> None:
     pool = WorkerPool("test", workers=1, requests_max=2, bytes_max=100)
     done: list[int] = []
 
@@ -43,7 +43,7 @@ async def test_a_full_lane_refuses_by_count_and_by_bytes(autojump_clock: MockClo
 
 
 @pytest.mark.trio
-async def test_a_request_that_fails_does_not_end_its_lane(autojump_clock: MockClock) -> None:
+async def test_a_failing_request_does_not_stop_its_worker_pool(autojump_clock: MockClock) -> None:
     pool = WorkerPool("test", workers=1, requests_max=2, bytes_max=100)
     done = trio.Event()
 
@@ -72,7 +72,7 @@ def test_rates_are_over_the_newest_samples() -> None:
     assert rates.tps3("put_messages").split()[2] == "5.56"
 
 
-def test_every_counter_is_told_and_explained() -> None:
+def test_every_counter_is_exported_with_help_text() -> None:
     reported = {family.name: family for family in counted(Counters(put_messages=7))}
     numbered = {each.name: number for number, each in enumerate(fields(Counters)) if each.type == "int"}
     assert {family.samples[0][1] for family in counted(Counters(**numbered))} == set(numbered.values())
@@ -107,7 +107,7 @@ def test_times_are_those_of_the_last_full_minute() -> None:
     assert times.longest_ms == 20_000
 
 
-def test_each_morning_has_its_counters() -> None:
+def test_counters_are_snapshotted_daily() -> None:
     rates, counters = Rates(), Counters()
     for day, total in ((7, 0), (7, 10), (8, 30), (8, 40), (9, 70)):
         counters.put_messages = total

@@ -76,7 +76,7 @@ async def test_the_committed_offset_is_the_smallest_that_is_not_done(autojump_cl
         assert await committed(consumer, 0) == 3
 
 
-async def test_what_is_not_acknowledged_comes_back_with_its_next_attempt(autojump_clock: MockClock) -> None:
+async def test_an_unacknowledged_message_is_redelivered_with_the_next_attempt(autojump_clock: MockClock) -> None:
     async with popping() as (replica, consumer):
         await send(consumer, 8)
         taken = await consumer.pop(invisible_ms=10_000)
@@ -99,7 +99,7 @@ async def test_what_is_not_acknowledged_comes_back_with_its_next_attempt(autojum
         assert replica.state.pop.invisible == 0
 
 
-async def test_a_message_without_room_for_its_handle_comes_back_and_can_be_acknowledged(
+async def test_a_message_too_large_for_its_handle_is_redelivered_and_can_be_acknowledged(
     autojump_clock: MockClock,
 ) -> None:
     async with popping(1) as (_, consumer):
@@ -128,7 +128,7 @@ async def test_after_the_last_attempt_it_is_a_dead_letter(autojump_clock: MockCl
         assert await consumer.pop(hold_ms=2_000) == []
 
 
-async def test_extending_and_giving_back_early(autojump_clock: MockClock) -> None:
+async def test_extending_and_releasing_a_lease(autojump_clock: MockClock) -> None:
     async with popping(1) as (_, consumer):
         await send(consumer, 2, queues=1)
         one, two = await consumer.pop(invisible_ms=5_000)
@@ -170,7 +170,7 @@ async def test_more_consumers_than_queues_share_the_messages(autojump_clock: Moc
         assert sorted(got) == list(range(200))
 
 
-async def test_a_held_pop_gets_what_arrives_and_only_one_gets_it(autojump_clock: MockClock) -> None:
+async def test_a_new_message_goes_to_exactly_one_held_pop(autojump_clock: MockClock) -> None:
     async with popping() as (replica, consumer):
         responses: list[list[bytes]] = []
 
@@ -203,7 +203,7 @@ async def test_a_group_that_begins_at_the_end_misses_nothing_from_then_on(autoju
         assert [each.body for each in await late.pop(init_mode=1)] == [b"3"]
 
 
-async def test_tags_are_filtered_and_what_does_not_match_is_passed(autojump_clock: MockClock) -> None:
+async def test_messages_that_do_not_match_the_tag_filter_are_skipped(autojump_clock: MockClock) -> None:
     async with popping(1) as (_, consumer):
         await send(consumer, 5, queues=1, tag="A")
         await send(consumer, 5, queues=1, first=5, tag="B")
@@ -215,7 +215,7 @@ async def test_tags_are_filtered_and_what_does_not_match_is_passed(autojump_cloc
         assert last.body == b"13"
 
 
-async def test_a_long_stretch_that_does_not_match_is_passed_look_by_look(
+async def test_a_long_run_of_unmatched_messages_is_skipped_in_several_scans(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker.store.pulls.SCAN_UNITS", 5)
@@ -238,7 +238,7 @@ async def test_conditions_over_properties(autojump_clock: MockClock) -> None:
         assert (await consumer.request(exp="price >", exp_type="SQL92")).code == 23
 
 
-async def test_an_ordered_queue_gives_nothing_more_until_its_batch_is_done(autojump_clock: MockClock) -> None:
+async def test_an_ordered_queue_blocks_until_its_batch_is_acknowledged(autojump_clock: MockClock) -> None:
     async with popping(2) as (_, consumer):
         await send(consumer, 12, queues=2)
         taken = await consumer.pop(3, order=True, queue_id=0)
@@ -301,7 +301,7 @@ async def test_an_ordered_batch_that_is_not_done_in_time_comes_again_in_order(au
         assert [each.body for each in await consumer.pop(order=True)] == [b"4", b"5"]
 
 
-async def test_an_attempt_that_is_repeated_gets_the_same_messages(autojump_clock: MockClock) -> None:
+async def test_a_retried_attempt_gets_the_same_messages(autojump_clock: MockClock) -> None:
     async with popping(1) as (_, consumer):
         await send(consumer, 4, queues=1)
         first = await consumer.pop(2, order=True, attempt_id="a1")
@@ -379,8 +379,10 @@ async def test_bad_handles_are_refused(autojump_clock: MockClock) -> None:
         assert await consumer.ack(taken) == 0
 
 
-async def test_memory_is_bounded_by_what_may_be_out(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 40)
+async def test_memory_is_bounded_by_the_in_flight_limit(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.features.pop.selector.IN_FLIGHT_MAX", 40)
     async with popping(1) as (replica, consumer):
         await send(consumer, 100, queues=1)
         taken = await consumer.pop() + await consumer.pop()
@@ -391,10 +393,10 @@ async def test_memory_is_bounded_by_what_may_be_out(autojump_clock: MockClock, m
         assert replica.state.pop.invisible == 64
 
 
-async def test_who_has_too_many_out_is_told_and_goes_on_with_the_next_acknowledgement(
+async def test_a_consumer_at_the_in_flight_limit_is_notified_and_resumes_on_acknowledgement(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 32)
+    monkeypatch.setattr("broker.features.pop.selector.IN_FLIGHT_MAX", 32)
     async with popping(1) as (_, consumer):
         await send(consumer, 40, queues=1)
         taken = await consumer.pop()
@@ -418,7 +420,7 @@ async def _acknowledge_later(consumer: PopUser, popped: Popped) -> None:
 async def test_a_large_pop_stops_at_the_limit_of_messages_in_flight(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 80)
+    monkeypatch.setattr("broker.features.pop.selector.IN_FLIGHT_MAX", 80)
     async with popping(queues=1) as (_, consumer):
         await send(consumer, 90, queues=1)
         assert [len(await consumer.pop(count_max=count)) for count in (40, 1024, 1024)] == [40, 40, 0]

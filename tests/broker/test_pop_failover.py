@@ -56,7 +56,7 @@ async def test_handles_and_acknowledgements_survive_a_failover(autojump_clock: M
         assert leader.replica().state.pop.flat() == successor.replica().state.pop.flat()
 
 
-async def test_a_pop_that_waits_is_let_go_when_its_leader_is_deposed(autojump_clock: MockClock) -> None:
+async def test_a_held_pop_is_released_when_its_leader_is_deposed(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         async with open_user(cluster.world, leader.replica().address) as user:
@@ -78,7 +78,7 @@ async def test_a_pop_that_waits_is_let_go_when_its_leader_is_deposed(autojump_cl
         assert trio.current_time() < 10
 
 
-async def test_a_pop_at_a_follower_is_passed_on(autojump_clock: MockClock) -> None:
+async def test_a_pop_at_a_follower_is_forwarded(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         await cluster.ready()
         follower = cluster.followers()[0]
@@ -116,7 +116,7 @@ async def test_ordered_batches_survive_a_failover(autojump_clock: MockClock) -> 
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.computes]) for seed in range(1, 6))]
 )
-async def test_kills_lose_nothing_and_bring_nothing_back(autojump_clock: MockClock, seed: int) -> None:
+async def test_kills_lose_no_message_and_redeliver_no_acknowledged_one(autojump_clock: MockClock, seed: int) -> None:
     """Consumers and leaders are killed. Every message is processed, and none returns after a confirmed ack."""
     rng = random.Random(f"pop/{seed}")
     async with open_cluster() as cluster:
@@ -166,7 +166,7 @@ async def test_kills_lose_nothing_and_bring_nothing_back(autojump_clock: MockClo
         assert now.replica().state.pop.invisible == 0, "nothing is invisible for ever"
 
 
-async def test_a_pop_that_waits_at_a_follower_is_answered_before_the_follower_gives_up(
+async def test_a_held_pop_at_a_follower_returns_before_the_forwarding_timeout(
     autojump_clock: MockClock,
 ) -> None:
     async with open_cluster() as cluster:
@@ -180,7 +180,7 @@ async def test_a_pop_that_waits_at_a_follower_is_answered_before_the_follower_gi
         assert response.code == 210, response
 
 
-async def test_a_repeated_ordered_acknowledgement_waits_for_a_majority_too(autojump_clock: MockClock) -> None:
+async def test_a_retried_ordered_acknowledgement_waits_for_a_majority_too(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         async with open_user(cluster.world, leader.replica().address) as user, trio.open_nursery() as nursery:

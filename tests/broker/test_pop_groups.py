@@ -18,7 +18,9 @@ pytestmark = pytest.mark.trio
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_every_group_is_asked_again_when_workers_are_free_again(autojump_clock: MockClock, seed: int) -> None:
+async def test_every_replica_group_is_polled_again_when_workers_become_free(
+    autojump_clock: MockClock, seed: int
+) -> None:
     world = World(seed=f"pop groups {seed}")
     done: Counter[bytes] = Counter()
     finished = trio.Event()

@@ -49,7 +49,7 @@ async def test_the_broker_chooses_the_queue_in_such_topics_only(autojump_clock):
 
 
 @pytest.mark.trio
-async def test_what_is_in_memory_does_not_overtake_what_is_on_the_disk(autojump_clock, monkeypatch):
+async def test_messages_in_memory_do_not_overtake_messages_on_disk(autojump_clock, monkeypatch):
     async with open_local() as (replica, user, _world):
         await fill(user, 2, 2, 0, 1, 3)
         get = replica.store.get
@@ -94,7 +94,7 @@ async def test_over_grpc(autojump_clock):
 
 
 @simulate(seeds=1)
-async def test_our_client_through_a_failover(sim: Simulation) -> None:
+async def test_trimq_client_through_a_failover(sim: Simulation) -> None:
     async with sim.client() as mq, mq.producer() as producer:
         await trio.sleep(1)
         await mq.admin.create_topic("t", queues=3, priority=True)

@@ -158,7 +158,7 @@ async def test_every_step_is_covered() -> None:
 
 
 @pytest.mark.parametrize("name", CASES, ids="-".join)
-async def test_every_entrance_refuses_and_stores_nothing(name: tuple[str, str], autojump_clock) -> None:
+async def test_every_send_path_refuses_and_stores_nothing(name: tuple[str, str], autojump_clock) -> None:
     case = CASES[name]
     RULES["store", b"bad"] = NO
     async with open_site(case) as site:
@@ -204,7 +204,7 @@ async def test_readers_skip_an_expired_message(entrance: RequestKind, autojump_c
         assert not any([(await site.user.pull("T", queue, 0)).body for queue in range(3)])
 
 
-async def test_every_entrance_spends_compactions_credit(autojump_clock, monkeypatch) -> None:
+async def test_every_send_path_spends_compaction_credit(autojump_clock, monkeypatch) -> None:
     def exhausted(self: Compaction, size: int) -> None:
         raise Overloaded("no credit")
 

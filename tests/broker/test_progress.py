@@ -33,7 +33,7 @@ async def topics_behind(user: User) -> set[str]:
     return found
 
 
-async def test_what_a_member_has_fetched_and_not_finished_is_in_flight(autojump_clock: MockClock) -> None:
+async def test_fetched_but_unfinished_messages_are_in_flight(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, world):
         for _ in range(10):
             await user.send("T", b"x")
@@ -50,7 +50,7 @@ async def test_what_a_member_has_fetched_and_not_finished_is_in_flight(autojump_
         assert (seen.consumerOffset, seen.pullOffset) == (4, 4), "who left has nothing any more"
 
 
-async def test_what_retention_deleted_is_not_left_to_consume(autojump_clock: MockClock) -> None:
+async def test_messages_deleted_by_retention_are_not_lag(autojump_clock: MockClock) -> None:
     async with open_local(segment_bytes=1 << 20) as (replica, user, _world):
         for _ in range(8):
             await user.send("T", b"x" * 700_000)

@@ -47,7 +47,7 @@ async def test_a_follower_never_corrects_an_offset(autojump_clock: MockClock) ->
             assert (response.ext["nextBeginOffset"], response.ext["suggestWhichBrokerId"]) == ("77", "0")
 
 
-async def test_a_leader_who_may_be_deposed_corrects_no_offset(autojump_clock: MockClock) -> None:
+async def test_a_possibly_deposed_leader_corrects_no_offset(autojump_clock: MockClock) -> None:
     """A leader that has lost its quorum must not rewind a consumer to its own stale end of the queue."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
@@ -62,7 +62,7 @@ async def test_a_leader_who_may_be_deposed_corrects_no_offset(autojump_clock: Mo
             assert (response.code, response.ext["nextBeginOffset"]) == (ResponseCode.PULL_RETRY_IMMEDIATELY, "77")
 
 
-async def test_offsets_asked_of_a_follower_come_from_the_leader(autojump_clock: MockClock) -> None:
+async def test_offset_queries_at_a_follower_are_served_by_the_leader(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         await cluster.ready()
         follower = cluster.followers()[0]
@@ -99,7 +99,7 @@ async def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(auto
             assert [m.body for m in await drained(user, "T", 0, 51)] == found
 
 
-async def test_replicas_tell_how_an_election_went(autojump_clock: MockClock) -> None:
+async def test_replicas_report_election_events(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         await leader.kill()
@@ -116,7 +116,7 @@ async def test_replicas_tell_how_an_election_went(autojump_clock: MockClock) -> 
         assert before[-1].ago >= elected.ago >= ready.ago >= 2000, "oldest first, in milliseconds"
 
 
-async def test_a_message_that_is_looked_up_names_the_leader_of_now(autojump_clock: MockClock) -> None:
+async def test_a_message_lookup_names_the_current_leader(autojump_clock: MockClock) -> None:
     """mqadmin looks up the store host among the masters and sends its next request there."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
@@ -246,7 +246,7 @@ async def test_three_groups_share_three_nodes(autojump_clock: MockClock) -> None
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-async def test_what_one_member_was_told_while_nobody_led_is_in_the_leaders_first_answer(
+async def test_an_offset_committed_without_a_leader_is_in_the_new_leaders_first_response(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     # Disable the replicas' own hand-over, so that the new leader must fetch the offsets before it responds.

@@ -32,7 +32,7 @@ async def test_a_send_is_refused(entrance, raw, autojump_clock):
 
 
 @pytest.mark.trio
-async def test_what_was_accepted_before_is_delivered_and_its_retry_succeeds(autojump_clock):
+async def test_messages_accepted_earlier_are_delivered_and_their_retry_succeeds(autojump_clock):
     numbered = {"pid": "1", "pe": 0, "ps": 0, "pf": 0}
     async with open_local() as (_, user, _):
         await user.request(RequestCode.UPDATE_AND_CREATE_TOPIC, permission("T", 6))

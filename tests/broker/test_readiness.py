@@ -48,7 +48,7 @@ async def test_a_follower_is_not_ready_while_it_catches_up(autojump_clock: objec
         assert await readyz(follower) == (200, "")
 
 
-def test_one_node_of_three_does_not_say_that_it_is_ready(tmp_path: Path) -> None:
+def test_one_node_of_three_does_not_report_ready(tmp_path: Path) -> None:
     peers = ";".join(f"n{number}-127.0.0.{number + 1}:{free_port()}" for number in range(3))
     path = config_file(
         tmp_path, enableDLegerCommitLog="true", dLegerPeers=peers, dLegerSelfId="n0", bindAddress="127.0.0.1"

@@ -61,7 +61,7 @@ async def test_a_ready_broker_is_routed_with_its_topics(autojump_clock: MockCloc
         assert [data.brokerName for data in found.queueDatas] == ["broker-a"]
 
 
-async def test_creating_a_topic_answers_when_the_name_server_knows_it(autojump_clock: MockClock) -> None:
+async def test_topic_creation_returns_once_the_name_server_has_the_topic(autojump_clock: MockClock) -> None:
     world = World()
     async with name_server(world), open_local(world, namesrv=(NAMESRV,)) as (_, user, _w):
         header = CreateTopicHeader(topic="T", read_queue_nums=4, write_queue_nums=4, perm=6)
@@ -94,7 +94,7 @@ async def test_a_broker_without_its_name_server_serves_and_registers_later(autoj
             assert await route(world, "T") is not None
 
 
-async def test_a_stopped_broker_says_goodbye(autojump_clock: MockClock) -> None:
+async def test_a_stopped_broker_unregisters(autojump_clock: MockClock) -> None:
     world = World()
     async with name_server(world):
         async with open_local(world, namesrv=(NAMESRV,)):
@@ -132,7 +132,7 @@ async def permission(world: World, topic: str) -> int:
     return found.queueDatas[0].perm
 
 
-async def test_a_broker_that_takes_no_messages_says_so_in_its_routes(autojump_clock: MockClock) -> None:
+async def test_a_broker_that_accepts_no_messages_is_routed_as_read_only(autojump_clock: MockClock) -> None:
     world = World()
     async with name_server(world):
         async with open_local(world, namesrv=(NAMESRV,)) as (_, user, _w):

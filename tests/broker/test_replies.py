@@ -73,7 +73,7 @@ async def test_a_reply_is_pushed_to_the_client_that_waits_and_stored(autojump_cl
         assert (stored.body, stored.properties["UNIQ_KEY"]) == (b"42", "R1")
 
 
-async def test_what_cannot_be_pushed_is_stored_once_and_the_replier_is_told(autojump_clock: MockClock) -> None:
+async def test_an_undeliverable_reply_is_stored_once_and_the_replier_gets_an_error(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         for _ in range(2):
             response = await reply(user, UNIQ_KEY="R1")
@@ -84,7 +84,7 @@ async def test_what_cannot_be_pushed_is_stored_once_and_the_replier_is_told(auto
         assert (nobody.code, "REPLY_TO_CLIENT is null" in nobody.remark) == (ResponseCode.SYSTEM_ERROR, True)
 
 
-async def test_a_client_that_refuses_or_is_silent_did_not_get_its_reply(autojump_clock: MockClock) -> None:
+async def test_a_reply_fails_if_the_client_refuses_it_or_does_not_respond(autojump_clock: MockClock) -> None:
     async with open_local(store_reply=False) as (replica, user, world):
         async with open_asker(world, replica.address, code=-1):
             began = trio.current_time()
@@ -116,7 +116,7 @@ async def test_a_request_learns_the_cluster_whose_reply_topic_is_meant(autojump_
         assert requested.properties["CLUSTER"] == "DefaultCluster", "Java's repliers make the topic of it"
 
 
-async def test_asker_and_replier_may_be_connected_to_different_replicas(autojump_clock: MockClock) -> None:
+async def test_requester_and_replier_may_be_connected_to_different_replicas(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         await cluster.ready()
         one, two = cluster.followers()

@@ -113,7 +113,7 @@ async def test_bad_resets_are_refused_with_rocketmqs_codes(autojump_clock: MockC
 
 
 @pytest.mark.trio
-async def test_with_client_side_resets_every_member_is_told_in_its_language(autojump_clock: MockClock) -> None:
+async def test_client_side_resets_notify_every_member_in_the_format_of_its_language(autojump_clock: MockClock) -> None:
     async with open_local(server_side_reset=False) as (replica, user, world):
         await filled(user)
         await commit(user, 3)
@@ -142,7 +142,7 @@ async def test_a_clone_continues_where_its_source_is(autojump_clock: MockClock) 
 
 
 @pytest.mark.trio
-async def test_members_are_asked_where_they_are(autojump_clock: MockClock) -> None:
+async def test_members_are_queried_for_their_offsets(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         await filled(user)
         ext = {"topic": "T", "group": "g", "clientAddr": ""}

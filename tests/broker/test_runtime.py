@@ -33,7 +33,7 @@ async def start(world: World, *configs: BrokerConfig) -> str:
     return ""
 
 
-async def test_a_port_in_use_is_one_clear_sentence(autojump_clock: MockClock) -> None:
+async def test_a_port_in_use_gives_a_clear_error(autojump_clock: MockClock) -> None:
     async with open_local() as (_, _user, world):
         reason = await start(world, local_config(broker_name="b", store_dir="b"))
     assert "port 10911 (listenPort) is in use" in reason
@@ -49,7 +49,7 @@ async def test_a_port_in_use_is_one_clear_sentence(autojump_clock: MockClock) ->
         ({"strategy": Strategy.RAFT}, "dLegerPeers is required"),
     ],
 )
-async def test_what_is_not_built_or_contradicts_stops_the_start(
+async def test_unsupported_or_contradictory_settings_fail_startup(
     autojump_clock: MockClock, changes: dict[str, object], words: str
 ) -> None:
     assert words in await start(World(), local_config(**changes))
@@ -149,7 +149,7 @@ async def test_an_oversized_frame_is_refused_and_its_sender_may_go_on(autojump_c
         assert (await user.send("T", b"y")).code == ResponseCode.SUCCESS
 
 
-async def test_a_disk_error_ends_the_replica_which_is_opened_again(autojump_clock: MockClock) -> None:
+async def test_a_disk_error_stops_and_reopens_the_replica(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, world):
         assert (await user.send("T", b"0")).code == ResponseCode.SUCCESS
         world.disk("a").fail("write", "commitlog/*", times=1)

@@ -170,7 +170,7 @@ SAYS: dict[str, str] = {
 
 
 @pytest.mark.parametrize("name", STARTS)
-def test_a_sample_is_taken_and_says_once_what_it_ignores(name: str) -> None:
+def test_a_sample_is_accepted_and_ignored_keys_are_reported_once(name: str) -> None:
     settings = STARTS[name]
     loaded = parse_settings(settings)
     named = [notice.removeprefix("no effect: ").partition(" (")[0].split(", ") for notice in loaded.notices]
@@ -185,7 +185,7 @@ def test_a_sample_is_taken_and_says_once_what_it_ignores(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_sample_that_promises_what_we_do_not_do_is_refused_by_name(name: str) -> None:
+def test_a_sample_with_an_unsupported_setting_is_refused_by_name(name: str) -> None:
     settings, why = REFUSED[name]
     with pytest.raises(ConfigError) as refused:
         parse_settings(settings)
@@ -271,5 +271,5 @@ async def test_three_dledger_samples_start_on_one_machine(autojump_clock: MockCl
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "deploy" / "conf").rglob("*.conf")), ids=lambda path: path.stem)
-def test_our_own_samples_are_taken_without_a_word(path: Path) -> None:
+def test_trimq_samples_load_without_notices(path: Path) -> None:
     assert load_config(path).notices == ()

@@ -100,7 +100,7 @@ async def test_consumers_go_on_through_a_slave_and_nothing_is_consumed_again(
         assert set(seen.values()) == {1}, [body for body, times in seen.items() if times > 1]
 
 
-async def test_a_slave_serves_whoever_comes_while_the_master_is_down(autojump_clock: MockClock) -> None:
+async def test_a_slave_serves_any_consumer_while_the_master_is_down(autojump_clock: MockClock) -> None:
     async with open_master_slave(Strategy.SYNC, slaves=1) as cluster:
         world, (master, slave) = cluster.world, cluster.nodes
         async with open_user(world, master.replica().address) as user:

@@ -80,7 +80,7 @@ async def test_offsets_without_a_record_imply_a_subscription(autojump_clock: Moc
 
 
 @pytest.mark.trio
-async def test_a_clone_is_owed_the_queues_that_its_source_has_not_begun(autojump_clock: MockClock) -> None:
+async def test_a_clone_gets_the_backlog_of_queues_that_its_source_has_not_started(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _):
         await create(user, "T", 1)
         await user.heartbeat("c", "g", {"T": "*"})

@@ -44,7 +44,9 @@ async def send_all(user: User) -> None:
 
 @pytest.mark.trio
 @pytest.mark.parametrize("fault", ["away", "hangs"])
-async def test_readers_of_old_messages_hear_of_an_outage_and_miss_nothing(fault: str, autojump_clock: object) -> None:
+async def test_readers_of_tiered_messages_get_an_error_in_an_outage_and_miss_nothing(
+    fault: str, autojump_clock: object
+) -> None:
     world = WithTier()
     async with open_local(world, **KEYS) as (_, user, _):
         await user.send("later", b"level", props={"DELAY": "3"})
@@ -160,7 +162,7 @@ async def keeps_its_promises(objects: ObjectStore) -> None:
 
 
 @pytest.mark.trio
-async def test_a_folder_keeps_objects_and_is_away_without_its_root(tmp_path: Path) -> None:
+async def test_a_folder_stores_objects_and_is_unavailable_without_its_root(tmp_path: Path) -> None:
     await keeps_its_promises(Folder(tmp_path))
     with pytest.raises(OSError, match="the directory does not exist"):
         await Folder(tmp_path / "unmounted").get("a", 0, 1)

@@ -19,7 +19,7 @@ SHORT, LONG = timedelta(seconds=1), timedelta(hours=1)
 
 @pytest.mark.parametrize("way", ["one by one", "batch", "atomic", "logical"])
 @simulate(1, settings=SETTINGS)
-async def test_pulls_pass_over_what_has_expired(sim: Simulation, way: str) -> None:
+async def test_pulls_skip_expired_messages(sim: Simulation, way: str) -> None:
     async with sim.client() as mq, mq.producer() as producer, mq.pull() as reader:
         if way == "logical":
             await (await Placement.of(Session(mq.instance.remoting, NAMESRV), "T")).change({0: "broker-a"})
@@ -42,7 +42,7 @@ async def test_pulls_pass_over_what_has_expired(sim: Simulation, way: str) -> No
 
 @pytest.mark.parametrize("wanted", ["alive", "tagged"])
 @simulate(1, settings=SETTINGS)
-async def test_a_pop_gets_past_more_on_disk_than_one_read_looks_at(sim: Simulation, wanted: str) -> None:
+async def test_a_pop_skips_more_messages_on_disk_than_one_read_scans(sim: Simulation, wanted: str) -> None:
     async with sim.client() as mq, mq.producer() as producer:
         await mq.admin.create_topic("T", queues=1)
         ttl, only = (SHORT, Tag()) if wanted == "alive" else (None, Tag("last"))
@@ -60,7 +60,7 @@ async def test_a_pop_gets_past_more_on_disk_than_one_read_looks_at(sim: Simulati
 
 @pytest.mark.parametrize("kind", ["subscribe", "pop"])
 @simulate(1, settings=SETTINGS)
-async def test_another_attempt_gets_no_more_time(sim: Simulation, kind: str) -> None:
+async def test_a_retry_does_not_extend_the_time_to_live(sim: Simulation, kind: str) -> None:
     async with sim.client() as mq:
         await mq.admin.create_topic("T", queues=1)
         async with getattr(mq, kind)("T", group="G", start=Start.FIRST) as consumer:
@@ -72,7 +72,7 @@ async def test_another_attempt_gets_no_more_time(sim: Simulation, kind: str) -> 
 
 
 @simulate(1, settings=SETTINGS)
-async def test_a_time_that_cannot_be_meant_is_refused(sim: Simulation) -> None:
+async def test_an_invalid_time_to_live_is_refused(sim: Simulation) -> None:
     async with sim.client() as mq:
         for declared in ("30000", "1700000000", "soon", "9" * 5_000):
             with pytest.raises(BadRequest, match="Unix time in milliseconds"):

@@ -85,7 +85,7 @@ async def test_a_message_is_delivered_at_its_time(autojump_clock: MockClock, key
 
 
 @asynchronous
-async def test_what_is_due_already_is_a_plain_message(autojump_clock: MockClock) -> None:
+async def test_a_message_that_is_already_due_is_stored_as_a_plain_message(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         for value in (0, wall_ms(), wall_ms() - 5):
             await send_timed(user, b"now", TIMER_DELIVER_MS=str(value))
@@ -95,7 +95,7 @@ async def test_what_is_due_already_is_a_plain_message(autojump_clock: MockClock)
 
 
 @asynchronous
-async def test_many_come_in_order_of_their_times_and_none_early(autojump_clock: MockClock) -> None:
+async def test_many_messages_are_delivered_in_time_order_and_none_early(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, _world):
         rng = random.Random(7)
         for number in range(200):
@@ -114,7 +114,7 @@ async def test_many_come_in_order_of_their_times_and_none_early(autojump_clock: 
 
 
 @asynchronous
-async def test_a_delay_level_comes_before_a_time(autojump_clock: MockClock) -> None:
+async def test_a_delay_level_takes_precedence_over_a_time(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, _world):
         await send_timed(user, b"x", DELAY="1", TIMER_DELAY_SEC="100")
         await trio.sleep(1.5)
@@ -136,7 +136,7 @@ async def test_a_delay_level_comes_before_a_time(autojump_clock: MockClock) -> N
         ({"TIMER_DELAY_MS": "--5"}, ResponseCode.MESSAGE_ILLEGAL, "must be a whole number of milliseconds"),
     ],
 )
-async def test_times_that_cannot_be_kept_are_refused(
+async def test_unsupported_delivery_times_are_refused(
     autojump_clock: MockClock, props: dict[str, str], code: int, words: str
 ) -> None:
     async with open_local() as (_, user, _world):
@@ -156,7 +156,7 @@ async def test_timers_may_be_switched_off(autojump_clock: MockClock) -> None:
 
 
 @asynchronous
-async def test_a_repeated_send_of_a_foreign_client_waits_once(autojump_clock: MockClock) -> None:
+async def test_a_retried_delayed_send_of_a_rocketmq_client_is_stored_once(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, world):
         first = await send_timed(user, b"x", id="U1", TIMER_DELAY_SEC="5")
         world.network.reset("10.0.9.1")
@@ -171,7 +171,7 @@ async def test_a_repeated_send_of_a_foreign_client_waits_once(autojump_clock: Mo
 
 
 @asynchronous
-async def test_a_far_message_is_moved_on_and_comes_once(autojump_clock: MockClock) -> None:
+async def test_a_distant_timer_is_rolled_forward_and_delivered_once(autojump_clock: MockClock) -> None:
     async with open_local(timer_roll_s=5) as (replica, user, _world):
         began = wall_ms()
         await send_timed(user, b"far", id="U1", TIMER_DELAY_SEC="100")
@@ -187,7 +187,7 @@ async def test_a_far_message_is_moved_on_and_comes_once(autojump_clock: MockCloc
         assert waiting_end(replica, "T") == 1
 
 
-def test_the_wheel_puts_what_is_near_into_its_slot_and_the_rest_far() -> None:
+def test_the_wheel_puts_near_timers_in_their_slot_and_others_in_the_far_queue() -> None:
     wheel = Wheel(roll_ms=60_000)
     assert wheel.queue_for(START_MS + 60_000, START_MS) == 1 + slot_of(START_MS + 60_000) % SLOTS
     assert wheel.queue_for(START_MS + 60_001, START_MS) == FAR_QUEUE
@@ -315,7 +315,7 @@ async def test_many_messages_are_viewed_with_one_request(autojump_clock: MockClo
 
 
 @asynchronous
-async def test_a_recall_that_comes_too_late_is_told_so(autojump_clock: MockClock) -> None:
+async def test_a_late_recall_is_reported_as_too_late(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         handle = (await send_timed(user, b"x", id="U", TIMER_DELAY_SEC="5")).ext["recallHandle"]
         await trio.sleep(6)
@@ -342,7 +342,7 @@ async def test_a_send_may_cancel_too(autojump_clock: MockClock) -> None:
 
 
 @asynchronous
-async def test_listing_names_what_waits_by_topic_and_in_pages(autojump_clock: MockClock) -> None:
+async def test_pending_timers_are_listed_by_topic_and_in_pages(autojump_clock: MockClock) -> None:
     async with open_local(timer_roll_s=3_000) as (_, user, _world):
         began = wall_ms()
         wanted = []
@@ -379,7 +379,7 @@ async def test_listing_by_key_finds_waiting_messages_of_any_topic(autojump_clock
 
 
 @asynchronous
-async def test_a_restart_in_the_midst_of_a_slot_repeats_nothing(autojump_clock: MockClock) -> None:
+async def test_a_restart_in_the_middle_of_a_slot_causes_no_duplicates(autojump_clock: MockClock) -> None:
     world = World()
     count = 40
     async with open_local(world) as (_, user, _):
@@ -396,7 +396,7 @@ async def test_a_restart_in_the_midst_of_a_slot_repeats_nothing(autojump_clock: 
 
 
 @asynchronous
-async def test_leaders_die_and_each_comes_once_and_none_early(autojump_clock: MockClock) -> None:
+async def test_timers_fire_once_and_never_early_through_leader_kills(autojump_clock: MockClock) -> None:
     async with open_cluster(timer_roll_s=10) as cluster:
         count = 40
         leader = await cluster.ready()
@@ -423,7 +423,7 @@ async def test_leaders_die_and_each_comes_once_and_none_early(autojump_clock: Mo
 
 
 @asynchronous
-async def test_retention_spares_what_waits(autojump_clock: MockClock) -> None:
+async def test_retention_keeps_pending_timers(autojump_clock: MockClock) -> None:
     async with open_local(reserved_s=5, delay_levels_ms=(140_000,)) as (replica, user, _world):
         await send_timed(user, b"kept", id="U", TIMER_DELAY_SEC="100")
         await send_timed(user, b"level", DELAY="1")
@@ -445,7 +445,7 @@ async def test_retention_spares_what_waits(autojump_clock: MockClock) -> None:
 
 
 @given(st.data())
-def test_a_slot_gives_what_is_due_in_order_whatever_comes_meanwhile(data: st.DataObject) -> None:
+def test_a_slot_yields_due_timers_in_order_despite_concurrent_additions(data: st.DataObject) -> None:
     base = 1_000 * SLOT_MS
     first = data.draw(st.integers(0, 1 << 33))
     done = data.draw(st.sampled_from([NOTHING_DONE, QueueDone(first, base + 400, first + 2)]))

@@ -62,7 +62,7 @@ async def test_fewer_read_queues_are_refused_while_they_would_hide_unread_messag
 
 
 @pytest.mark.parametrize("delay", [{"DELAY": "1"}, {"TIMER_DELAY_MS": "1000"}])
-async def test_what_waits_for_a_queue_that_was_taken_away_goes_to_another(
+async def test_pending_messages_of_a_removed_queue_go_to_another(
     delay: dict[str, str], autojump_clock: MockClock
 ) -> None:
     async with open_local() as (_, user, _world):
@@ -95,7 +95,7 @@ async def test_fewer_read_queues_are_taken_when_every_consumer_group_has_read_th
         assert (await put(user, 1, 1)).code == ResponseCode.SUCCESS
 
 
-async def test_write_queues_that_nobody_can_read_are_refused(autojump_clock: MockClock) -> None:
+async def test_unreadable_write_queues_are_refused(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         refused = await put(user, 8, 16)
         assert refused.code == ResponseCode.INVALID_PARAMETER
@@ -128,7 +128,7 @@ async def test_attributes_without_an_effect_are_refused_by_name(
         assert (await user.request(Code.GET_TOPIC_CONFIG, {"topic": "T"})).code == ResponseCode.TOPIC_NOT_EXIST
 
 
-async def test_attributes_that_say_what_is_so_are_kept(autojump_clock: MockClock) -> None:
+async def test_attributes_that_match_the_actual_behaviour_are_kept(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         wanted = "+cleanup.policy=DELETE,+queue.type=SimpleCQ,+message.type=FIFO"
         assert (await put(user, 4, 4, attributes=wanted)).code == ResponseCode.SUCCESS

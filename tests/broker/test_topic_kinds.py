@@ -48,7 +48,9 @@ async def is_refused(user: User, topic: str = "t") -> bool:
 
 
 @pytest.mark.parametrize("attributes", [COMPACTED, "+message.type=PRIORITY", "+reserve.bytes=100000000"])
-async def test_only_an_operator_creates_it_elsewhere(autojump_clock: MockClock, attributes: str) -> None:
+async def test_only_an_operator_creates_the_topic_in_another_replica_group(
+    autojump_clock: MockClock, attributes: str
+) -> None:
     async with name_server() as world, running(world, "b") as b:
         async with running(world, "a") as a:
             await create(a, "t", attributes)
@@ -78,7 +80,7 @@ async def test_the_name_is_free_once_the_topic_is_deleted_or_its_replica_group_r
         assert not await is_refused(b, "kept")
 
 
-async def test_it_is_remembered_through_a_restart_of_everything(autojump_clock: MockClock) -> None:
+async def test_a_topic_kind_survives_a_full_restart(autojump_clock: MockClock) -> None:
     world = World()
     serve = partial(serve_namesrv, NamesrvConfig(), world.at(NAMESRV.partition(":")[0]))
     async with trio.open_nursery() as nursery:

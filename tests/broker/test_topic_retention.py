@@ -31,7 +31,7 @@ def bounds(replica: Replica, topic: str = "T") -> tuple[int, int]:
     return replica.store.queues.first_offset(key), replica.store.queues.next_offset(key)
 
 
-async def test_messages_go_at_the_age_of_their_topic_and_no_others(autojump_clock: object) -> None:
+async def test_messages_expire_by_the_retention_age_of_their_own_topic(autojump_clock: object) -> None:
     async with open_local(admin_allow=OPERATORS) as (replica, user, _):
         assert (await limit(user, "+reserve.time=40s")).code == 0
         for topic in ("T", "T", "other"):
@@ -70,7 +70,7 @@ async def test_sizes_are_exact_across_blocks_also_when_they_are_remembered() -> 
         assert await index.offset_by_size(1, sum(sizes[start:]) - 1) == start + 1
 
 
-async def test_a_message_whose_time_cannot_be_read_is_not_taken_for_old(autojump_clock: object) -> None:
+async def test_a_message_with_an_unreadable_time_is_not_treated_as_expired(autojump_clock: object) -> None:
     world = World()
     async with open_local(world) as (_, user, _):
         await user.send("T", b"x")
@@ -81,7 +81,7 @@ async def test_a_message_whose_time_cannot_be_read_is_not_taken_for_old(autojump
         assert ("nothing was deleted" in refused.remark, bounds(replica)) == (True, (0, 1))
 
 
-async def test_limits_that_cannot_hold_or_come_from_anybody_are_refused(autojump_clock: object) -> None:
+async def test_invalid_or_unauthorized_retention_limits_are_refused(autojump_clock: object) -> None:
     async with open_local(admin_allow=OPERATORS) as (_, user, _):
         assert "raise fileReservedTime" in (await limit(user, "+reserve.time=73")).remark
         for wrong in ("+reserve.time=0", "+reserve.bytes=0", "+reserve.bytes=much", "+reserve.time=-5h"):
@@ -116,7 +116,7 @@ async def test_a_purge_holds_on_every_replica_through_crashes_and_restarts(autoj
             await until(lambda: all(bounds(node.replica()) == (2, 3) for node in cluster.nodes))
 
 
-async def test_on_the_reserve_consumers_go_on_and_a_purge_lets_producers_in_again(autojump_clock: object) -> None:
+async def test_on_a_nearly_full_disk_consumers_continue_and_a_purge_unblocks_producers(autojump_clock: object) -> None:
     async with open_local(admin_allow=OPERATORS, segment_bytes=1 << 20, clean_forcibly=False) as (replica, user, _):
         assert isinstance(replica.store.fs, MemoryFileSystem)
         replica.store.fs.capacity = 48 << 20
@@ -135,7 +135,7 @@ async def test_on_the_reserve_consumers_go_on_and_a_purge_lets_producers_in_agai
         assert len(messages(await user.pull("kept", 0, 0))) == 1, "its segment stays"
 
 
-async def test_a_leader_refuses_only_when_no_majority_has_room_without_it(autojump_clock: object) -> None:
+async def test_a_leader_refuses_only_when_no_majority_has_free_space_without_it(autojump_clock: object) -> None:
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         follower = cluster.followers()[0]

@@ -91,7 +91,7 @@ async def test_a_rolled_back_message_is_never_seen(autojump_clock: MockClock) ->
         assert not replica.state.transactions.open
 
 
-async def test_operators_see_what_is_undecided(autojump_clock: MockClock) -> None:
+async def test_operators_see_open_transactions(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         first = await send_half(user, "T", b"one", id="U1")
         await send_half(user, "T", b"two", id="U2")
@@ -104,7 +104,7 @@ async def test_operators_see_what_is_undecided(autojump_clock: MockClock) -> Non
         assert reported.oldest[0].begunMs >= START_MS
 
 
-async def test_an_end_that_is_repeated_changes_nothing_and_a_contradiction_is_told(autojump_clock: MockClock) -> None:
+async def test_a_duplicate_end_is_idempotent_and_a_conflicting_one_is_refused(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, _world):
         half = await send_half(user, "T", b"once")
         first = await end(user, half, COMMIT)
@@ -122,7 +122,7 @@ async def test_an_end_that_is_repeated_changes_nothing_and_a_contradiction_is_to
     ("change", "words"),
     [({"group": "other"}, "belongs to another producer group"), ({"shift": 1}, "queue offset 0, not 1")],
 )
-async def test_an_end_must_fit_its_half_message(
+async def test_an_end_request_must_match_its_half_message(
     autojump_clock: MockClock, change: dict[str, object], words: str
 ) -> None:
     async with open_local() as (_, user, _world):
@@ -136,7 +136,7 @@ async def test_an_end_must_fit_its_half_message(
         assert "no half message at position" in (lost.remark or "")
 
 
-async def test_the_producer_group_is_asked_about_what_stays_undecided(autojump_clock: MockClock) -> None:
+async def test_open_transactions_are_checked_with_the_producer_group(autojump_clock: MockClock) -> None:
     async with open_local(transaction_timeout_ms=2_000, transaction_check_interval_ms=1_000) as (replica, user, world):
         half = await send_half(user, "T", b"who knows", KEYS="k")
         async with open_user(world, replica.address) as other:
@@ -214,7 +214,7 @@ async def test_immunity_delays_the_check_and_then_only_a_check_decides(autojump_
             assert "0 to 259200" in (refused.remark or "")
 
 
-async def test_an_immunity_of_minus_one_is_the_brokers_own(autojump_clock: MockClock) -> None:
+async def test_an_immunity_of_minus_one_uses_the_broker_default(autojump_clock: MockClock) -> None:
     async with open_local(transaction_timeout_ms=1_000, transaction_check_interval_ms=1_000) as (_, user, _world):
         await be_producer(user, "pay")
         await send_half(user, "T", b"x", CHECK_IMMUNITY_TIME_IN_SECONDS="-1")
@@ -282,7 +282,7 @@ async def test_the_leader_may_die_between_the_halves(autojump_clock: MockClock) 
             assert (await user.pull("T", 1, 3)).code == ResponseCode.PULL_NOT_FOUND
 
 
-async def test_a_producer_is_asked_through_the_replica_that_it_is_connected_to(autojump_clock: MockClock) -> None:
+async def test_a_producer_is_checked_through_the_replica_that_it_is_connected_to(autojump_clock: MockClock) -> None:
     async with open_cluster(transaction_timeout_ms=1_000, transaction_check_interval_ms=1_000) as cluster:
         leader = await cluster.ready()
         async with (
@@ -299,7 +299,7 @@ async def test_a_producer_is_asked_through_the_replica_that_it_is_connected_to(a
             assert [message.body for message in await drained(user, "T", 1, 1)] == [b"paid"]
 
 
-async def test_a_repeated_end_is_not_answered_before_the_first_one_is_committed(autojump_clock: MockClock) -> None:
+async def test_a_duplicate_end_gets_no_response_before_the_first_is_committed(autojump_clock: MockClock) -> None:
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         async with open_user(cluster.world, leader.replica().address) as user, trio.open_nursery() as nursery:
@@ -312,7 +312,7 @@ async def test_a_repeated_end_is_not_answered_before_the_first_one_is_committed(
             nursery.cancel_scope.cancel()
 
 
-async def test_a_producer_that_is_behind_with_its_answers_is_waited_for(autojump_clock: MockClock) -> None:
+async def test_a_producer_with_slow_check_responses_is_waited_for(autojump_clock: MockClock) -> None:
     quick = {"transaction_timeout_ms": 1_000, "transaction_check_interval_ms": 1_000}
     async with open_local(None, **quick, transaction_check_max=3) as (replica, user, _world):
         await be_producer(user, "pay")

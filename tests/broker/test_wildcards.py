@@ -69,7 +69,7 @@ async def test_filters_and_a_topic_that_goes_and_returns(sim: Simulation, way: s
 
 
 @pytest.mark.parametrize(("mode", "copies"), [("cluster", 1), ("broadcast", 2)])
-def test_two_members_that_hear_of_a_topic_at_different_times(mode: str, copies: int) -> None:
+def test_two_members_that_discover_a_topic_at_different_times(mode: str, copies: int) -> None:
     @simulate(seeds=1, settings=CALM(nodes=1, broker={"strict_subscription": True}))
     async def test(sim: Simulation) -> None:
         got: list[list[str]] = []

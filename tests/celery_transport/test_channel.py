@@ -167,7 +167,7 @@ def test_a_visibility_timeout_beyond_the_brokers_limit_works(url: str) -> None:
         assert reader.words() == ["task"]
 
 
-def test_foreign_and_rejected_messages_become_dead_letters(url: str, vhost: str, client: blocking.Client) -> None:
+def test_non_celery_and_rejected_messages_become_dead_letters(url: str, vhost: str, client: blocking.Client) -> None:
     send(url, "rejected")
     bodies = [b"hello", b"\xff", b"[]", b'{"properties": 1}', b'{"properties": {"delivery_info": {}}, "headers": 1}']
     for body in bodies:
@@ -346,7 +346,7 @@ def test_old_tasks_of_a_virtual_host_run_and_their_eta_becomes_a_timer(
 # --- temporary queues
 
 
-def test_every_broadcast_queue_gets_what_is_sent_after_it_was_bound(
+def test_every_broadcast_queue_gets_messages_sent_after_it_was_bound(
     url: str, vhost: str, client: blocking.Client
 ) -> None:
     with reading(url, Broadcast("all")) as first:

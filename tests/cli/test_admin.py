@@ -98,7 +98,7 @@ def ok(body: bytes = b"") -> Callable[[Command], tuple[int, bytes]]:
 
 
 @pytest.mark.trio
-async def test_cluster_list_shows_roles_and_marks_of_our_brokers_and_ids_of_others(
+async def test_cluster_list_shows_roles_and_marks_of_trimq_brokers_and_ids_of_others(
     read: Read, capsys: pytest.CaptureFixture[str]
 ) -> None:
     status: Responses = {}
@@ -150,7 +150,7 @@ async def test_topic_list_and_route(read: Read) -> None:
 
 
 @pytest.mark.trio
-async def test_update_topic_tells_every_leader_and_reports_each(read: Read) -> None:
+async def test_update_topic_reaches_every_leader_and_reports_each(read: Read) -> None:
     async def update(namesrv: str, name: str, cluster: str | None, only: str | None, as_json: bool) -> None:
         await call(topic.update_topic, namesrv, name, cluster, only, "6", False, False, as_json, read_queues=4)
 
@@ -220,13 +220,13 @@ async def test_consumer_progress_and_group_list(read: Read) -> None:
 
 
 @pytest.mark.trio
-async def test_the_second_name_server_is_asked_when_the_first_is_down() -> None:
+async def test_the_second_name_server_is_used_when_the_first_is_down() -> None:
     async with cluster_of(a={}) as (namesrv, _), open_session(f"127.0.0.1:1;{namesrv}") as session:
         assert list((await session.cluster()).brokerAddrTable) == ["a"]
 
 
 @pytest.mark.trio
-async def test_a_cluster_without_a_leader_says_so() -> None:
+async def test_a_cluster_without_a_leader_is_reported() -> None:
     async with namesrv_running() as namesrv, open_session(namesrv) as session:
         with pytest.raises(NoRoute, match="no replica group has a leader"):
             await session.leaders()
@@ -241,7 +241,7 @@ async def test_a_session_goes_by_websocket_when_its_name_server_is_given_so() ->
 
 
 @pytest.mark.trio
-async def test_a_server_that_does_not_answer_is_given_up(autojump_clock: object) -> None:
+async def test_an_unresponsive_server_times_out(autojump_clock: object) -> None:
     class Silent(Scripted):
         def on_frames(self, conn: Connection, frames: Sequence[bytes]) -> None:
             pass

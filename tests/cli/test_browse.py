@@ -80,14 +80,14 @@ def test_a_broker_whose_write_permission_is_wiped_gets_nothing_until_it_has_it_a
     run(namesrv, "wipeWritePerm", "-b", "nobody", status=1)
 
 
-def test_queues_are_shared_out_among_members_that_do_not_exist(namesrv: str, fresh: Names) -> None:
+def test_queue_allocation_is_previewed_for_hypothetical_members(namesrv: str, fresh: Names) -> None:
     topic = fresh("t")
     run(namesrv, "updateTopic", "-t", topic, "-r", "3", "-w", "3")
     found = reported(namesrv, "allocateMQ", "-t", topic, "-i", "b, a")
     assert {name: [each["queue"] for each in own] for name, own in found.items()} == {"a": [0, 1], "b": [2]}
 
 
-def test_consumers_and_producers_tell_of_themselves(namesrv: str, fresh: Names) -> None:
+def test_consumers_and_producers_report_their_status(namesrv: str, fresh: Names) -> None:
     topic, group = fresh("t"), fresh("g")
     sent(namesrv, topic, 4)
 

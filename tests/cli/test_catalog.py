@@ -70,7 +70,7 @@ async def test_doctor_reports_each_kind_of_difference_and_sync_adds_what_is_miss
     assert (await site.run("admin sendMessage -t T -p x -b broker-b -i 0", login("shop"))).exit_code == 0
 
 
-async def test_a_drained_replica_group_hands_over_what_was_not_deleted(site: Site) -> None:
+async def test_a_drained_replica_group_hands_over_entries_that_were_not_deleted(site: Site) -> None:
     await run_all(
         site,
         "admin updateSubGroup -g billing -r 3 -b broker-b",

@@ -75,7 +75,7 @@ def test_a_mistyped_command_gets_a_suggestion(wrong: list[str]) -> None:
     assert "Did you mean" in result.output
 
 
-def test_a_missing_name_server_is_one_line_that_says_what_to_do() -> None:
+def test_a_missing_name_server_gives_a_one_line_error_with_advice() -> None:
     result = CliRunner().invoke(main, ["admin", "clusterList", "-n", "127.0.0.1:1"])
     assert result.exit_code == 1
     lines = result.output.splitlines()
@@ -84,7 +84,7 @@ def test_a_missing_name_server_is_one_line_that_says_what_to_do() -> None:
     assert "-n HOST:PORT" in lines[0]
 
 
-def test_an_address_that_is_none_is_named() -> None:
+def test_an_invalid_address_is_named() -> None:
     result = CliRunner().invoke(main, ["admin", "topicList", "-n", "nonsense"])
     assert result.exit_code == 1
     assert "'nonsense' is not a valid address: expected host:port" in result.output
@@ -102,7 +102,7 @@ def test_errors_inside_nurseries_are_still_one_line(capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err == "trimq: first problem (do this)\n"
 
 
-def test_our_own_mistakes_keep_their_traceback() -> None:
+def test_internal_errors_keep_their_traceback() -> None:
     async def fail() -> None:
         async with trio.open_nursery():
             raise ZeroDivisionError
@@ -128,7 +128,7 @@ def test_terminal_tables_show_markup_as_it_is(monkeypatch: pytest.MonkeyPatch) -
     assert "[fe80::1]:9876" in terminal.getvalue()
 
 
-def test_what_the_terminal_cannot_show_is_escaped() -> None:
+def test_unprintable_characters_are_escaped() -> None:
     script = (
         "import click; from trimq.cli import main\n"
         "main.get_command = lambda *_: click.Command('x', callback=lambda: click.echo('\u4f60'))\n"
@@ -159,7 +159,7 @@ def test_the_version_is_the_packages(tmp_path: Path) -> None:
         (["-t", "a|b"], "trimq: --tag a|b: separate tags with two bars, such as 'paid || sent'"),
     ],
 )
-def test_what_consume_cannot_understand_is_wrong_usage(arguments: list[str], message: str) -> None:
+def test_invalid_consume_arguments_are_a_usage_error(arguments: list[str], message: str) -> None:
     result = CliRunner().invoke(main, ["consume", "T", "-n", "127.0.0.1:1", *arguments])
     assert result.exit_code == 2
     assert result.output.startswith(message)
@@ -172,7 +172,7 @@ def test_what_consume_cannot_understand_is_wrong_usage(arguments: list[str], mes
         (["--body", "@missing.txt"], "trimq: --body @missing.txt: No such file or directory"),
     ],
 )
-def test_a_change_of_a_dead_letter_that_cannot_be_read_is_wrong_usage(arguments: list[str], message: str) -> None:
+def test_an_unparsable_dead_letter_edit_is_a_usage_error(arguments: list[str], message: str) -> None:
     result = CliRunner().invoke(main, ["admin", "dlq", "edit", "-g", "g", "-i", "1", "-n", "127.0.0.1:1", *arguments])
     assert (result.exit_code, result.output) == (2, f"{message}\n")
 
@@ -187,13 +187,13 @@ def test_a_change_of_a_dead_letter_that_cannot_be_read_is_wrong_usage(arguments:
         (b"PK\0\1", b"PK\0\1"),
     ],
 )
-def test_a_new_body_is_what_its_file_says_whatever_saved_it(saved: bytes, body: bytes, tmp_path: Path) -> None:
+def test_a_new_body_is_read_from_its_file_in_any_encoding(saved: bytes, body: bytes, tmp_path: Path) -> None:
     (tmp_path / "body").write_bytes(saved)
     assert _content(f"@{tmp_path / 'body'}") == body
 
 
 @pytest.mark.parametrize("arguments", [["--from", "First"], ["--from", "1h"], ["--from", "now"], ["-t", "a｜｜b"]])
-def test_what_consume_understands_gets_as_far_as_the_name_server(arguments: list[str]) -> None:
+def test_valid_consume_arguments_reach_the_name_server(arguments: list[str]) -> None:
     result = CliRunner().invoke(main, ["consume", "T", "-n", "127.0.0.1:1", "--no-follow", *arguments])
     assert result.exit_code == 1
     assert "cannot reach any name server" in result.output

@@ -43,7 +43,7 @@ def of(**replicas: ReplicaStatus) -> list[str]:
     return [finding.what for finding in of_group(view)]
 
 
-def test_what_ails_a_group_is_named() -> None:
+def test_replica_group_problems_are_reported() -> None:
     leader = replica(role="leader", lastPosition=LAG_BYTES + 1)
     assert of(n0=leader, n1=replica(lastPosition=1)) == []
     assert of(n0=leader, n1=replica()) == ["n1 of broker-a is lagging"]

@@ -73,7 +73,7 @@ async def ward() -> AsyncIterator[Ward]:
             yield found
 
 
-async def test_a_clock_that_is_set_is_named_until_it_is_right_again(autojump_clock: object) -> None:
+async def test_a_clock_jump_is_reported_until_it_is_corrected(autojump_clock: object) -> None:
     async with ward() as here:
         clock = here.world.clocks["10.0.0.2"]
         clock.ahead_ms = 3_600_000
@@ -98,7 +98,7 @@ async def test_a_clock_that_was_wrong_from_the_start_is_compared_with_the_others
         assert (found.what, found.seen) == ("the clock of n2 (broker-a) is skewed", "it is 60 s ahead of the others")
 
 
-async def test_a_slow_disk_is_named_and_forgotten_a_minute_after_it_is_quick(autojump_clock: object) -> None:
+async def test_a_slow_disk_is_reported_until_a_minute_after_it_recovers(autojump_clock: object) -> None:
     async with ward() as here, here.client("more", "10.0.7.2") as mq:
         disk = here.world.disk("n1/broker-a")
         disk.latency_s = 0.15
@@ -173,7 +173,7 @@ async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_wo
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_a_slow_consumer_does_not_stand_still(ordered: bool, autojump_clock: object) -> None:
+async def test_a_slow_consumer_is_not_reported_as_stuck(ordered: bool, autojump_clock: object) -> None:
     async with ward() as here, here.client("slow", "10.0.7.3") as mq, trio.open_nursery() as nursery:
         await mq.admin.create_topic("U", queues=2)
         for _ in range(40):

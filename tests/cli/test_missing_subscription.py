@@ -68,7 +68,7 @@ async def test_a_replica_group_that_was_down_gets_the_subscription(
                 assert await received(consumer) == [b"broker-a", b"broker-b"]
 
 
-async def test_a_replica_group_asks_the_others_before_a_consumer_starts_at_the_end(
+async def test_a_replica_group_queries_the_others_before_a_consumer_starts_at_the_end(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     async with open_site(monkeypatch, autojump_clock) as site:

@@ -39,7 +39,7 @@ def test_both_spellings_of_the_savepoint_methods_work(namesrv: str) -> None:
         assert admin.savepoints() == []
 
 
-def test_the_cut_command_is_a_hidden_alias(namesrv: str) -> None:
+def test_the_old_savepoint_command_name_is_a_hidden_alias(namesrv: str) -> None:
     run("admin", "cut", "create", "noon", "-n", namesrv)
     listed = json.loads(run("admin", "savepoint", "list", "-n", namesrv, "--json"))
     assert [each["name"] for each in listed] == ["noon"]

@@ -11,7 +11,7 @@ import trio
 import trimq
 from tests.broker.support import LoopClock
 from tests.cli.site import open_site
-from tests.cli.test_truth import says
+from tests.cli.test_output_values import says
 from trimq import bench
 from trimq.cli import output
 
@@ -197,7 +197,7 @@ DESTRUCTIVE = (
 )
 
 
-async def test_nothing_is_destroyed_without_a_yes(monkeypatch, autojump_clock):
+async def test_destructive_commands_need_confirmation(monkeypatch, autojump_clock):
     async def state():
         lines = ("topic list", "topic show T", "group list", "dlq list", "account list", "schedule list")
         shown = "".join([await site.succeed(line) for line in (*lines, "broker list")])

@@ -77,7 +77,7 @@ def test_the_status_of_a_topic_has_each_queue_and_the_time_of_its_last_message(n
     assert "does not exist" in run(namesrv, "topicStatus", "-t", fresh("none"), status=1).stderr
 
 
-def test_a_topic_is_deleted_once_the_question_is_answered(namesrv: str, fresh: Names) -> None:
+def test_a_topic_is_deleted_after_confirmation(namesrv: str, fresh: Names) -> None:
     topic, group = fresh("t"), fresh("g")
     sent(namesrv, topic, 3, group=group, read=1)
     kept = run(namesrv, "deleteTopic", "-t", topic, response="n\n", status=1)
@@ -139,7 +139,7 @@ def test_the_terms_of_a_log_follow_each_other_and_the_last_one_grows(namesrv: st
     assert now[-1][1] > before[-1][1]
 
 
-def test_a_changed_key_is_told_with_its_value_before_and_stands_in_the_configuration(namesrv: str) -> None:
+def test_a_changed_key_is_reported_with_its_old_value_and_takes_effect(namesrv: str) -> None:
     key = "fileReservedTime"
 
     def value() -> str:
@@ -156,7 +156,7 @@ def test_a_changed_key_is_told_with_its_value_before_and_stands_in_the_configura
     assert "not changed" in row["error"]
 
 
-def test_a_group_skips_what_waits_and_is_copied(namesrv: str, fresh: Names) -> None:
+def test_a_group_skips_its_backlog_and_is_cloned(namesrv: str, fresh: Names) -> None:
     topic, group, copy = fresh("t"), fresh("g"), fresh("h")
     sent(namesrv, topic, 4, group=group, read=2)
     assert [row["offset"] for row in reported(namesrv, "skipAccumulatedMessage", "-g", group, "-t", topic)] == [4]
@@ -221,7 +221,7 @@ def test_a_consumer_group_is_made_changed_and_deleted(namesrv: str, fresh: Names
     assert f"{group} does not exist" in run(namesrv, "deleteSubGroup", "-g", group, "--yes", status=1).stderr
 
 
-def test_a_group_goes_on_from_a_time_as_mqadmin_writes_it(namesrv: str, fresh: Names) -> None:
+def test_a_group_is_reset_to_a_time_in_mqadmins_format(namesrv: str, fresh: Names) -> None:
     topic, group = fresh("t"), fresh("g")
     sent(namesrv, topic, 4, group=group, read=2)
     between = datetime.now()
@@ -271,7 +271,7 @@ def test_messages_are_found_by_all_their_names(namesrv: str, fresh: Names) -> No
     assert "-g GROUP and -d CLIENT" in run(namesrv, "queryMsgById", "-i", "x", "-g", group, status=2).stderr
 
 
-def test_a_trace_tells_who_sent_a_message(namesrv: str, fresh: Names) -> None:
+def test_a_trace_shows_the_sender_of_a_message(namesrv: str, fresh: Names) -> None:
     topic = fresh("t")
     sent(namesrv, topic, 1)
     (receipt,) = reported(namesrv, "sendMessage", "-t", topic, "-p", "x", "-m", "true")
@@ -307,7 +307,7 @@ def test_consumer_groups_of_a_broker_come_with_the_latest_first(namesrv: str, fr
     assert [unread, "(none)", "0"] in [line[:3] for line in lines]
 
 
-def test_what_has_not_expired_stays_when_a_broker_is_told_to_clean_up(namesrv: str, fresh: Names) -> None:
+def test_a_cleanup_keeps_unexpired_messages(namesrv: str, fresh: Names) -> None:
     topic = fresh("t")
     sent(namesrv, topic, 3)
     (row,) = reported(namesrv, "deleteExpiredCommitLog", "-b", "solo")
@@ -322,7 +322,7 @@ def test_the_configuration_of_a_name_server_is_the_one_it_runs_with(namesrv: str
 
 
 @pytest.mark.trio
-async def test_traffic_is_what_came_and_went_since_it_is_counted(autojump_clock: object) -> None:
+async def test_traffic_shows_incoming_and_outgoing_counts_and_rates(autojump_clock: object) -> None:
     world = World()
     async with (
         name_server(world),
@@ -341,7 +341,7 @@ async def test_traffic_is_what_came_and_went_since_it_is_counted(autojump_clock:
 
 
 @pytest.mark.trio
-async def test_replicas_follow_until_one_is_gone(autojump_clock: object) -> None:
+async def test_replication_status_shows_a_killed_replica_as_out_of_sync(autojump_clock: object) -> None:
     world = World()
     async with (
         name_server(world),

@@ -44,9 +44,9 @@ class Step(NamedTuple):
 
 
 def message(line: str, mqadmin: bool = True) -> Step:
-    ours = "id {id} ... topic T broker b queue 1 offset 1 tag a keys k3 attempt 1 ... body body-3"
+    expected = "id {id} ... topic T broker b queue 1 offset 1 tag a keys k3 attempt 1 ... body body-3"
     theirs = "Topic T Tags a Keys k3 Queue ID 1 Queue Offset 1 CommitLog Offset {position} ... UNIQ_KEY {id}"
-    return Step(line, ours, ours, theirs if mqadmin else None)
+    return Step(line, expected, expected, theirs if mqadmin else None)
 
 
 def moved(line: str, offset: int, mqadmin: bool = True) -> Step:
@@ -187,7 +187,7 @@ def says(output: str, expected: str) -> bool:
     return re.search(".*".join(re.escape(words(part)) for part in expected.split("...")), words(output)) is not None
 
 
-def ours(form: str, words: list[str], partly: bool = False) -> str:
+def run_trimq(form: str, words: list[str], partly: bool = False) -> str:
     """Return the output or error of `trimq admin`. With `partly`, replicas may be down."""
     result = CliRunner().invoke(admin, words + ["--json"] * (form == "json"), catch_exceptions=False)
     if result.exit_code and not (partly and "is unknown: no response" in result.stderr):
@@ -198,7 +198,7 @@ def ours(form: str, words: list[str], partly: bool = False) -> str:
 async def walk(
     store: Path,
     form: str,
-    invoke: Callable[[str, list[str]], str] = ours,
+    invoke: Callable[[str, list[str]], str] = run_trimq,
     *,
     supported: Callable[[str], bool] = lambda line: True,
 ) -> None:
@@ -254,7 +254,7 @@ async def consume(mq: trimq.Client) -> None:
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_every_command_tells_the_truth(form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_command_reports_correct_figures(form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(statistics, "SAMPLE_S", 0.2)
     trio.run(walk, tmp_path, form)
 

@@ -103,7 +103,9 @@ def test_reload_survives_a_broken_edit(mq, project: Path) -> None:
         (["billing:ap"], 2, "did you mean billing:app?"),
     ],
 )
-def test_what_cannot_start_ends_with_a_line(project: Path, arguments: list[str], status: int, text: str) -> None:
+def test_a_startup_failure_exits_with_a_one_line_error(
+    project: Path, arguments: list[str], status: int, text: str
+) -> None:
     with running(project, *arguments, "-n", f"127.0.0.1:{free_port()}") as process:
         lines = process.stderr.readlines()
         assert process.wait() == status

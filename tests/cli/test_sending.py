@@ -56,7 +56,7 @@ NUMBERS = [b"%d" % number for number in range(1, 31)]
 
 
 @pytest.mark.trio
-async def test_what_stands_before_a_bad_line_is_stored_and_the_line_is_named(autojump_clock: object) -> None:
+async def test_lines_before_a_bad_line_are_stored_and_the_bad_line_is_named(autojump_clock: object) -> None:
     stored: list[str] = []
     tally = Tally()
     async with producing(stored) as producer:
@@ -83,7 +83,7 @@ async def test_a_line_that_the_broker_refuses_is_found_among_those_sent_with_it(
 
 
 @pytest.mark.trio
-async def test_input_that_is_of_another_encoding_is_sent_up_to_there(autojump_clock: object) -> None:
+async def test_input_is_sent_up_to_the_first_line_with_an_encoding_error(autojump_clock: object) -> None:
     async def unreadable() -> AsyncGenerator[Sequence[bytes]]:
         reader = LineReader("gbk")
         yield reader.feed("1\n2\n".encode("gbk") + b"\xff\n4\n")
@@ -98,7 +98,7 @@ async def test_input_that_is_of_another_encoding_is_sent_up_to_there(autojump_cl
     assert tally.report() == f"{problem}; all up to line 2 were stored: resume from line 3"
 
 
-def test_a_line_without_an_answer_is_not_called_unstored() -> None:
+def test_a_line_without_a_response_is_not_reported_as_not_stored() -> None:
     tally = Tally(stored=2, taken=3, certain=2)
     tally.refuse(3, SendUnknown("timed out waiting for a response"))
     problem = "line 3 may or may not have been stored: timed out waiting for a response"
@@ -107,7 +107,7 @@ def test_a_line_without_an_answer_is_not_called_unstored() -> None:
 
 
 @pytest.mark.trio
-async def test_ctrl_c_says_up_to_which_line_all_are_stored(autojump_clock: object) -> None:
+async def test_ctrl_c_reports_the_last_line_up_to_which_all_are_stored(autojump_clock: object) -> None:
     async def interrupted() -> AsyncGenerator[Sequence[bytes]]:
         yield NUMBERS
         signal.raise_signal(signal.SIGINT)

@@ -73,7 +73,7 @@ def trimq(tmp_path: Path, *arguments: str, stdin: str | None = None, status: int
 
 @pytest.mark.slow
 @pytest.mark.computes
-def test_send_consume_and_look_around(tmp_path: Path) -> None:
+def test_send_consume_and_inspect(tmp_path: Path) -> None:
     with standalone(tmp_path) as namesrv:
         sent = json.loads(
             trimq(tmp_path, "send", "-n", namesrv, "orders", "one", "two", "-t", "paid", "-k", "k1", "--json")
@@ -135,7 +135,7 @@ def test_messages_are_still_there_after_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.computes
-def test_what_is_in_the_way_is_one_clear_line(tmp_path: Path) -> None:
+def test_a_port_or_directory_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         line = trimq(tmp_path, "standalone", "--dir", str(tmp_path / "a"), "--port", port, status=1)

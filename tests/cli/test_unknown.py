@@ -327,7 +327,7 @@ async def test_no_command_succeeds_when_it_is_refused(
 
 @pytest.mark.trio
 @pytest.mark.parametrize("outage", ["no leader", "group down", "no name server"])
-async def test_no_command_passes_off_a_partial_result(
+async def test_no_command_presents_a_partial_result_as_complete(
     outage: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, tmp_path: Path
 ) -> None:
     async with open_site(monkeypatch, autojump_clock) as site:

@@ -31,7 +31,7 @@ def receipt(one: Slot) -> Receipt:
 # Individual cases
 
 
-def test_a_quiet_lane_sends_at_once_and_a_busy_one_in_batches() -> None:
+def test_an_idle_accumulator_sends_at_once_and_a_busy_one_batches() -> None:
     accumulator = Accumulator("a")
     accumulator.put(slot(0))
     first = accumulator.next_request()
@@ -56,7 +56,7 @@ def test_other_queues_do_not_wait_for_each_other() -> None:
     assert [request.first for request in sent if request] == [0, 1, 2]
 
 
-def test_plenty_waiting_goes_beside_the_request_in_flight() -> None:
+def test_a_full_batch_is_sent_while_a_request_is_in_flight() -> None:
     accumulator = Accumulator("a")
     accumulator.put(slot(0))
     assert accumulator.next_request()
@@ -68,7 +68,7 @@ def test_plenty_waiting_goes_beside_the_request_in_flight() -> None:
     assert accumulator.next_request() is None, "what is left is no full batch"
 
 
-def test_an_unsequenced_lane_keeps_one_request_per_queue() -> None:
+def test_an_unsequenced_accumulator_keeps_one_request_per_queue() -> None:
     accumulator = Accumulator("a", sequenced=False)
     accumulator.put(slot(0))
     assert accumulator.next_request()
@@ -89,7 +89,7 @@ def test_the_window_bounds_unsettled_requests() -> None:
     assert accumulator.next_request() is not None
 
 
-def test_after_a_lost_link_doubtful_requests_go_again_unchanged() -> None:
+def test_after_a_disconnect_requests_with_unknown_outcome_are_resent_unchanged() -> None:
     accumulator = Accumulator("a")
     sent = []
     for number, queue in enumerate(QUEUES):
@@ -100,7 +100,7 @@ def test_after_a_lost_link_doubtful_requests_go_again_unchanged() -> None:
     assert accumulator.next_request() is None
 
 
-def test_certain_requests_at_the_young_end_are_taken_apart() -> None:
+def test_the_newest_definitely_refused_requests_are_unbatched() -> None:
     accumulator = Accumulator("a")
     requests: list[SealedBatch] = []
     for number, queue in enumerate(QUEUES):
@@ -120,7 +120,7 @@ def test_certain_requests_at_the_young_end_are_taken_apart() -> None:
     assert again.first == 1, "the numbers of what was taken apart are used again"
 
 
-def test_a_doubtful_request_keeps_everything_older_together() -> None:
+def test_a_request_with_unknown_outcome_keeps_older_batches_intact() -> None:
     accumulator = Accumulator("a")
     requests: list[SealedBatch] = []
     for number, queue in enumerate(QUEUES):
@@ -135,7 +135,7 @@ def test_a_doubtful_request_keeps_everything_older_together() -> None:
     assert accumulator.unsettled == tuple(requests)
 
 
-def test_a_late_answer_to_an_earlier_epoch_starts_nothing() -> None:
+def test_a_late_response_to_an_earlier_epoch_starts_nothing() -> None:
     accumulator = Accumulator("a")
     accumulator.put(slot(0))
     request = accumulator.next_request()
@@ -147,7 +147,7 @@ def test_a_late_answer_to_an_earlier_epoch_starts_nothing() -> None:
     assert accumulator.responded(request, stored=True)
 
 
-def test_giving_up_what_waits_is_certain_and_what_flies_is_not() -> None:
+def test_an_abandoned_send_is_not_stored_if_queued_and_unknown_if_in_flight() -> None:
     accumulator = Accumulator("a")
     flying, waiting = slot(0), slot(1)
     accumulator.put(flying)
@@ -161,7 +161,7 @@ def test_giving_up_what_waits_is_certain_and_what_flies_is_not() -> None:
     assert accumulator.floor == 1, "the floor says that its number is settled"
 
 
-def test_nothing_passes_a_hole_until_the_floor_covers_it() -> None:
+def test_a_sequence_gap_blocks_later_requests_until_the_floor_covers_it() -> None:
     accumulator = Accumulator("a")
     requests: list[SealedBatch] = []
     for number, queue in enumerate(QUEUES):
@@ -198,7 +198,7 @@ def test_an_explicit_batch_stays_together() -> None:
     assert batch.settled
 
 
-def test_messages_without_a_queue_of_their_own_can_leave() -> None:
+def test_unpinned_messages_can_be_taken_out() -> None:
     accumulator = Accumulator("a")
     bound = slot(0, pinned=True)
     free = slot(1)
@@ -268,7 +268,7 @@ class Wire:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_everything_is_stored_once_and_in_order_whatever_happens(seed: int) -> None:
+def test_messages_are_stored_once_and_in_order_under_random_faults(seed: int) -> None:
     rng = random.Random(seed)
     accumulator = Accumulator("a", window=rng.choice([1, 3, 64]))
     log = Log()

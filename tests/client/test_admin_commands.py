@@ -63,14 +63,14 @@ def test_the_progress_in_one_topic_is_that_of_its_readers(namesrv: str, fresh: N
     assert {(group, 2), (unknown, 1)} <= {(row["group"], row["topics"]) for row in rows}
 
 
-def test_what_was_stored_before_a_refused_message_is_told(namesrv: str, fresh: Names) -> None:
+def test_messages_stored_before_a_refused_one_are_reported(namesrv: str, fresh: Names) -> None:
     result = CliRunner().invoke(send, [fresh("t"), "small", "x" * 5_000_000, "-n", namesrv])
     assert result.exit_code == 1
     assert result.stdout.startswith("stored ")
     assert result.stderr.startswith("trimq: the body is 5,000,000 bytes")
 
 
-def test_wrong_places_are_refused_with_what_to_write(namesrv: str, fresh: Names) -> None:
+def test_invalid_reset_targets_are_refused_with_advice(namesrv: str, fresh: Names) -> None:
     topic, group = fresh("t"), fresh("g")
     prepared(namesrv, topic, group)
     where = ["-g", group, "-t", topic]

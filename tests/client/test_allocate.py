@@ -49,5 +49,5 @@ def test_both_lists_are_sorted_first() -> None:
 
 
 @pytest.mark.parametrize("members", [[], ["someone", "else"]])
-def test_who_is_not_a_member_gets_nothing(members: list[str]) -> None:
+def test_a_non_member_gets_no_queues(members: list[str]) -> None:
     assert list(allocate_averagely([Queue("t", "b", 0)], members, "me")) == []

@@ -30,7 +30,7 @@ class Bill:
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("pop", [False, True])
-def test_handlers_get_what_they_ask_for_and_pass_it_on(mq: BrokerThread, backend: str, pop: bool) -> None:
+def test_handlers_get_typed_bodies_and_their_results_are_forwarded(mq: BrokerThread, backend: str, pop: bool) -> None:
     app = App(mq.namesrv)
     billed: list[tuple[str, int]] = []
 
@@ -55,7 +55,7 @@ def test_handlers_get_what_they_ask_for_and_pass_it_on(mq: BrokerThread, backend
     assert billed == [("lamp", 6)]
 
 
-def test_a_body_that_is_no_order_is_a_dead_letter(mq: BrokerThread) -> None:
+def test_an_undecodable_body_becomes_a_dead_letter(mq: BrokerThread) -> None:
     app = App(mq.namesrv)
 
     @app.on("orders", group="billing", start=trimq.Start.FIRST)
@@ -73,7 +73,7 @@ def test_a_body_that_is_no_order_is_a_dead_letter(mq: BrokerThread) -> None:
     anyio.run(main)
 
 
-def test_a_handler_that_has_begun_may_end(mq: BrokerThread) -> None:
+def test_a_running_handler_may_finish_at_shutdown(mq: BrokerThread) -> None:
     app = App(mq.namesrv)
     ended: list[str] = []
 
@@ -97,7 +97,7 @@ def test_a_handler_that_has_begun_may_end(mq: BrokerThread) -> None:
     assert ended == ["lamps"]
 
 
-def test_without_running_there_is_no_client() -> None:
+def test_an_app_that_is_not_running_has_no_client() -> None:
     with pytest.raises(RuntimeError, match="is not running"):
         App("127.0.0.1:1").mq  # noqa: B018
 
@@ -182,7 +182,7 @@ def test_a_service_with_retries_middleware_and_a_resource(mq_app, options: dict)
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_the_life_of_an_application(mq: BrokerThread, backend: str) -> None:
+def test_application_lifecycle(mq: BrokerThread, backend: str) -> None:
     """The policy is stored, a plain wrapper's coroutine is awaited, and resources outlive a hanging handler."""
     app, events = App(shutdown_timeout=0.05), []
     policy = trimq.RetryPolicy(max_attempts=3, delays=[1, 10])

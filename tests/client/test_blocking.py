@@ -36,14 +36,15 @@ def test_send_and_consume_with_plain_loops(namesrv: str, fresh: Names) -> None:
 
 
 def test_a_failed_message_comes_back(namesrv: str, fresh: Names) -> None:
-    topic = fresh("t")
+    topic, delivered = fresh("t"), []
     with blocking.connect(namesrv) as mq, mq.subscribe(topic, group=fresh("g")) as consumer:
         mq.send(topic, "x")
-        for message in consumer:
-            with message:
-                if message.attempt < 3:
+        for attempt in (1, 2, 3):
+            with consumer.get(timeout=30) as message:
+                delivered.append((message.body, message.attempt))
+                if attempt < 3:
                     raise blocking.Retry(after=timedelta(seconds=1))
-                break
+    assert delivered == [(b"x", 1), (b"x", 2), (b"x", 3)]
 
 
 def test_threads_share_one_producer(namesrv: str, fresh: Names) -> None:

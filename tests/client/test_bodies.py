@@ -57,7 +57,7 @@ def test_bytes_and_text_are_sent_as_they_are(body: object) -> None:
 
 
 @pytest.mark.parametrize("body", [None, object(), {"f": print}, "\ud800", trimq.Tag("paid")], ids=type)
-def test_what_is_no_body_is_refused(body: object) -> None:
+def test_an_unsupported_body_is_refused(body: object) -> None:
     with pytest.raises(BadRequest, match="the body"):
         Message.of("t", body)
 

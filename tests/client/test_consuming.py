@@ -50,7 +50,7 @@ def test_a_group_begins_at_a_time(backend: str, namesrv: str, fresh: Names) -> N
 
 @BACKENDS
 @pytest.mark.parametrize("start", [trimq.Start.FIRST, trimq.Start.LAST, "time"])
-def test_a_broadcast_member_begins_where_it_is_told(
+def test_a_broadcast_member_begins_at_the_configured_start(
     backend: str, namesrv: str, fresh: Names, start: trimq.Start | str
 ) -> None:
     async def body() -> None:
@@ -72,7 +72,7 @@ def test_a_broadcast_member_begins_where_it_is_told(
 
 
 @BACKENDS
-def test_a_broadcast_member_keeps_its_place_on_its_disk(
+def test_a_broadcast_member_stores_its_offsets_on_local_disk(
     backend: str, namesrv: str, fresh: Names, tmp_path: Path
 ) -> None:
     async def body() -> None:
@@ -102,7 +102,7 @@ def test_a_broadcast_member_keeps_its_place_on_its_disk(
 
 
 @BACKENDS
-def test_a_message_that_hangs_stops_its_queue_at_the_span(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_stuck_message_pauses_its_queue_at_the_span_limit(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         async with trimq.connect(namesrv) as mq:
@@ -130,7 +130,7 @@ def test_a_message_that_hangs_stops_its_queue_at_the_span(backend: str, namesrv:
 
 
 @BACKENDS
-def test_messages_are_handed_out_at_the_rate(backend: str, namesrv: str, fresh: Names) -> None:
+def test_delivery_is_rate_limited(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         limits = trimq.Limits(per_second=50)
@@ -170,7 +170,7 @@ def test_a_handler_that_takes_too_long_loses_its_message(backend: str, namesrv: 
 
 
 @BACKENDS
-def test_a_suspended_ordered_queue_rests_and_no_attempt_is_counted(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_suspended_ordered_queue_pauses_and_no_attempt_is_counted(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         seen: list[tuple[bytes, int]] = []
@@ -193,9 +193,7 @@ def test_a_suspended_ordered_queue_rests_and_no_attempt_is_counted(backend: str,
 
 
 @BACKENDS
-def test_an_ordered_queue_that_is_reset_waits_for_the_handler_of_before(
-    backend: str, namesrv: str, fresh: Names
-) -> None:
+def test_a_reset_ordered_queue_waits_for_the_running_handler(backend: str, namesrv: str, fresh: Names) -> None:
     """When the broker rewinds a reader, two handlers must not process the queue at once."""
 
     async def body() -> None:
@@ -294,7 +292,7 @@ def test_limits_are_above_zero(wrong: str) -> None:
         trimq.Limits(**{wrong: 0})
 
 
-def test_the_pace_saves_nothing_up() -> None:
+def test_the_rate_limiter_accumulates_no_burst() -> None:
     pace = RateLimiter(10)
     assert [round(pace.wait_s(0.0), 3) for _ in range(3)] == [0.0, 0.1, 0.2]
     assert [round(pace.wait_s(5.0), 3) for _ in range(2)] == [0.0, 0.1]

@@ -44,7 +44,7 @@ async def letters_of(mq: trimq.Client, group: str) -> list[DeadLetterMessage]:
 
 
 @BACKENDS
-def test_what_always_fails_ends_in_the_dead_letters_and_each_is_redriven(
+def test_messages_that_always_fail_become_dead_letters_and_are_redriven(
     backend: str, namesrv: str, fresh: Names
 ) -> None:
     async def body() -> None:

@@ -81,7 +81,7 @@ def test_a_body_that_cannot_be_expanded_is_delivered_as_it_is(caplog: pytest.Log
     assert "cannot decompress" in caplog.text
 
 
-def test_damaged_answers_raise() -> None:
+def test_corrupt_responses_raise() -> None:
     with pytest.raises(RecordError):
         decode(record(0)[:-1])
 

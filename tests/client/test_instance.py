@@ -40,7 +40,7 @@ def test_an_idle_connection_is_left_alone() -> None:
     run("trio", body)
 
 
-def test_a_server_that_does_not_answer_hello_is_not_used() -> None:
+def test_a_server_that_does_not_respond_to_hello_is_not_used() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         cluster.servers["a0:1"].frozen = True
@@ -51,7 +51,7 @@ def test_a_server_that_does_not_answer_hello_is_not_used() -> None:
     run("trio", body)
 
 
-def test_who_waits_for_a_connection_that_fails_does_not_try_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_callers_share_one_failed_connection_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nine producers that wait for a dead leader's address cause one refused connection, not nine."""
 
     async def body() -> None:
@@ -97,7 +97,7 @@ def test_calls_go_on_at_another_replica_when_the_leader_is_gone() -> None:
 
 
 @pytest.mark.parametrize(("ext", "code", "requested"), [({"leaderTerm": "1"}, 0, 2), ({}, 1, 1)])
-def test_a_call_is_repeated_when_its_leader_was_lost_but_not_when_it_failed(ext, code, requested) -> None:
+def test_a_call_is_retried_after_leader_loss_but_not_after_an_error(ext, code, requested) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 3}, topics={"t": 1})
         usual, seen = cluster.respond, []
@@ -147,7 +147,7 @@ def test_a_topic_that_is_just_being_created_is_waited_for() -> None:
     run("trio", body)
 
 
-def test_concurrent_questions_for_one_route_are_one_question() -> None:
+def test_concurrent_lookups_of_one_route_share_a_request() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         async with client_of(cluster) as mq:

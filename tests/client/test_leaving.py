@@ -25,7 +25,9 @@ def exits() -> None:
 
 @BACKENDS
 @pytest.mark.parametrize(("leave", "error"), [(exits, SystemExit), (interrupted, KeyboardInterrupt)])
-def test_leaving_the_block_raises_no_group(backend: str, leave: Callable[[], None], error: type[BaseException]) -> None:
+def test_leaving_the_block_raises_no_exception_group(
+    backend: str, leave: Callable[[], None], error: type[BaseException]
+) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         with pytest.raises(error):
@@ -35,7 +37,7 @@ def test_leaving_the_block_raises_no_group(backend: str, leave: Callable[[], Non
     run(backend, body)
 
 
-def test_an_exit_in_a_task_beside_the_block_is_an_exit() -> None:
+def test_an_exit_in_a_sibling_task_propagates_as_an_exit() -> None:
     async def leave() -> None:
         sys.exit(3)
 
@@ -70,7 +72,7 @@ def test_a_handler_that_exits_ends_the_program_with_its_status(namesrv: str, fre
     assert caught.value.code == 3
 
 
-def test_a_thread_that_is_interrupted_in_its_loop_ends_with_that(namesrv: str, fresh: Names) -> None:
+def test_an_interrupt_in_a_threads_loop_propagates(namesrv: str, fresh: Names) -> None:
     topic = fresh("t")
 
     def main() -> None:

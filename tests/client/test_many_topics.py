@@ -19,7 +19,7 @@ from trimq.errors import NoRoute
 ROUTE_S = 0.05
 
 
-def test_two_hundred_topics_are_looked_up_side_by_side(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_hundred_topics_are_looked_up_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     refresh = Routes.refresh
 
     async def slow(self: Routes, topic: str) -> Route | None:
@@ -48,7 +48,7 @@ def test_two_hundred_topics_are_looked_up_side_by_side(monkeypatch: pytest.Monke
     run("trio", body)
 
 
-def test_the_first_error_comes_out_as_it_is() -> None:
+def test_the_first_error_propagates_unwrapped() -> None:
     async def work(number: int) -> int:
         await anyio.sleep(number)
         if number == 2:

@@ -38,7 +38,7 @@ def warned(caplog: pytest.LogCaptureFixture) -> Warned:
 
 
 @simulated
-async def test_right_programs_hear_nothing(sim: Simulation, warned: Warned) -> None:
+async def test_correct_programs_get_no_warnings(sim: Simulation, warned: Warned) -> None:
     async with sim.client() as mq, sim.client() as other:
         async with mq.subscribe(["orders", "refunds"], group="early") as early:
             await mq.send("orders", b"lamp")
@@ -53,7 +53,7 @@ async def test_right_programs_hear_nothing(sim: Simulation, warned: Warned) -> N
 
 
 @simulated
-async def test_a_group_that_begins_behind_messages(sim: Simulation, warned: Warned) -> None:
+async def test_a_group_that_starts_after_existing_messages(sim: Simulation, warned: Warned) -> None:
     async with sim.client() as mq:
         await mq.admin.create_topic("orders")
         for _ in range(8):
@@ -67,7 +67,7 @@ async def test_a_group_that_begins_behind_messages(sim: Simulation, warned: Warn
 
 @pytest.mark.parametrize("stays_s", [0, 31])
 @simulated
-async def test_messages_that_nobody_acknowledges(sim: Simulation, warned: Warned, stays_s: int) -> None:
+async def test_messages_that_are_never_acknowledged(sim: Simulation, warned: Warned, stays_s: int) -> None:
     async with sim.client() as mq, mq.subscribe("orders", group="billing") as orders:
         await mq.send("orders", b"lamp")
         await anext(orders)
@@ -162,7 +162,7 @@ def test_sibling_topics_are_not_misspellings(one: str, other: str) -> None:
     assert similar_topic(one, [other]) is None
 
 
-def test_a_block_that_is_not_entered_says_how(mq: BrokerThread) -> None:
+def test_using_a_block_without_entering_it_gives_advice(mq: BrokerThread) -> None:
     async def main() -> None:
         advice = r"write `async with trimq.connect\(...\) as mq:`"
         with pytest.raises(TypeError, match=advice):

@@ -43,7 +43,7 @@ async def stored(mq: trimq.Client, topic: str) -> list[trimq.Received]:
 
 
 @BACKENDS
-def test_what_commits_is_sent_and_what_rolls_back_is_not(
+def test_committed_rows_are_sent_and_rolled_back_rows_are_not(
     backend: str, namesrv: str, fresh: Names, tmp_path: Path
 ) -> None:
     async def body() -> None:
@@ -152,7 +152,7 @@ def test_two_relays_on_one_outbox_do_no_harm(backend: str, namesrv: str, fresh: 
     run(backend, body)
 
 
-def test_what_is_refused_is_put_aside_and_holds_up_nobody(namesrv: str, fresh: Names, tmp_path: Path) -> None:
+def test_a_refused_row_is_set_aside_and_blocks_no_others(namesrv: str, fresh: Names, tmp_path: Path) -> None:
     topic, path = fresh("orders"), tmp_path / "shop.db"
     with closing(shop(path)) as db:
         order(db, topic, "1")

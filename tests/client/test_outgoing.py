@@ -33,13 +33,13 @@ def test_a_single_key_may_be_given_as_text() -> None:
     assert parse(prepare(Message(topic="t", body=b"", keys="k1"), 4096).properties)["KEYS"] == "k1"
 
 
-def test_a_key_may_hold_any_blank_but_the_one_that_separates_keys() -> None:
+def test_a_key_may_contain_any_whitespace_except_the_key_separator() -> None:
     key = "file\tname\u3000of\xa0mine"
     assert parse(prepare(Message(topic="t", body=b"", keys=key), 4096).properties)["KEYS"].split(" ") == [key]
 
 
 @pytest.mark.parametrize("field", ["tag", "keys", "order_key"])
-def test_what_is_no_character_is_refused_alone(field: str) -> None:
+def test_a_message_with_invalid_unicode_is_refused_alone(field: str) -> None:
     name = b"caf\xe9.txt".decode(errors="surrogateescape")  # as the operating system gives such a file name
     with pytest.raises(BadRequest, match="cannot be encoded as UTF-8"):
         prepare(Message(topic="t", body=b"", **{field: name}), 4096)

@@ -81,6 +81,6 @@ async def test_a_group_that_appears_gets_keys_only_after_a_while(autojump_clock:
     assert chosen(third) == chosen(Partitioner(route(a=4, b=4, c=4).write_queues, start=0))
 
 
-async def test_when_nothing_is_left_of_what_keys_had_they_go_where_the_route_says(autojump_clock: MockClock) -> None:
+async def test_keys_follow_the_route_when_all_their_queues_are_gone(autojump_clock: MockClock) -> None:
     moved = Partitioner(route(a=4).write_queues, start=0).renewed(route(a=(4, READ), b=4))
     assert set(chosen(moved)) <= queues("broker-b", 4)

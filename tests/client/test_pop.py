@@ -99,7 +99,7 @@ def test_a_job_whose_properties_are_full_can_be_done_at_its_second_attempt(
 
 
 @BACKENDS
-def test_what_is_cancelled_comes_again_when_its_time_is_up(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_cancelled_message_is_redelivered_after_its_invisible_time(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic, group = fresh("jobs"), fresh("workers")
         async with trimq.connect(namesrv) as mq, mq.pop(topic, group=group, invisible=0.5) as jobs:
@@ -137,7 +137,7 @@ def test_a_handler_that_takes_long_keeps_its_message(backend: str, namesrv: str,
 
 
 @BACKENDS
-def test_extending_by_hand_and_too_late(backend: str, namesrv: str, fresh: Names) -> None:
+def test_manual_lease_extension_and_late_extension(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic, group = fresh("jobs"), fresh("workers")
         async with trimq.connect(namesrv) as mq, mq.pop(topic, group=group, invisible=2) as jobs:
@@ -210,7 +210,7 @@ def test_threads_pop_too(namesrv: str, fresh: Names) -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"invisible": 0.0}, {"invisible": 1e6}, {"max_attempts": 0}])
-def test_arguments_that_cannot_be(namesrv: str, fresh: Names, wrong: dict[str, float]) -> None:
+def test_invalid_arguments(namesrv: str, fresh: Names, wrong: dict[str, float]) -> None:
     async def body() -> None:
         async with trimq.connect(namesrv) as mq:
             with pytest.raises(BadRequest):
@@ -221,10 +221,10 @@ def test_arguments_that_cannot_be(namesrv: str, fresh: Names, wrong: dict[str, f
 
 
 @BACKENDS
-def test_a_consumer_says_why_it_gets_nothing_more(
+def test_a_consumer_reports_why_it_gets_no_more_messages(
     backend: str, namesrv: str, fresh: Names, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("broker.features.pop.choosing.IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr("broker.features.pop.selector.IN_FLIGHT_MAX", 3)
     monkeypatch.setattr("trimq.client.pop_consumer.HOLD_S", 0.2)
 
     def warnings() -> list[str]:
@@ -249,7 +249,7 @@ def test_a_consumer_says_why_it_gets_nothing_more(
 
 
 @BACKENDS
-def test_who_has_left_keeps_nothing_that_is_sent_afterwards(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_closed_consumer_takes_no_messages_sent_afterwards(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic, group = fresh("jobs"), fresh("workers")
         async with trimq.connect(namesrv) as mq:

@@ -24,7 +24,7 @@ def message(number: int, *, tag: str | None = None, order_key: str | None = None
 
 
 @BACKENDS
-def test_a_message_is_stored_and_the_receipt_says_where(backend: str) -> None:
+def test_a_message_is_stored_and_the_receipt_has_its_position(backend: str) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 3}, topics={"t": 4})
         async with client_of(cluster) as mq:
@@ -56,7 +56,7 @@ def test_concurrent_sends_share_requests(backend: str) -> None:
 
 @BACKENDS
 @pytest.mark.parametrize(("count", "queues", "requests"), [(100, 3, 3), (1000, 10, 12)])
-def test_what_is_sent_at_once_is_spread_over_queues_and_groups(
+def test_concurrent_sends_are_spread_over_queues_and_replica_groups(
     backend: str, count: int, queues: int, requests: int
 ) -> None:
     async def body() -> None:
@@ -75,7 +75,7 @@ def test_what_is_sent_at_once_is_spread_over_queues_and_groups(
 
 
 @BACKENDS
-def test_one_by_one_goes_round_the_queues_and_groups(backend: str) -> None:
+def test_sequential_sends_rotate_through_queues_and_replica_groups(backend: str) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1, "b": 1}, topics={"t": 2})
         async with client_of(cluster) as mq, mq.producer() as producer:
@@ -124,7 +124,7 @@ def lose_responses(group: Group, command: Command, header: SendHeader) -> str:
     return "lose"
 
 
-def test_nothing_is_lost_or_doubled_when_leaders_die_under_load() -> None:
+def test_nothing_is_lost_or_duplicated_when_leaders_die_under_load() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 3}, topics={"t": 4})
         group = cluster.groups["a"]
@@ -183,7 +183,7 @@ def test_a_frozen_leader_is_left_once_another_one_leads() -> None:
     run("trio", body)
 
 
-def test_a_leader_hint_is_followed_without_asking_the_name_server() -> None:
+def test_a_leader_hint_is_followed_without_a_name_server_query() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 3}, topics={"t": 4})
         group = cluster.groups["a"]
@@ -229,7 +229,7 @@ def test_a_hint_of_an_old_term_is_not_followed() -> None:
     run("trio", body)
 
 
-def test_a_forwarded_success_moves_the_lane_to_the_leader() -> None:
+def test_a_forwarded_success_redirects_the_sender_to_the_leader() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 3}, topics={"t": 4})
         group = cluster.groups["a"]
@@ -242,7 +242,7 @@ def test_a_forwarded_success_moves_the_lane_to_the_leader() -> None:
     run("trio", body)
 
 
-def test_a_replica_that_passed_it_on_to_a_leader_that_died_is_kept() -> None:
+def test_the_sender_stays_with_a_replica_that_forwarded_to_a_dead_leader() -> None:
     """That replica learns of the next leader first, while the dead leader's address only refuses connections."""
 
     async def body() -> None:
@@ -283,7 +283,7 @@ def test_without_a_leader_a_send_ends_not_stored_at_the_callers_deadline() -> No
     run("trio", body)
 
 
-def test_without_an_answer_a_send_is_unknown_and_sending_again_stores_it_once() -> None:
+def test_without_a_response_a_send_is_unknown_and_a_resend_is_stored_once() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 3}, topics={"t": 4})
         group = cluster.groups["a"]
@@ -350,7 +350,7 @@ def test_only_the_message_at_fault_is_refused() -> None:
 
 
 @pytest.mark.parametrize("code", [ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST])
-def test_what_one_group_does_not_take_goes_to_another(code: ResponseCode) -> None:
+def test_a_message_refused_by_one_replica_group_goes_to_another(code: ResponseCode) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1, "b": 1}, topics={"t": 2})
         cluster.validate = lambda group, command, header: reply(command, code) if group.name == "a" else None
@@ -367,7 +367,7 @@ def test_what_one_group_does_not_take_goes_to_another(code: ResponseCode) -> Non
     run("trio", body)
 
 
-def test_what_no_group_takes_is_denied_and_so_is_what_belongs_to_one_queue() -> None:
+def test_a_send_fails_if_all_replica_groups_refuse_it_or_its_queue_is_fixed() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1, "b": 1}, topics={"t": 2})
         refusing = {"a", "b"}
@@ -407,7 +407,7 @@ def test_messages_bound_to_no_queue_go_elsewhere_while_a_group_is_down() -> None
     run("trio", body)
 
 
-def test_a_lane_goes_through_the_states_of_its_table(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sender_goes_through_the_states_of_its_table(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[State] = []
     state = Sender.state.fget
 
@@ -442,7 +442,7 @@ def test_a_lane_goes_through_the_states_of_its_table(monkeypatch: pytest.MonkeyP
     run("trio", body)
 
 
-def test_an_overloaded_broker_is_asked_again_later() -> None:
+def test_a_send_to_an_overloaded_broker_is_retried_later() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         refusals = iter(range(5))
@@ -459,7 +459,7 @@ def test_an_overloaded_broker_is_asked_again_later() -> None:
 
 
 @pytest.mark.parametrize(("version", "taken"), [(409, False), (413, True)])
-def test_a_broker_that_would_deliver_at_once_is_not_asked_to_deliver_later(version: int, taken: bool) -> None:
+def test_a_timed_send_to_a_broker_without_timers_is_refused(version: int, taken: bool) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         cluster.groups["a"].is_trimq = False
@@ -478,7 +478,7 @@ def test_a_broker_that_would_deliver_at_once_is_not_asked_to_deliver_later(versi
     run("trio", body)
 
 
-def test_a_foreign_broker_gets_no_sequences_and_one_request_per_queue() -> None:
+def test_a_rocketmq_broker_gets_no_sequences_and_one_request_per_queue() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 2})
         cluster.groups["a"].is_trimq = False
@@ -534,7 +534,7 @@ def test_a_thousand_producers_may_be_open_in_one_task() -> None:
 
 
 @BACKENDS
-def test_a_stream_reports_what_failed_together(backend: str) -> None:
+def test_a_stream_reports_its_failures_together(backend: str) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
 
@@ -556,7 +556,7 @@ def test_a_stream_reports_what_failed_together(backend: str) -> None:
     run(backend, body)
 
 
-def test_missing_links_are_named() -> None:
+def test_an_unreachable_name_server_is_named_in_the_error() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         cluster.kill(NAMESRV)
@@ -582,7 +582,7 @@ def test_backpressure_waits_instead_of_queueing_without_end() -> None:
     run("trio", body)
 
 
-def test_closing_tells_whoever_still_waits() -> None:
+def test_closing_notifies_pending_sends() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         cluster.validate = lambda group, command, header: "drop"
@@ -606,7 +606,7 @@ def test_closing_tells_whoever_still_waits() -> None:
     run("trio", body)
 
 
-def test_an_error_in_the_block_comes_out_as_it_is() -> None:
+def test_an_error_in_the_block_propagates_unwrapped() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})
         with pytest.raises(Busy, match="mine"):
@@ -617,7 +617,7 @@ def test_an_error_in_the_block_comes_out_as_it_is() -> None:
 
 
 @BACKENDS
-def test_calls_that_wait_for_room_keep_their_order(backend: str) -> None:
+def test_sends_blocked_by_backpressure_keep_their_order(backend: str) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 2})
         begun = iter(range(500))

@@ -84,7 +84,7 @@ def test_a_letter_that_is_named_twice_is_sent_once(namesrv: str, fresh: Names) -
     run("trio", again)
 
 
-def test_whoever_stops_after_the_first_result_has_sent_one(namesrv: str, fresh: Names) -> None:
+def test_stopping_after_the_first_result_redrives_only_one_letter(namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         group = fresh("billing")
         async with trimq.connect(namesrv) as mq:
@@ -99,7 +99,7 @@ def test_whoever_stops_after_the_first_result_has_sent_one(namesrv: str, fresh: 
     run("trio", body)
 
 
-def test_it_works_where_consumer_groups_are_not_created_by_themselves(tmp_path: Path) -> None:
+def test_redrive_works_when_consumer_group_auto_creation_is_off(tmp_path: Path) -> None:
     async def body() -> None:
         async with trimq.connect(thread.namesrv) as mq:
             await buried(mq, "billing", 2)

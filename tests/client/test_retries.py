@@ -160,7 +160,7 @@ async def test_a_letter_that_is_redriven_alone_is_marked(sim):
 
 
 @one_node
-async def test_a_message_that_may_wait_for_a_retry_is_tracked_with_that_doubt(sim):
+async def test_tracking_notes_that_a_message_may_be_waiting_for_a_retry(sim):
     async def detail():
         [track] = await mq.admin.track(await mq.admin.message(sent.id, "t"))
         assert track.kind is TrackKind.CONSUMED

@@ -46,7 +46,7 @@ def test_order_keys_map_to_queues_as_java_maps_them(key: str, index: int) -> Non
     assert pick_by_key(queues, key).id == index
 
 
-def test_a_hint_counts_from_the_newest_term_on() -> None:
+def test_hints_from_older_terms_are_ignored() -> None:
     view = GroupView("a")
     view.routed({0: "a0:1", 1: "a1:1", 2: "a2:1"})
     assert view.hinted("a1:1", 5)
@@ -58,7 +58,7 @@ def test_a_hint_counts_from_the_newest_term_on() -> None:
     assert view.targets(replicas=False) == ["a2:1"]
 
 
-def test_a_route_counts_whatever_was_heard_before() -> None:
+def test_a_route_overrides_earlier_leader_hints() -> None:
     view = GroupView("a")
     view.hinted("a1:1", 5)
     view.routed({0: "a0:1", 1: "a1:1"})
@@ -85,7 +85,7 @@ def test_name_server_addresses_come_in_several_shapes() -> None:
         split_addresses("a:1;ws://b:2")
 
 
-def test_waits_double_and_are_jittered() -> None:
+def test_backoff_doubles_with_jitter() -> None:
     backoff = Backoff(random.Random(1))
     waits = [backoff.next_s() for _ in range(8)]
     for wait, most in zip(waits, [0.02, 0.04, 0.08, 0.16, 0.2, 0.2, 0.2, 0.2], strict=True):

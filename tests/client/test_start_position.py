@@ -35,7 +35,7 @@ async def consumed(
 
 @BACKENDS
 @pytest.mark.parametrize("start", ["default", "last", "now", "first"])
-def test_a_new_group_gets_of_a_young_topic_what_it_asked_for(
+def test_a_new_group_on_a_new_topic_honours_its_start_position(
     backend: str, start: str, namesrv: str, fresh: Names
 ) -> None:
     async def body() -> None:
@@ -55,7 +55,7 @@ def test_a_new_group_gets_of_a_young_topic_what_it_asked_for(
 
 
 @BACKENDS
-def test_what_is_sent_while_a_group_is_away_is_for_it_though_it_never_got_any(
+def test_a_group_that_never_got_a_message_gets_those_sent_while_it_was_offline(
     backend: str, namesrv: str, fresh: Names
 ) -> None:
     async def body() -> None:

@@ -51,7 +51,7 @@ def test_a_message_is_traced_from_its_sender_to_its_consumer(backend: str, names
 
 
 @BACKENDS
-def test_traces_that_nobody_takes_are_dropped_and_counted(backend: str, namesrv: str, fresh: Names) -> None:
+def test_undeliverable_traces_are_dropped_and_counted(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         async with trimq.connect(namesrv) as mq:
             tracer = Tracer(mq.instance.clock, mq.instance.rng, "traces")

@@ -58,7 +58,7 @@ def test_leaving_the_block_commits_and_an_exception_rolls_back(backend: str, nam
 
 
 @BACKENDS
-def test_what_is_undecided_is_decided_by_the_check(backend: str, namesrv: str, fresh: Names) -> None:
+def test_an_open_transaction_is_resolved_by_the_check(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic, ledger, group = fresh("bookings"), Ledger(), fresh("booker")
         async with trimq.connect(namesrv) as mq, mq.producer(group, check=ledger.check) as producer:
@@ -80,7 +80,7 @@ def test_what_is_undecided_is_decided_by_the_check(backend: str, namesrv: str, f
 
 
 @BACKENDS
-def test_another_process_of_the_group_answers_for_one_that_died(backend: str, namesrv: str, fresh: Names) -> None:
+def test_another_producer_of_the_group_handles_checks_for_a_dead_one(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic, ledger, group = fresh("bookings"), Ledger(), fresh("booker")
         async with (

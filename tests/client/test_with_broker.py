@@ -77,7 +77,7 @@ def test_name_servers_come_from_the_environment_and_one_that_is_dead_is_passed_o
 
 
 @BACKENDS
-def test_what_was_finished_is_not_delivered_again(backend: str, namesrv: str, fresh: Names) -> None:
+def test_finished_messages_are_not_redelivered(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic, group = fresh("t"), fresh("g")
         async with trimq.connect(namesrv) as mq:
@@ -253,7 +253,7 @@ def test_every_member_of_a_broadcast_gets_everything(backend: str, namesrv: str,
 
 
 @BACKENDS
-def test_a_slow_handler_holds_back_the_reading(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_slow_handler_applies_backpressure_to_fetching(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         async with trimq.connect(namesrv) as mq:
@@ -296,7 +296,7 @@ def test_paused_queues_are_not_read(backend: str, namesrv: str, fresh: Names) ->
 
 
 @BACKENDS
-def test_reading_by_hand(backend: str, namesrv: str, fresh: Names) -> None:
+def test_manual_pulls(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         async with trimq.connect(namesrv) as mq:
@@ -369,7 +369,7 @@ def test_assigned_queues_are_read_ahead_and_can_be_sought(backend: str, namesrv:
 
 
 @BACKENDS
-def test_following_a_topic_sees_what_comes(backend: str, namesrv: str, fresh: Names) -> None:
+def test_following_a_topic_yields_new_messages(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         async with trimq.connect(namesrv) as mq, mq.pull() as reader:
@@ -429,7 +429,7 @@ def test_sending_the_same_message_twice_stores_it_once(backend: str, namesrv: st
 
 
 @BACKENDS
-def test_a_lost_connection_neither_loses_nor_doubles(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_lost_connection_causes_no_loss_or_duplicates(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         async with trimq.connect(namesrv) as mq:
@@ -478,7 +478,7 @@ def test_a_filter_that_the_broker_cannot_evaluate_is_refused_at_once(backend: st
 
 
 @BACKENDS
-def test_a_condition_over_properties_selects_what_is_delivered(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_property_filter_selects_the_delivered_messages(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("t")
         async with (
@@ -525,7 +525,7 @@ def test_a_replay_of_one_key_within_a_window_of_time(backend: str, namesrv: str,
 
 
 @BACKENDS
-def test_a_request_gets_the_reply_of_whoever_consumes_it(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_request_gets_the_reply_of_its_consumer(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         topic = fresh("quotes")
 
@@ -560,7 +560,7 @@ def test_a_request_gets_the_reply_of_whoever_consumes_it(backend: str, namesrv: 
 
 
 @BACKENDS
-def test_a_request_that_nobody_answers_ends_and_says_so(backend: str, namesrv: str, fresh: Names) -> None:
+def test_a_request_without_a_reply_times_out(backend: str, namesrv: str, fresh: Names) -> None:
     async def body() -> None:
         async with trimq.connect(namesrv, default_timeout=0.5) as mq, mq.pull() as reader:
             with pytest.raises(trimq.errors.NoReply, match="timed out waiting for a reply"), own_time():

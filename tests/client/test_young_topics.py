@@ -19,7 +19,7 @@ def named(mq: Client, topic: str) -> list[str]:
 
 
 @pytest.mark.parametrize("absent_s", [0.0, 0.4])
-def test_a_queue_that_comes_later_is_known_after_as_much_time_again(absent_s: float) -> None:
+def test_route_refresh_backs_off_with_the_age_of_the_topic(absent_s: float) -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1, "b": 1, "c": 1}, topics={} if absent_s else {"t": 4})
         cluster.without["t"] = {"b", "c"}
@@ -40,7 +40,7 @@ def test_a_queue_that_comes_later_is_known_after_as_much_time_again(absent_s: fl
     run("trio", body)
 
 
-def test_a_topic_that_stays_as_it_is_costs_few_questions() -> None:
+def test_an_unchanged_topic_needs_few_route_queries() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1, "b": 2}, topics={"t": 4})
         async with client_of(cluster) as mq:
@@ -55,7 +55,7 @@ def test_a_topic_that_stays_as_it_is_costs_few_questions() -> None:
     run("trio", body)
 
 
-def test_who_subscribes_to_a_missing_topic_knows_it_in_all_groups_that_created_it() -> None:
+def test_subscribing_to_a_missing_topic_finds_all_replica_groups_that_created_it() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1, "b": 1, "c": 1}, topics={})
         cluster.without["t"] = {"a", "b", "c"}
@@ -76,7 +76,7 @@ def test_who_subscribes_to_a_missing_topic_knows_it_in_all_groups_that_created_i
     run("trio", body)
 
 
-def test_who_has_just_sent_to_a_new_topic_sees_the_queues_of_all_groups() -> None:
+def test_after_sending_to_a_new_topic_a_client_sees_the_queues_of_all_replica_groups() -> None:
     async def body() -> None:
         cluster = Cluster({"a": 1, "b": 1, "c": 1}, topics={})
         cluster.without["t"] = {"b", "c"}

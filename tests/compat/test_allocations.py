@@ -106,14 +106,14 @@ def test_equal_to_rocketmq(number: int) -> None:
     assert ",".join(str(given.queues.index(queue)) for queue in mine) == RESPONSES[number], given
 
 
-def test_the_cases_are_worth_something() -> None:
+def test_the_cases_are_not_trivial() -> None:
     assert len(RESPONSES) == COUNT
     for at in range(len(NAMES)):
         responses = RESPONSES[at :: len(NAMES)]
         assert len(set(responses)) > 10, NAMES[at]
 
 
-def test_a_stranger_gets_nothing_and_every_queue_has_one_owner() -> None:
+def test_a_non_member_gets_nothing_and_every_queue_has_one_owner() -> None:
     for number in range(COUNT):
         given = case(number)
         if given.name == "CONFIG":
@@ -127,7 +127,7 @@ def test_a_stranger_gets_nothing_and_every_queue_has_one_owner() -> None:
             assert sorted(owned) == given.queues
 
 
-def test_a_room_that_nobody_knows_is_an_error_that_says_so() -> None:
+def test_an_unknown_machine_room_is_a_clear_error() -> None:
     nearby = MachineRoomNearby(lambda queue: "", lambda member: "east")
     with pytest.raises(BadRequest, match="cannot determine the machine room"):
         nearby.allocate([Queue("t", "b", 0)], ["m"], "m")

@@ -73,7 +73,7 @@ CPP_HEARTBEAT = (
 GO_HEARTBEAT = JAVA_HEARTBEAT.replace(b"[65,66]", b'["65","66"]')
 
 
-def test_heartbeats_of_java_cpp_and_go_say_the_same() -> None:
+def test_heartbeats_of_java_cpp_and_go_decode_alike() -> None:
     java = HeartbeatData.from_json(JAVA_HEARTBEAT)
     assert HeartbeatData.from_json(GO_HEARTBEAT) == java
     cpp = HeartbeatData.from_json(CPP_HEARTBEAT)
@@ -138,7 +138,7 @@ def test_a_compressed_registration_of_java_5() -> None:
     assert table.topicConfigTable["T2"].attributes == {"+message.type": "FIFO"}
 
 
-def test_a_topic_table_of_5_with_fields_we_do_not_have() -> None:
+def test_a_5x_topic_table_with_unknown_fields() -> None:
     table = TopicConfigTable.from_json(
         b'{"dataVersion":{"counter":1,"stateVersion":0,"timestamp":5},"mappingDataVersion":{"counter":0},'
         b'"topicConfigTable":{"T":{"attributes":{},"order":false,"perm":6,"readQueueNums":4,"topicFilterType":"SINGLE_TAG",'

@@ -68,7 +68,7 @@ def accepts(now: str, before: str) -> bool:
     return len(places) >= len(positional) and same_places and optional and needed <= {*positional, *by_name}
 
 
-def test_what_a_program_could_use_is_there() -> None:
+def test_released_public_names_still_exist() -> None:
     today = dict(public_names())
     lines = FILE.read_text(encoding="utf-8").splitlines()
     assert len(lines) > 500

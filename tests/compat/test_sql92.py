@@ -34,13 +34,13 @@ def responses(expression: str) -> str:
     return "".join(letter(condition, properties) for properties in PROPERTIES)
 
 
-def test_there_are_at_least_two_hundred_expressions_and_all_kinds_of_answers() -> None:
+def test_there_are_at_least_two_hundred_expressions_and_all_kinds_of_results() -> None:
     letters = "".join(response for _, response in DATA["answers"])
     assert len(DATA["answers"]) > 200
     assert min(letters.count(each) for each in "TFNXE") > 50
 
 
-def test_every_expression_gives_rocketmqs_answers() -> None:
+def test_every_expression_gives_rocketmqs_results() -> None:
     different = {
         expression: (expected, got)
         for expression, expected in DATA["answers"]
@@ -52,7 +52,7 @@ def test_every_expression_gives_rocketmqs_answers() -> None:
 @pytest.mark.parametrize(
     "expression", ["a LIKE 'x%'", "a-b = 5", "a = 5 b = 6", "a = 5)", "a = 0123", "a = 5 and b c", "a = 1 'x'"]
 )
-def test_what_rocketmq_silently_ignores_is_refused_here(expression: str) -> None:
+def test_input_that_rocketmq_silently_ignores_is_refused(expression: str) -> None:
     """RocketMQ ignores the text after `a`, so the consumer waits for messages that never match."""
     with pytest.raises(SqlError, match="expected AND, OR, a comparison or the end of the expression, found "):
         compile_sql(expression)

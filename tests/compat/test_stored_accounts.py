@@ -67,7 +67,7 @@ async def reported(admin: User) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("archive", sorted(HERE.glob("accounts-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
-def test_a_stored_account_may_do_what_it_might(archive: Path, tmp_path: Path) -> None:
+def test_a_stored_account_keeps_its_permissions(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     expected = json.loads((tmp_path / "told.json").read_text())
 

@@ -33,7 +33,7 @@ async def declared(namesrv: str, *words: object) -> str:
 @pytest.mark.trio
 @pytest.mark.parametrize("archive", sorted(HERE.glob("retention-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
 @pytest.mark.parametrize("store", ["store", "restored"])
-async def test_what_was_purged_stays_away_and_the_rest_is_there(archive: Path, store: str, tmp_path: Path) -> None:
+async def test_purged_messages_stay_deleted_and_the_rest_remain(archive: Path, store: str, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     async with open_standalone(tmp_path / store, configure=CONFIG) as server:
         if store == "restored":

@@ -24,7 +24,7 @@ from trimq.standalone import open_standalone
 
 @pytest.mark.trio
 @pytest.mark.parametrize("archive", sorted(HERE.glob("schedules-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
-async def test_all_are_there_and_a_backup_holds_them(archive: Path, tmp_path: Path) -> None:
+async def test_stored_schedules_exist_and_are_backed_up(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     async with open_standalone(tmp_path / "store", configure=CONFIG) as server, trimq.connect(server.namesrv) as mq:
         assert [(each.name, each.zone) for each in await mq.admin.schedules()] == [

@@ -30,7 +30,7 @@ POLICY = RetryPolicy(max_attempts=5, delays=[1, 10])
 @pytest.mark.parametrize(
     "archive", sorted(HERE.glob("subscriptions-*.tar.xz")), ids=lambda path: path.name.split(".")[0]
 )
-def test_a_stored_subscription_is_owed_what_it_was(archive: Path) -> None:
+def test_a_stored_subscription_keeps_its_backlog(archive: Path) -> None:
     async def read_back(site: Site) -> None:
         await load_disks(site.sim.nodes[0], archive)
         await trio.sleep(10)

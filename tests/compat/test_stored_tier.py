@@ -37,7 +37,7 @@ def config(directory: Path) -> BrokerConfig:
 
 @pytest.mark.trio
 @pytest.mark.parametrize("archive", sorted(HERE.glob("tier-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
-async def test_what_has_moved_is_read(archive: Path, tmp_path: Path) -> None:
+async def test_tiered_segments_are_readable(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     async with (
         open_standalone(tmp_path / "store", configure=config(tmp_path)) as server,

@@ -424,7 +424,7 @@ def test_a_drill_runs_on_a_cluster_of_its_own_and_leaves_nothing(tmp_path):
     assert set(Path(gettempdir()).glob("trimq-drill-*")) <= before, "also when the console ends in the middle of one"
 
 
-def test_at_apache_what_cannot_work_says_why(tmp_path):
+def test_unsupported_features_on_apache_rocketmq_give_a_reason(tmp_path):
     try:
         java_home.built()
     except java_home.Unavailable as error:

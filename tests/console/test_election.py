@@ -16,7 +16,7 @@ FOLLOWED = (9000, "follower", 2, "n0")
 ELECTED = [(60, "candidate", 2, ""), (50, "candidate", 3, ""), (20, "leader", 3, "n1"), (10, "leader", 3, "n1", True)]
 
 
-def test_a_change_of_leader_lasts_from_the_last_word_of_the_old_one_to_the_first_answer_of_the_new_one():
+def test_a_pause_lasts_from_last_contact_with_the_old_leader_until_the_new_one_serves():
     timeline = Timeline()
     timeline.reported(100.0, "n1", status(FOLLOWED, *ELECTED))
     (pause,) = timeline.pauses()
@@ -28,7 +28,7 @@ def test_a_change_of_leader_lasts_from_the_last_word_of_the_old_one_to_the_first
     assert round(pause.end - pause.start, 3) == 0.55, "a leader that hangs is missed from its last word on"
 
 
-def test_what_a_dead_replica_had_told_is_kept_and_ends_where_the_others_miss_it():
+def test_a_dead_replicas_timeline_is_kept_and_ends_when_its_peers_lose_contact():
     dead, heir = Timeline(), Timeline()
     dead.reported(100.0, "n0", status((9000, "leader", 2, "n0", True)))
     heir.reported(100.0, "n1", status(FOLLOWED))
@@ -39,10 +39,16 @@ def test_what_a_dead_replica_had_told_is_kept_and_ends_where_the_others_miss_it(
         (95.0, 100.44, "leads"),
         (100.44, 101.0, "gone"),
     ]
-    assert [each.kind for each in spans(heir, [dead], 95.0, 101.0)] == ["follows", "asks", "asks", "elected", "leads"]
+    assert [each.kind for each in spans(heir, [dead], 95.0, 101.0)] == [
+        "follows",
+        "campaigns",
+        "campaigns",
+        "elected",
+        "leads",
+    ]
 
 
-def test_a_replica_that_comes_back_was_gone_in_between():
+def test_a_restarted_replica_is_shown_as_gone_in_between():
     timeline = Timeline()
     timeline.reported(100.0, "n0", status((5000, "leader", 2, "n0", True)))
     timeline.missed(101.0)
@@ -51,14 +57,14 @@ def test_a_replica_that_comes_back_was_gone_in_between():
     assert [each.kind for each in spans(timeline, [], 0.0, 110.0)] == ["leads", "gone", "waits", "follows"]
 
 
-def test_a_restart_between_two_questions_shows():
+def test_a_restart_between_two_polls_is_shown():
     timeline = Timeline()
     timeline.reported(100.0, "n0", status((5000, "follower", 2, "n1")))
     timeline.reported(103.0, "n0", status((1000, "follower", 2, ""), (900, "follower", 2, "n1"), pid=8))
     assert [each.kind for each in spans(timeline, [], 0.0, 103.0)] == ["follows", "gone", "waits", "follows"]
 
 
-def test_one_that_was_only_out_of_reach_goes_on():
+def test_a_replica_that_was_only_unreachable_resumes_its_role():
     timeline = Timeline()
     timeline.reported(100.0, "n0", status((5000, "follower", 2, "n1")))
     timeline.missed(101.0)
@@ -66,7 +72,7 @@ def test_one_that_was_only_out_of_reach_goes_on():
     assert [each.kind for each in spans(timeline, [], 0.0, 105.0)] == ["follows", "gone", "follows"]
 
 
-def test_a_lane_does_not_grow_for_ever():
+def test_a_timeline_is_bounded():
     timeline = Timeline()
     for second in range(5000):
         if second % 2:
@@ -76,7 +82,7 @@ def test_a_lane_does_not_grow_for_ever():
     assert len(timeline.changes) < 1000
 
 
-def test_a_slow_answer_neither_lengthens_nor_moves_a_pause():
+def test_a_slow_response_neither_lengthens_nor_moves_a_pause():
     timeline = Timeline()
     for arrived in (100.0, 100.3):
         timeline.reported(arrived, "n1", status(*ELECTED))

@@ -14,7 +14,7 @@ from trimq.errors import NoRoute
 pytestmark = pytest.mark.trio
 
 
-async def test_all_who_watch_the_same_share_its_readings(nursery, autojump_clock):
+async def test_watchers_of_one_feed_share_its_readings(nursery, autojump_clock):
     reads = []
 
     async def read(arguments):
@@ -39,7 +39,7 @@ async def test_all_who_watch_the_same_share_its_readings(nursery, autojump_clock
     assert not feeds.watched
 
 
-async def test_news_bring_a_reading_forward(nursery, autojump_clock):
+async def test_a_notification_triggers_an_early_reading(nursery, autojump_clock):
     began = trio.current_time()
 
     async def read(arguments):
@@ -63,7 +63,7 @@ async def test_news_bring_a_reading_forward(nursery, autojump_clock):
         (KeyError("oops"), "internal console error: KeyError"),
     ],
 )
-async def test_what_went_wrong_is_a_reading_too(nursery, autojump_clock, error, declared):
+async def test_an_error_is_delivered_as_a_reading(nursery, autojump_clock, error, declared):
     async def read(arguments):
         raise error
 
@@ -73,7 +73,7 @@ async def test_what_went_wrong_is_a_reading_too(nursery, autojump_clock, error, 
     assert declared in msgspec.json.decode(got[0])["error"]
 
 
-async def test_a_reading_that_hangs_is_given_up(nursery, autojump_clock):
+async def test_a_reading_that_hangs_times_out(nursery, autojump_clock):
     async def read(arguments):
         await trio.sleep_forever()
 

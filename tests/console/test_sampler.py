@@ -16,7 +16,7 @@ def test_a_successor_is_known_soon_after_its_election(fault, page, within_s):
     async def scenario(sim):
         async with sim.client() as client, trio.open_nursery() as nursery:
             watching = sampler.Sampler(client)
-            watching.looks = lambda: page
+            watching.viewing = lambda: page
             nursery.start_soon(watching.run)
             await trio.sleep(4)
             group = sim.groups[0]

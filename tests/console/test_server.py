@@ -117,7 +117,7 @@ async def test_a_connection_serves_many_files(broker):
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "http://127.0.0.1:1", "null", "https://evil.example:443"])
-async def test_pages_of_others_end_at_the_handshake(broker, origin):
+async def test_other_origins_are_refused_at_the_handshake(broker, origin):
     upgrade = (
         "GET /live HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nOrigin: {origin}\r\nConnection: Upgrade\r\n"
         "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
@@ -152,7 +152,7 @@ async def test_a_page_of_a_named_origin_comes_from_elsewhere_and_needs_an_accoun
         assert (await page.do("send", topic="T", body="x"))["error"] == "log in first"
 
 
-async def test_what_is_too_long_or_not_understood_ends_the_connection(broker):
+async def test_oversized_or_malformed_input_closes_the_connection(broker):
     async with console(broker.namesrv) as port:
         for wrong in ("[]", '{"do": 3}', '{"unknown": 1}', "x" * (server.MESSAGE_MAX_BYTES + 1)):
             async with open_page(port) as page:
@@ -184,7 +184,7 @@ async def test_a_message_is_sent_found_and_traced(broker):
         assert (await page.watch("search", q=sent["id"]))["message"]["topic"] == "parcels"
 
 
-async def test_a_group_is_looked_at_reset_and_paused(broker):
+async def test_a_group_is_inspected_reset_and_paused(broker):
     async with trimq.connect(broker.namesrv) as mq, console(broker.namesrv) as port, open_page(port) as page:
         for number in range(6):
             await mq.send("parts", f"{number}")
@@ -375,7 +375,7 @@ async def test_definitions_come_back_as_they_were_saved(broker):
         assert (settings["enabled"], settings["retries"]) == (False, 6), "what is not named stays"
 
 
-async def test_a_slow_browser_misses_readings_and_holds_nobody_up(broker):
+async def test_a_slow_browser_skips_readings_and_blocks_no_others(broker):
     async with console(broker.namesrv) as port, open_page(port) as page, open_page(port) as slow:
         await slow.say(watch=50, what="cluster", arguments={})
         for _ in range(3):
@@ -396,7 +396,7 @@ def guarded(tmp_path):
         yield own.namesrv, dict(re.findall(r"user (\w+)\s+secret (\w+)", done.output))
 
 
-async def test_where_accounts_exist_everybody_logs_in_and_does_what_the_account_may(guarded):
+async def test_with_accounts_login_is_required_and_permissions_apply(guarded):
     namesrv, secrets = guarded
     async with console(namesrv) as port, open_page(port) as page:
         assert page.hello["login"]

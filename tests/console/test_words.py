@@ -105,7 +105,7 @@ def test_texts_of_users_never_become_markup() -> None:
         assert way not in scripts
 
 
-def test_the_page_asks_no_other_host() -> None:
+def test_the_page_requests_no_other_host() -> None:
     for path in STATIC.iterdir():
         addresses = set(re.findall(r"(?:https?:)?//[\w.-]+\.\w+", path.read_text(encoding="utf-8")))
         assert addresses <= {"http://www.w3.org"}, path.name

@@ -16,13 +16,13 @@ def blocks(page: str, *languages: str) -> list[str]:
 
 
 def lines_of(block: str) -> list[str]:
-    """Without comments."""
+    """The lines, without comments."""
     return [line for line in re.sub(r"(?m)(^| +)#.*", "", block).splitlines() if line]
 
 
 @dataclass(frozen=True)
 class Block:
-    """The block of a page of `docs` that begins so. A test module names those that it runs as constants."""
+    """A code block of the manual, found by page and first words. Test modules declare those they run as constants."""
 
     page: str
     beginning: str

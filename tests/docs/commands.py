@@ -1,4 +1,4 @@
-"""`docs/commands.md`, written from the commands themselves: run `python -m tests.docs.commands` after a change."""
+"""Generates `docs/commands.md` from the commands: run `python -m tests.docs.commands` after a change."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def _usage(path: str, command: click.Command) -> str:
 
 
 def document() -> str:
-    """The whole page. Raises `ValueError` when a server has an option that is not described here, or the reverse."""
+    """Return the page. Raises `ValueError` if the servers' options differ from those described here."""
     lines = [HEAD, *_server("trimq-broker", _help(broker.__main__), BROKER)]
     context = click.Context(main)
     lines += _server("trimq-namesrv", _help(namesrv.__main__), NAMESRV)

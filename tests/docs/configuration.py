@@ -1,7 +1,7 @@
-"""`docs/configuration.md`, written from the code: run `python -m tests.docs.configuration` after a change.
+"""Generates `docs/configuration.md` from the code: run `python -m tests.docs.configuration` after a change.
 
-Names, defaults and allowed values are the configuration's own. What a key does is said here, once, in the order of the
-page; a key without such a line, and a line without a key, stop the writing (and fail the test).
+Names, defaults and allowed values come from the code. The descriptions are in this module, in page order. A key without
+a description, or a description without a key, is an error.
 """
 
 # What a key does is one row of a table, however long:
@@ -26,7 +26,7 @@ __all__ = ["DOCUMENT", "Key", "broker_keys", "document", "namesrv_keys"]
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
 
 SECONDS_OF_MS = {"registerNameServerPeriod", "slaveTimeout", "syncFlushTimeout"}
-"""Kept in seconds, written in milliseconds."""
+"""Stored in seconds, but configured in milliseconds."""
 
 HEAD = """\
 # Configuration
@@ -200,7 +200,7 @@ NAMESRV: Mapping[str, str] = {
 
 
 class Key:
-    """One key as the code has it."""
+    """A configuration key, as the code defines it."""
 
     def __init__(self, name: str, default: Any, parser: Parser, older: tuple[str, ...] = ()) -> None:
         self.name = name
@@ -228,7 +228,7 @@ class Key:
 
     @property
     def values(self) -> str:
-        """What is allowed, short enough for a table."""
+        """Describe the allowed values, briefly enough for a table."""
         words = self.parser.allowed
         if words == "true or false":
             return ""
@@ -256,7 +256,7 @@ def _size(count: int) -> str:
 
 
 def broker_keys() -> dict[str, Key]:
-    """Every key that sets something in a broker."""
+    """Return every key that has an effect on a broker."""
     found = (Key(each.metadata["key"], each.default, each.metadata["parser"], each.metadata["older"])
              for each in fields(BrokerConfig))  # fmt: skip
     return {key.name: key for key in found}
@@ -282,7 +282,7 @@ def _table(effects: Mapping[str, str], keys: Mapping[str, Key], *, changes: bool
 
 
 def document() -> str:
-    """The whole page. Raises `ValueError` when keys and lines do not match."""
+    """Return the page. Raises `ValueError` if the keys and their descriptions do not match."""
     described = {name for section in BROKER.values() for name in section}
     for what, declared, there in (("broker", described, broker_keys()), ("name server", set(NAMESRV), namesrv_keys())):
         if differing := declared ^ set(there):

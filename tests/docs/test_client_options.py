@@ -1,4 +1,4 @@
-"""Every option of the client stands in its manual, with its default."""
+"""Every client option is documented with its default."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import trimq
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "client.md").read_text(encoding="utf-8")
 IN_WORDS = {"limits", "allocation", "filter", "client_id", "namesrv", "start"}
-"""Their defaults are objects, or found out when they are needed."""
+"""Options whose defaults are objects, or are computed on demand."""
 
 
 def rows(name: str) -> list[str]:
@@ -43,7 +43,7 @@ def test_options_are_listed_with_their_defaults(function: Callable[..., Any]) ->
             assert f"`{shown}`" in rows(name)
 
 
-def test_what_a_message_has_is_listed() -> None:
+def test_message_fields_are_listed() -> None:
     for field in fields(trimq.Message):
         if not field.name.startswith("_") and field.name not in ("topic", "body"):
             assert re.search(rf"^\| .*`{field.name}`.* \|", PAGE, re.MULTILINE), field.name

@@ -1,4 +1,4 @@
-"""Every command and every option stands in the manual, and what the manual says to type exists."""
+"""Every command and option is documented, and every documented command exists."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_the_page_is_up_to_date() -> None:
 
 
 def problem(line: str) -> str:
-    """What is wrong with a command line; "" when it could be typed."""
+    """Return the error in a command line, or "" if it is valid."""
     words = line.split()[1:]
     command: click.Command = main
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
@@ -47,7 +47,7 @@ def test_commands_that_are_shown_exist(page: Path) -> None:
     assert not [found for found in map(problem, lines) if found]
 
 
-def test_a_command_that_does_not_exist_is_found() -> None:
+def test_a_nonexistent_command_is_detected() -> None:
     assert problem("trimq admin groups list")
     assert problem("trimq admin group list --everything")
     assert not problem("trimq admin group list -g NAME")

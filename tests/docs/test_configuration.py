@@ -1,4 +1,4 @@
-"""The reference of configuration keys is as the code has them."""
+"""The configuration reference matches the code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `deploy/` has for containers fits together, and with the program."""
+"""The container files in `deploy/` are consistent with each other and with the program."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The Python of the manual runs, page by page, against one `trimq standalone`.
+"""Runs the manual's Python blocks, page by page, against one `trimq standalone`.
 
-A block is a program of its own when it calls `trio.run`; else it stands inside `async with trimq.connect() as mq`, with
-`trio` and `trimq` imported, and goes on from the blocks before it. One that never ends is over once each of its `print`
-calls has printed.
+A block that calls `trio.run` is a complete program. Any other runs inside `async with trimq.connect() as mq`, with
+`trio` and `trimq` imported, and shares variables with the blocks before it. An endless block is cancelled once each of
+its `print` calls has run.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def blocks(page: str) -> list[str]:
 
 
 class Printed:
-    """Stands for `print` in a block; `done` is set when every call of it was reached."""
+    """Replaces `print` in a block. `done` is set once every call has been reached."""
 
     def __init__(self, tree: ast.Module) -> None:
         calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
@@ -128,7 +128,7 @@ def test_the_examples_of_a_page_run(page: str, namesrv: str, tmp_path: Path, mon
 @pytest.mark.slow
 @pytest.mark.computes
 def test_the_simulated_example_runs() -> None:
-    """In a process of its own: a simulation takes over Trio's scheduler."""
+    """Runs in a separate process, because a simulation takes over Trio's scheduler."""
     (source,) = blocks("docs/simulation.md")
     done = subprocess.run([sys.executable, "-c", source], env={**os.environ, "PYTHONPATH": str(ROOT)}, check=False)
     assert done.returncode == 0

@@ -1,4 +1,4 @@
-"""Each number in the table of limits is the code's."""
+"""The documented limits match the code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from trimq.wire.frame import MAX_FRAME_BYTES
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
 LIMITS, CONFIG = ServerLimits(), BrokerConfig()
-LANES = WorkerPools.of(CONFIG.pool_queue)
+POOLS = WorkerPools.of(CONFIG.pool_queue)
 MIB, KIB = 1 << 20, 1 << 10
 
 
@@ -70,9 +70,9 @@ EXPECTED: dict[str, Sequence[str]] = {
     ),
     "partial requests and unread responses of all connections": (size(LIMITS.held_max_bytes),),
     "requests that wait for a worker": (
-        f"{LANES.client._requests_max:,}",
-        f"{LANES.disk._bytes_max // MIB} or {size(LANES.client._bytes_max)}",
-        f"{LANES.query._requests_max:,}",
+        f"{POOLS.client._requests_max:,}",
+        f"{POOLS.disk._bytes_max // MIB} or {size(POOLS.client._bytes_max)}",
+        f"{POOLS.query._requests_max:,}",
     ),
     "messages that wait for the disk or other replicas": (size(batch.QUEUED_BYTES_MAX),),
     "heartbeat": (body(Code.HEART_BEAT),),
@@ -122,11 +122,11 @@ def test_the_table_has_these_limits() -> None:
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_the_number_is_the_codes(name: str) -> None:
+def test_documented_limits_match_the_code(name: str) -> None:
     assert [part for part in EXPECTED[name] if part not in rows()[name]] == []
 
 
-def test_what_follows_from_other_limits() -> None:
+def test_derived_limits() -> None:
     assert LIMITS.per_address == LIMITS.unauthenticated == LIMITS.connections_max // 2
     assert LIMITS.frame_max_bytes == CONFIG.max_frame_bytes == MAX_FRAME_BYTES
     assert connection_limit.__defaults__ == (512, LIMITS.connections_max)

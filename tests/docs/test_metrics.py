@@ -1,4 +1,4 @@
-"""Every metric stands in the operator's manual, and alerts ask for metrics that exist."""
+"""Every metric is documented, and alert rules use only metrics that exist."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def exported() -> set[str]:
 
 
 def asked_for(text: str) -> set[str]:
-    """Of a histogram, rules name the series."""
+    """Rules refer to a histogram by its series' names."""
     known = exported()
     parts = {part: found for part in set(NAME.findall(text)) for found in [re.sub("_(bucket|sum|count)$", "", part)]}
     return {found if found in known else part for part, found in parts.items()}
@@ -33,7 +33,7 @@ def test_every_metric_is_explained() -> None:
 
 
 @pytest.mark.parametrize("name", ["alerts.yml", "dashboard.json"])
-def test_monitoring_asks_for_what_there_is(name: str) -> None:
+def test_monitoring_rules_use_only_exported_metrics(name: str) -> None:
     rules = (ROOT / "deploy" / "monitoring" / name).read_text(encoding="utf-8")
     requested = asked_for(rules)
     assert len(requested) > 8

@@ -1,4 +1,4 @@
-"""`deploy/setup-venv.sh` and a `.venv` that somebody made before."""
+"""Tests `deploy/setup-venv.sh` with an existing `.venv`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shell of the manual: getting-started runs as it stands, all other commands exist and take their arguments.
+"""The manual's shell blocks: getting-started runs as written, and all other commands parse.
 
 Blocks that need a package registry, other languages or the usual ports run in `tests/interop/test_manual.py`.
 """
@@ -33,11 +33,11 @@ THREE_NODES = Block("getting-started", "trimq cluster up")
 A_KILL = Block("getting-started", "seq ")
 THE_DRILL = Block("getting-started", "trimq cluster drill")
 THIS_SUITE = Block("contributing", "tests/run.sh")
-"""It is what runs these tests."""
+"""The command that runs these tests."""
 
 
 def commands(block: str) -> list[list[str]]:
-    """Each command of a block as words."""
+    """Split a block into commands, and each command into words."""
     found: list[list[str]] = []
     for line in block.splitlines():
         words = list(shlex.shlex(line, posix=True, punctuation_chars="|&;"))
@@ -52,7 +52,7 @@ def commands(block: str) -> list[list[str]]:
 
 
 def check_trimq(arguments: list[str]) -> None:
-    """Raises `click.UsageError` for what the command would refuse."""
+    """Raises `click.UsageError` if the command would reject its arguments."""
     command: click.Command | None = main
     name: str | None = "trimq"
     context: click.Context | None = None
@@ -125,7 +125,7 @@ def test_getting_started_with_one_process(mq: BrokerThread) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3000)
 def test_getting_started_with_three_nodes(tmp_path: Path) -> None:
-    """On ports and in a folder of its own, with fewer messages and one leader killed; otherwise as it stands."""
+    """Runs as written, except for its ports and directory, fewer messages, and only one leader kill."""
     folder = tmp_path / "run3"
 
     def own(call: re.Match[str]) -> str:

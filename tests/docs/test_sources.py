@@ -1,4 +1,4 @@
-"""What docstrings, comments and messages refer to is there: source files, pages of docs, their sections."""
+"""The source files, pages and sections that docstrings, comments and messages refer to exist."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page of symptoms quotes texts that the product really gives."""
+"""Every message that the troubleshooting page quotes exists in the source."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "troubleshooting.md"
-OTHERS = {"connect to <", ":10909> failed"}
-"""Said by RocketMQ's Java client."""
+OTHERS = {"connect to <", ":10909> failed", "No route info of this topic"}
+"""Messages of RocketMQ's Java client."""
 
 
 @cache
 def texts() -> str:
-    """The source, with texts that are written in several pieces put together and what is filled in left out."""
+    """Return the source, with adjacent string literals joined and format fields removed."""
     files = (path for package in ("trimq", "broker", "namesrv", "raft") for path in (ROOT / package).rglob("*.py"))
     source = "\n".join(path.read_text(encoding="utf-8") for path in files)
     return re.sub(r"\{[^{}\n]*\}", "\0", re.sub(r'"\s*\n\s*f?"', "", source))

@@ -140,7 +140,7 @@ async def _case(namespaces: Namespaces, directory: str, name: str) -> dict[str, 
 
 
 async def run(namespaces: Namespaces) -> dict[str, object]:
-    await namespaces.cut({("servers", "clients"), ("clients", "servers")})
+    await namespaces.partition({("servers", "clients"), ("clients", "servers")})
     found = {}
     for name in CASES:
         with tempfile.TemporaryDirectory() as directory:

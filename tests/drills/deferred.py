@@ -1,7 +1,7 @@
 """Drills of delayed messages and transactions while leaders are killed.
 
-    python -m tests.drills.later delays --levels 10000 --timed 1000 --kills 10
-    python -m tests.drills.later transactions --count 5000 --kills 10
+    python -m tests.drills.deferred delays --levels 10000 --timed 1000 --kills 10
+    python -m tests.drills.deferred transactions --count 5000 --kills 10
 
 Each prints one line of JSON, and exits with status 1 on a violation. `test_later.py` runs short versions of both.
 """
@@ -301,7 +301,7 @@ async def _settled(mq: trimq.Client, topic: str, ledger: dict[str, trimq.Outcome
 
 
 def main(arguments: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.drills.later", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.drills.deferred", description=__doc__)
     parser.add_argument("drill", choices=["delays", "transactions"])
     parser.add_argument("--levels", type=int, default=10_000)
     parser.add_argument("--timed", type=int, default=1_000)

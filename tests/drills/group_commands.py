@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 
-from tests.cli.test_truth import HANG_S, ours, says
+from tests.cli.test_output_values import HANG_S, run_trimq, says
 from tests.support.processes import local_cluster
 from trimq.testing.local_cluster import LocalCluster
 
@@ -20,7 +20,7 @@ from trimq.testing.local_cluster import LocalCluster
 async def walk(cluster: LocalCluster, form: str) -> None:
     async def step(line: str, text: str, as_json: str, *, soon: bool = False) -> None:
         words, until = [*line.split(), "-n", cluster.namesrv_address], trio.current_time() + HANG_S * soon
-        run = partial(ours, form, words, partly=True)
+        run = partial(run_trimq, form, words, partly=True)
         while not says(output := await trio.to_thread.run_sync(run), text if form == "text" else as_json):
             assert trio.current_time() < until, f"{line}:\n{output}"
             await trio.sleep(0.2)

@@ -81,7 +81,7 @@ def run(namespaces: Namespaces) -> dict[str, object]:
         peers = {node: Peer(stack, namespaces.prefix(node)) for node in ("a", "b")}
         connecting = ""
         for name, cuts in STEPS:
-            trio.run(namespaces.cut, cuts)
+            trio.run(namespaces.partition, cuts)
             peers["a"].send(namespaces.hosts["b"], name)
             peers["b"].send(namespaces.hosts["a"], name)
             if name == "both":

@@ -49,7 +49,7 @@ class Talkative(LocalCluster):
 @pytest.mark.slow
 @pytest.mark.computes
 @pytest.mark.timeout(540)
-def test_accounts_change_under_load_and_no_secret_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accounts_change_under_load_and_no_secret_leaks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificates = tmp_path / "certs"
     renew_certificate(certificates)
     for name, value in (("USER", ROOT.user), ("SECRET", ROOT.secret), ("CA", f"{certificates}/ca.pem")):

@@ -201,7 +201,7 @@ async def leader_rots(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_flipped_bit_is_found_mended_and_never_served(tmp_path: Path) -> None:
+def test_a_flipped_bit_is_detected_repaired_and_never_served(tmp_path: Path) -> None:
     history = DrillHistory()
     rng = random.Random("bit rot")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.drills.later import delays, small_cluster, transactions
+from tests.drills.deferred import delays, small_cluster, transactions
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ def run_drill(cluster: LocalCluster, fault: Fault, rounds: int, *, websocket: bo
         rate=RATE,
         topic=f"drill-{fault.value}-{'websocket' if websocket else 'tcp'}",
         rng=random.Random(f"{fault.value}/{rounds}"),
-        say=print,
+        progress=print,
         websocket=websocket,
     )
     result = trio.run(drill.run)
@@ -59,7 +59,7 @@ def run_drill(cluster: LocalCluster, fault: Fault, rounds: int, *, websocket: bo
 
 @pytest.mark.slow
 @pytest.mark.timeout(int(ROUNDS or 4) * 90 + 360)
-def test_kills_lose_nothing_and_no_told_consumer_offset_goes_back(cluster: LocalCluster) -> None:
+def test_kills_lose_nothing_and_no_reported_consumer_offset_goes_back(cluster: LocalCluster) -> None:
     """Of four consumer groups, one consumes and three continuously commit and query offsets."""
     reported = run_drill(cluster, Fault.KILL, 4).history.reported_offsets
     groups: dict[str, int] = {}
@@ -99,5 +99,5 @@ def test_partitions_lose_nothing(faulty: LocalCluster) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(int(ROUNDS or 1) * 120 + 360)
 @pytest.mark.parametrize("fault", [Fault.DISK_FULL, Fault.DISK_ERROR, Fault.DISK_HANG, Fault.STALL])
-def test_a_leader_in_trouble_loses_nothing(faulty: LocalCluster, fault: Fault) -> None:
+def test_a_leader_with_injected_faults_loses_nothing(faulty: LocalCluster, fault: Fault) -> None:
     run_drill(faulty, fault, 1)

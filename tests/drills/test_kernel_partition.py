@@ -64,7 +64,7 @@ def assert_says_what_is_missing(done: subprocess.CompletedProcess[bytes]) -> Non
 
 @pytest.mark.slow
 @pytest.mark.timeout(ROUNDS * 90 + 360)
-def test_partitions_by_the_kernel_lose_nothing_or_say_what_is_missing(tmp_path: Path) -> None:
+def test_kernel_partitions_lose_nothing_or_report_what_is_missing(tmp_path: Path) -> None:
     done = run(*drill(tmp_path, ROUNDS), within_s=ROUNDS * 30 + 90)
     if not namespaces_can_be_had():
         assert_says_what_is_missing(done)
@@ -108,7 +108,7 @@ def test_ctrl_c_in_the_middle_leaves_nothing_behind(tmp_path: Path, interruptibl
 
 
 @pytest.mark.slow
-def test_a_kernel_that_allows_no_further_namespace_costs_one_sentence(tmp_path: Path) -> None:
+def test_a_kernel_without_namespace_support_gives_a_one_line_error(tmp_path: Path) -> None:
     if not namespaces_can_be_had():
         assert_says_what_is_missing(run(*drill(tmp_path, 1)))
         return
@@ -118,7 +118,7 @@ def test_a_kernel_that_allows_no_further_namespace_costs_one_sentence(tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_cut_direction_loses_everything_and_the_other_way_nothing() -> None:
+def test_a_one_way_partition_drops_packets_in_that_direction_only() -> None:
     done = run(sys.executable, "-m", "tests.drills.one_way")
     if not namespaces_can_be_had():
         assert done.returncode == 2

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.trio, pytest.mark.slow, pytest.mark.computes]
 
 
 @pytest.mark.parametrize("cell", list(cells()), ids=lambda c: f"{c.strategy.value}-{c.flush.value}-{c.blow.name}")
-async def test_a_cell_keeps_its_promise(autojump_clock: MockClock, cell: Cell) -> None:
+async def test_each_configuration_keeps_its_guarantee(autojump_clock: MockClock, cell: Cell) -> None:
     seen = await run_cell(cell)
     print(f"{cell}: {seen}")
     assert seen.acked >= FOLLOWED

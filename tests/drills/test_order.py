@@ -16,7 +16,7 @@ import pytest
 import trio
 
 import trimq
-from tests.drills.later import leader as leader_of
+from tests.drills.deferred import leader as leader_of
 from tests.support.order_history import OrderHistory
 from tests.support.processes import local_cluster
 from trimq.client.requests import BrokerApi
@@ -33,7 +33,7 @@ KEYS, QUEUES, RATE = 64, 8, 150
 TOPIC, GROUP = "ordered", "orderly"
 
 
-def test_the_judge_sees_what_it_is_there_for() -> None:
+def test_the_order_checker_detects_each_violation() -> None:
     history = OrderHistory()
     for number in (0, 1, 1, 3, 2):
         history.enter("q", "c")

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 import trimq
-from tests.drills.later import leader as leader_of
+from tests.drills.deferred import leader as leader_of
 from tests.drills.pop_worker import GROUP, TOPIC
 from tests.support.processes import local_cluster
 from trimq.remoting.client import open_remoting_client

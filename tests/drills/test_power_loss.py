@@ -112,7 +112,7 @@ def disk(tmp_path: Path) -> Iterator[LoopDisk]:
 @pytest.mark.slow
 @pytest.mark.computes
 @pytest.mark.timeout(540)
-def test_a_power_cut_of_all_nodes_loses_nothing_acknowledged(tmp_path: Path, disk: LoopDisk) -> None:
+def test_power_loss_on_all_nodes_loses_nothing_acknowledged(tmp_path: Path, disk: LoopDisk) -> None:
     result = cut_under_load(LocalCluster, tmp_path / "cluster", disk, keep_formation=False)
     print(f"power cut: acked {result.acked}, unknown {result.unknown}, violations {result.violations}")
     assert result.acked > LOAD_S * RATE_EACH

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.computes]
 
 
 @pytest.mark.parametrize("strategy", ["sync", "async"])
-def test_an_old_master_gives_up_its_tail_and_serves_none_of_it(tmp_path: Path, strategy: str) -> None:
+def test_an_old_master_truncates_its_tail_and_serves_none_of_it(tmp_path: Path, strategy: str) -> None:
     with local_cluster(tmp_path, groups=1, nodes=2, strategy=strategy) as cluster:
         seen = trio.run(give_up_a_tail, cluster)
     print(seen)

@@ -16,7 +16,7 @@ from trimq.testing.status import wait_ready_blocking
 
 @pytest.mark.slow
 @pytest.mark.computes
-def test_what_has_moved_is_read_back_through_kills_and_backed_up(tmp_path: Path) -> None:
+def test_tiered_data_is_read_back_through_kills_and_backed_up(tmp_path: Path) -> None:
     with local_cluster(tmp_path / "cluster", groups=1, tierLocation=str(tmp_path), tierLocalBytes="0") as cluster:
         trio.run(drill, cluster, 48)
         wait_ready_blocking(cluster, all_replicas=True)

@@ -43,7 +43,7 @@ WORDS = "NOT|AND|OR|BETWEEN|IN|IS|NULL|TRUE|CONTAINS|a|b|5|3.5|'x'|''|(|)|,|=|<>
         ("colour LIKE 'r%'", 7, "or the end of the expression, found"),
     ],
 )
-def test_an_error_says_where_and_what_to_write(expression: str, at: int, advice: str) -> None:
+def test_an_error_gives_its_position_and_a_fix(expression: str, at: int, advice: str) -> None:
     with pytest.raises(SqlError) as caught:
         compile_sql(expression)
     assert caught.value.at == at
@@ -51,7 +51,7 @@ def test_an_error_says_where_and_what_to_write(expression: str, at: int, advice:
     assert f"line 1, column {at + 1}:" in str(caught.value)
 
 
-def test_the_place_counts_lines() -> None:
+def test_error_positions_count_lines() -> None:
     with pytest.raises(SqlError, match="line 3, column 5"):
         compile_sql("a = 1\n  AND\n    @")
 
@@ -121,7 +121,7 @@ def test_kinds_of_filters() -> None:
         parse_filter("a > 1", "XPATH")
 
 
-def test_tokens_know_their_places() -> None:
+def test_tokens_have_their_positions() -> None:
     found = tokens("a>=1 -- why\n/* because */ and b='it''s'")
     assert [(token.kind, token.text, token.at) for token in found] == [
         ("name", "a", 0),

@@ -82,7 +82,7 @@ async def test_each_language_gets_as_many_replicas_as_it_can_use(autojump_clock)
     ],
     ids=["its network", "another one", "the smallest one counts", "names come alone"],
 )
-async def test_a_client_is_told_the_addresses_of_its_network(autojump_clock, declared, reported):
+async def test_a_client_gets_the_addresses_of_its_network(autojump_clock, declared, reported):
     async with served(f"addressesByNetwork={declared}") as cluster:
         assert await hosts(cluster) == reported
         assert await hosts(cluster, cluster.nodes[1].replica()) == reported
@@ -97,7 +97,7 @@ async def test_rules_are_read_as_they_are_shown_and_bad_ones_refused():
             parse(f"addressesByNetwork={bad}")
 
 
-async def test_our_client_keeps_to_the_addresses_of_its_network_when_the_leader_changes(autojump_clock, names):
+async def test_trimq_client_keeps_the_addresses_of_its_network_when_the_leader_changes(autojump_clock, names):
     names.known = {f"mq{number}": node for number, node in enumerate(NODES, 1)}
     async with (
         served(f"addressesByNetwork={rules('mq{}', '10.0.9.0/24')}") as cluster,

@@ -39,7 +39,7 @@ def client(address):
         yield made
 
 
-def test_a_name_server_and_a_broker_tell_the_same_route(broker, address, client):
+def test_a_name_server_and_a_broker_return_the_same_route(broker, address, client):
     with Client(broker.namesrv) as asks:
         there, here = asks.route("orders"), client.route("orders")
         request = pb.QueryAssignmentRequest(topic={"name": "orders"}, group={"name": "g"})
@@ -82,7 +82,7 @@ def test_both_protocols_read_what_the_other_one_sent(broker, client):
             assert (message.body, message.id) == (b"from gRPC", "0" * 33 + "2")
 
 
-def test_a_packed_body_is_delivered_unpacked_and_one_that_only_says_so_as_it_came(broker, client):
+def test_a_gzip_body_is_decompressed_and_a_mislabelled_one_is_delivered_unchanged(broker, client):
     client.send("packed", gzip.compress(b"a" * 5_000), "7" * 34, body_encoding=pb.GZIP)
     client.send("packed", b"no gzip", "8" * 34, body_encoding=pb.GZIP)
     client.send("packed", b"plain", "9" * 34)
@@ -123,7 +123,7 @@ def test_a_delayed_message_comes_in_time_or_is_recalled(client):
     assert got.system_properties.message_type == pb.DELAY
 
 
-def test_a_transaction_is_ended_by_its_id_and_asked_about_until_then(client):
+def test_a_transaction_is_ended_by_its_id_and_checked_until_then(client):
     settings = pb.Settings(client_type=pb.PRODUCER)
     settings.publishing.topics.add(name="paid")
     stream = client.telemetry(settings)
@@ -150,7 +150,7 @@ def test_a_transaction_is_ended_by_its_id_and_asked_about_until_then(client):
     stream.cancel()
 
 
-def test_what_is_not_acknowledged_comes_again_and_at_last_is_a_dead_letter(client):
+def test_an_unacknowledged_message_is_redelivered_and_finally_a_dead_letter(client):
     client.send("retried", b"x", "4" * 34)
     _, [first] = client.receive("retried", "g7", invisible_duration={"seconds": 30})
     change = pb.ChangeInvisibleDurationRequest(
@@ -190,7 +190,7 @@ def test_a_poll_that_its_client_cancelled_takes_nothing_from_others(client, addr
     assert got.body == b"for the one who waits"
 
 
-def test_settings_are_answered_in_the_language_of_the_client(client):
+def test_settings_are_returned_for_the_clients_language(client):
     settings = pb.Settings(client_type=pb.PUSH_CONSUMER, user_agent=pb.UserAgent(language=pb.PYTHON))
     settings.subscription.group.name = "g10"
     settings.subscription.subscriptions.add(topic=pb.Resource(name="orders"))
@@ -222,7 +222,7 @@ def test_a_message_that_cannot_be_taken_is_refused_with_its_code(client, declare
     assert response.status.message
 
 
-def test_a_send_that_is_repeated_after_its_answer_is_stored_once(client):
+def test_a_send_retried_after_its_response_is_stored_once(client):
     for message_id in "7787":
         assert client.send("repeated", b"same", message_id * 34, born_host="laptop").status.code == Code.OK
     _, found = client.receive("repeated", "g12", invisible_duration={"seconds": 10})
@@ -233,7 +233,7 @@ def test_a_send_that_is_repeated_after_its_answer_is_stored_once(client):
         assert (first.status.code, first) == (Code.OK, again)
 
 
-def test_a_call_that_is_not_served_says_so(client):
+def test_an_unsupported_call_returns_an_error(client):
     with pytest.raises(grpc.RpcError) as refused:
         client.channel.unary_unary("/apache.rocketmq.v2.MessagingService/PullMessage")(b"", timeout=5)
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED

@@ -81,7 +81,7 @@ def test_a_changed_time_replaces_the_handle_and_both_are_acknowledged_together(c
     assert [each.status.code for each in response.entries] == [Code.INVALID_RECEIPT_HANDLE, Code.OK]
 
 
-def test_a_message_that_nobody_acknowledges_is_a_dead_letter_after_its_attempts(broker, client):
+def test_an_unacknowledged_message_is_a_dead_letter_after_its_attempts(broker, client):
     set_group(broker, "tired", "-r", "1")
     poll(client, "dead", "tired", 2)
     client.send("dead", b"123", "3" * 32)

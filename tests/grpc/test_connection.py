@@ -28,7 +28,7 @@ async def connected(limits=None, config=None, settings=None, room=1 << 30):
 
 
 @pytest.mark.trio
-async def test_what_one_read_brings_is_one_pass_and_one_write(autojump_clock):
+async def test_calls_from_one_read_are_handled_in_one_pass_and_one_write(autojump_clock):
     async with connected() as (client, script, _):
         await client.ended(client.call("Echo"))  # until then the client assumes a limit of 100 calls
         await trio.testing.wait_all_tasks_blocked()  # the server has read what the client confirmed
@@ -44,7 +44,7 @@ async def test_what_one_read_brings_is_one_pass_and_one_write(autojump_clock):
 
 
 @pytest.mark.trio
-async def test_what_one_turn_says_is_one_write(autojump_clock):
+async def test_responses_of_one_turn_share_one_write(autojump_clock):
     async with connected() as (client, script, _):
         calls = [client.call("Wait", b"") for _ in range(100)]
         await client.flush()
@@ -58,7 +58,7 @@ async def test_what_one_turn_says_is_one_write(autojump_clock):
 
 
 @pytest.mark.trio
-async def test_messages_come_in_pieces_of_any_size(autojump_clock):
+async def test_messages_arrive_in_chunks_of_any_size(autojump_clock):
     async with connected() as (client, _, _):
         stream_id = client.call("Echo", b"a", b"", b"bc" * 300, end=False)
         client.http.end_stream(stream_id)
@@ -69,7 +69,7 @@ async def test_messages_come_in_pieces_of_any_size(autojump_clock):
 
 
 @pytest.mark.trio
-async def test_a_client_without_room_for_one_answer_gets_the_others(autojump_clock):
+async def test_a_stream_blocked_by_flow_control_does_not_block_others(autojump_clock):
     config = ngh2.Configuration(auto_window_update=False)
     async with connected(config=config, settings={ngh2.Setting.INITIAL_WINDOW_SIZE: 10}) as (client, script, _):
         large, small = client.call("Echo", b"x" * 50), client.call("Echo", b"tiny")
@@ -83,7 +83,7 @@ async def test_a_client_without_room_for_one_answer_gets_the_others(autojump_clo
 
 
 @pytest.mark.trio
-async def test_who_reads_no_answers_gets_no_room_for_requests_and_is_closed_when_more_piles_up(autojump_clock, caplog):
+async def test_a_client_that_does_not_read_gets_backpressure_and_is_closed_at_the_limit(autojump_clock, caplog):
     limits = ServerLimits(queued_low_bytes=MIB, queued_high_bytes=2 * MIB, queued_max_bytes=4 * MIB)
     async with connected(limits, room=64 * KIB) as (client, script, server):
         stream_id = client.call("Wait", b"")
@@ -137,7 +137,7 @@ async def test_calls_are_finished_after_the_clients_goaway(autojump_clock):
 
 
 @pytest.mark.trio
-async def test_a_stopping_server_waits_for_nobody_without_calls(autojump_clock):
+async def test_a_stopping_server_does_not_wait_for_idle_connections(autojump_clock):
     async with connected() as (client, script, server), trio.open_nursery() as nursery:
         await client.ended(client.call("Echo", b""))
         begun = trio.current_time()
@@ -151,7 +151,7 @@ async def test_a_stopping_server_waits_for_nobody_without_calls(autojump_clock):
 
 
 @pytest.mark.trio
-async def test_a_call_ends_at_its_deadline_and_a_message_has_to_go_on(autojump_clock):
+async def test_a_call_ends_at_its_deadline_or_when_its_message_stalls(autojump_clock):
     async with connected() as (client, _, _):
         late = client.call("Wait", b"", grpc_timeout="3S")
         stuck = client.call("Echo", end=False)
@@ -161,7 +161,7 @@ async def test_a_call_ends_at_its_deadline_and_a_message_has_to_go_on(autojump_c
 
 
 @pytest.mark.trio
-async def test_silence_is_no_reason_to_close_while_a_call_is_open(autojump_clock):
+async def test_an_idle_connection_stays_open_while_a_call_is_open(autojump_clock):
     async with connected() as (client, script, _):
         stream_id = client.call("Wait", b"")
         await client.flush()
@@ -206,7 +206,7 @@ async def test_http2_without_grpc_is_refused(autojump_clock):
 
 @pytest.mark.parametrize("harm", ["frame", "headers", "resets"])
 @pytest.mark.trio
-async def test_who_breaks_the_protocol_or_goes_too_far_is_closed(autojump_clock, harm, caplog):
+async def test_a_client_that_violates_the_protocol_or_limits_is_closed(autojump_clock, harm, caplog):
     async with connected() as (client, script, server):
         await client.ended(client.call("Echo", b""))
         match harm:
@@ -230,7 +230,7 @@ async def test_who_breaks_the_protocol_or_goes_too_far_is_closed(autojump_clock,
 
 
 @pytest.mark.trio
-async def test_a_client_whose_calls_are_not_admitted_stays_a_stranger(autojump_clock):
+async def test_a_client_whose_calls_are_not_admitted_stays_unauthenticated(autojump_clock):
     async with connected() as (client, _, server):
         await client.ended(client.call("Stranger", b""))
         assert server.statistics().unauthenticated == 1
@@ -238,7 +238,7 @@ async def test_a_client_whose_calls_are_not_admitted_stays_a_stranger(autojump_c
         assert server.statistics().unauthenticated == 0
 
 
-def test_times_of_calls():
+def test_grpc_timeout_parsing():
     assert [read_timeout(text) for text in ("3S", "1500m", "20000000u", "1H")] == [3, 1.5, 20, 3600]
     for wrong in ("", "3", "S", "123456789S", "-1S", "3s", "٣S"):
         with pytest.raises(ProtocolError):

@@ -62,7 +62,7 @@ async def test_a_handler_that_hangs_does_not_keep_its_message_for_ever(autojump_
         assert 300 <= trio.current_time() - begun <= 300 + renewal.LEASE_MS / 1000 + renewal.EVERY_S
 
 
-async def test_polls_and_streams_end_in_peace_when_the_server_stops(autojump_clock):
+async def test_polls_and_streams_end_gracefully_when_the_server_stops(autojump_clock):
     async with open_local() as (replica, user, world):
         await user.send("t", b"makes the topic")
         host, _, port = replica.address.partition(":")
@@ -119,7 +119,7 @@ async def test_an_invisible_time_over_the_limit_has_its_own_code(autojump_clock)
         assert response.status.code == Code.ILLEGAL_INVISIBLE_TIME
 
 
-async def test_an_acknowledgement_that_meets_a_renewal_is_asked_for_again(autojump_clock):
+async def test_an_acknowledgement_that_races_with_a_renewal_must_be_retried(autojump_clock):
     async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
         await user.send("t", b"work")
         _, [message] = await consumer.receive()
@@ -133,7 +133,7 @@ async def test_an_acknowledgement_that_meets_a_renewal_is_asked_for_again(autoju
         assert await consumer.ack(message) == Code.OK
 
 
-async def test_what_fails_at_a_push_consumer_of_node_waits_longer_each_time(autojump_clock):
+async def test_retries_of_a_nodejs_push_consumer_back_off(autojump_clock):
     async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
         consumer.about["x_mq_language"] = NODE
         await user.send("t", b"work")
@@ -164,7 +164,7 @@ async def test_a_producer_without_a_stream_uses_up_no_checks(autojump_clock):
         assert response.status.code == Code.OK
 
 
-async def test_a_connection_carries_so_many_clients(autojump_clock, monkeypatch):
+async def test_clients_per_connection_are_limited(autojump_clock, monkeypatch):
     monkeypatch.setattr(calls, "CLIENTS_MAX", 2)
     async with open_local() as (replica, _, world), consumer_of(world, replica, "first") as shared:
 

@@ -27,7 +27,7 @@ def send_of(body, number):
     return pb.SendMessageRequest(messages=[message])
 
 
-async def test_thousands_of_idle_calls_cost_little_and_hold_up_nobody(autojump_clock):
+async def test_thousands_of_idle_calls_are_cheap_and_block_no_others(autojump_clock):
     async with open_local() as (replica, user, world), trio.open_nursery() as nursery:
         await user.send("t", b"makes the topic")
         clients = [await nursery.start(_held, consumer_of(world, replica, f"idle@{n}")) for n in range(CONNECTIONS)]
@@ -59,7 +59,7 @@ async def _held(client, task_status):
         await trio.sleep_forever()
 
 
-async def test_calls_that_are_opened_and_never_made_end_by_themselves(autojump_clock):
+async def test_calls_that_never_send_a_request_time_out(autojump_clock):
     async with open_local() as (replica, _, world), consumer_of(world, replica, "half@1") as client:
         calls = [client.call("ReceiveMessage", end=False, **client.about) for _ in range(1_000)]
         calls += [client.call("Telemetry", end=False, **client.about) for _ in range(100)]

@@ -39,7 +39,7 @@ async def status_of(client, name, request):
         ("orders", "s3cret-orders", Code.OK, "OK"),
     ],
 )
-async def test_who_may_call_is_decided_by_the_secret(autojump_clock, user, secret, code, text):
+async def test_calls_are_authenticated_by_the_secret(autojump_clock, user, secret, code, text):
     async with with_accounts() as (replica, *_, world), consumer_of(world, replica, "me@1", user, secret) as client:
         declared = await status_of(client, "SendMessage", send_to("orders"))
         assert (declared.code, declared.message.startswith(text)) == (code, True), declared.message
@@ -78,7 +78,7 @@ async def test_a_disabled_account_is_refused_on_its_open_connection(autojump_clo
         assert (await status_of(client, "SendMessage", send_to("orders"))).code == Code.UNAUTHORIZED
 
 
-async def test_empty_keys_are_no_login_and_no_harm_where_nobody_has_to_log_in(autojump_clock):
+async def test_empty_keys_do_not_authenticate_and_are_harmless_without_authentication(autojump_clock):
     async with open_local() as (replica, _, world), consumer_of(world, replica, "me@1") as client:
         client.about["authorization"] = (
             "MQv2-HMAC-SHA1 Credential=//Rocketmq, SignedHeaders=x-mq-date-time, Signature=00"

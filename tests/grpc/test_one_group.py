@@ -101,7 +101,7 @@ def test_each_message_goes_to_one_member_of_either_protocol(broker):
             assert min(len(pulled), len(one.seen), len(other.seen)) >= 50
 
 
-def test_what_failed_at_a_member_that_pulls_comes_again_over_grpc(broker):
+def test_a_message_that_failed_at_a_pulling_member_is_redelivered_over_grpc(broker):
     with trimq.blocking.connect(broker.namesrv) as mq, Client(broker.namesrv) as asks:
         mq.send("moved", b"work", tag="t")
         address = address_of(asks.route("moved").message_queues[0])

@@ -31,7 +31,7 @@ async def responses(sends):
 
 
 @pytest.mark.parametrize("queues", [1, 4])
-async def test_what_does_not_fit_stays_for_the_next_receive(autojump_clock, queues):
+async def test_messages_over_the_budget_stay_for_the_next_receive(autojump_clock, queues):
     body = zlib.compress(bytes(MIB))
     found = await responses([(body, {"sys_flag": COMPRESSED, "queue": number % queues}) for number in range(7)])
     assert found == [[MIB] * 3, [MIB] * 3, [MIB]]

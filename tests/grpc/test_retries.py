@@ -74,7 +74,7 @@ async def test_a_dead_letter_has_the_attempts_that_were_made_in_the_client(autoj
         assert (letter.reconsume_times, letter.properties["__DLQ_REASON"]) == (5, "the last attempt failed")
 
 
-async def test_what_a_client_holds_when_it_shuts_down_uses_no_attempt(autojump_clock):
+async def test_messages_held_by_a_client_at_shutdown_use_no_attempt(autojump_clock):
     async with open_local() as (replica, user, world), consumer_of(world, replica, "c@1") as consumer:
         for body in (b"done", b"prefetched"):
             await user.send("t", body)

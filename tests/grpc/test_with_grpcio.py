@@ -53,7 +53,7 @@ def unary(name, message, channel):
     return channel.unary_unary(f"/t.T/{name}")(message, timeout=TIME_S)
 
 
-async def test_a_unary_call_is_answered(port_and_script):
+async def test_a_unary_call_gets_a_response(port_and_script):
     port, script = port_and_script
     assert await calling(port, partial(unary, "Echo", b"hello")) == b"hello"
     call = script.calls["Echo"]
@@ -82,7 +82,7 @@ async def test_both_sides_stream(port_and_script):
     await calling(port, talk)
 
 
-async def test_response_headers_come_before_anything_is_said(port_and_script):
+async def test_response_headers_precede_the_first_message(port_and_script):
     port, script = port_and_script
 
     def talk(channel):
@@ -107,9 +107,7 @@ async def test_response_headers_come_before_anything_is_said(port_and_script):
         ("Echo", bytes(5 << 20) + b"1", grpc.StatusCode.RESOURCE_EXHAUSTED, "the message is 5242881 bytes, over the"),
     ],
 )
-async def test_what_cannot_be_answered_has_a_status_and_the_connection_lives_on(
-    port_and_script, name, message, code, text
-):
+async def test_a_failed_call_has_a_status_and_the_connection_stays_open(port_and_script, name, message, code, text):
     port, script = port_and_script
 
     def talk(channel):
@@ -123,7 +121,7 @@ async def test_what_cannot_be_answered_has_a_status_and_the_connection_lives_on(
     assert script.calls["Echo"].connection.id == 1
 
 
-async def test_packed_requests_are_unpacked_within_the_same_bound(port_and_script):
+async def test_compressed_requests_are_decompressed_within_the_same_limit(port_and_script):
     port, _ = port_and_script
 
     def talk(channel):
@@ -139,7 +137,7 @@ async def test_packed_requests_are_unpacked_within_the_same_bound(port_and_scrip
     await calling(port, talk)
 
 
-async def test_cancelled_and_late_calls_are_over(port_and_script):
+async def test_cancelled_and_timed_out_calls_end(port_and_script):
     port, script = port_and_script
 
     def talk(channel):
@@ -214,7 +212,7 @@ async def test_clients_with_tls_agree_on_http2(tmp_path):
             await calling(port, partial(unary, "Echo", b""))
 
 
-async def test_calls_that_a_stopping_server_cannot_wait_for_are_told():
+async def test_calls_still_open_at_shutdown_get_unavailable():
     script = Script()
     async with serving(script) as (server, port), trio.open_nursery() as nursery:
 

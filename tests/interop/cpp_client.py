@@ -3,7 +3,7 @@
     cpp_client.py send NAMESRV TOPIC COUNT                 send each message once and report failures
     cpp_client.py push NAMESRV TOPIC GROUP COUNT SECONDS   push consumer until COUNT distinct bodies or SECONDS
 
-It prints the JSON lines that `tests/interop/foreign.py` specifies. It must not import trimq, because it runs in a
+It prints the JSON lines that `tests/interop/drivers.py` specifies. It must not import trimq, because it runs in a
 virtual environment that contains only the client's `rocketmq` package.
 """
 

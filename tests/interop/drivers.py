@@ -36,7 +36,7 @@ from typing import Any
 from tests.interop.chromium import Unavailable
 from tests.interop.environments import HOME, python_with
 
-__all__ = ["CLIENTS", "GRPC", "Foreign", "Program", "java_program"]
+__all__ = ["CLIENTS", "GRPC", "Program", "ThirdPartyClient", "java_program"]
 
 HERE = Path(__file__).parent
 PASSED_ON = ("TRIMQ_USER", "TRIMQ_SECRET", "TRIMQ_CA", "CLIENT_NAMESPACE")
@@ -48,7 +48,7 @@ JAVA_GRPC_VERSION = "5.2.2"
 
 
 @dataclass(frozen=True, slots=True)
-class Foreign:
+class ThirdPartyClient:
     """One third-party client."""
 
     name: str
@@ -223,26 +223,26 @@ def _python(requirement: str, driver: str = "cpp_client.py") -> Callable[[], lis
 
 
 GRPC = [
-    Foreign(
+    ThirdPartyClient(
         "rocketmq-python-client (PyPI, gRPC)",
         "5.1.2",
         _python("rocketmq-python-client==5.1.2", "grpc_client.py"),
         deaf="it notices a lost stream after up to 5 minutes",
     ),
-    Foreign("rocketmq-client-java (Java, gRPC)", JAVA_GRPC_VERSION, partial(java_program, "grpc", "Grpc")),
-    Foreign("rocketmq-client-nodejs (npm, gRPC)", NODE_GRPC_VERSION, partial(_node, "grpc.js")),
-    Foreign(
+    ThirdPartyClient("rocketmq-client-java (Java, gRPC)", JAVA_GRPC_VERSION, partial(java_program, "grpc", "Grpc")),
+    ThirdPartyClient("rocketmq-client-nodejs (npm, gRPC)", NODE_GRPC_VERSION, partial(_node, "grpc.js")),
+    ThirdPartyClient(
         "rocketmq-clients/golang (Go, gRPC)",
         "5.1.4",
         partial(_go, "go/grpc"),
         deaf="it opens a lost stream again after up to 5 minutes",
     ),
-    Foreign("rocketmq (Rust, gRPC)", "5.0.0", _rust, push=False, one_stream=True),
+    ThirdPartyClient("rocketmq (Rust, gRPC)", "5.0.0", _rust, push=False, one_stream=True),
 ]
 CLIENTS = [
-    Foreign("rocketmq-client-go (Go)", "2.1.3-0.20251226070945", partial(_go, "go"), tls=True),
-    Foreign("ali-ons (npm)", NODE_VERSION, partial(_node, "driver.js"), "sends no unique id"),
-    Foreign("rocketmq (PyPI, C++)", "0.4.4", _python("rocketmq==0.4.4")),
-    Foreign("rocketmq-python-cvs (PyPI, C++)", "2.1.0.3", _python("rocketmq-python-cvs==2.1.0.3")),
+    ThirdPartyClient("rocketmq-client-go (Go)", "2.1.3-0.20251226070945", partial(_go, "go"), tls=True),
+    ThirdPartyClient("ali-ons (npm)", NODE_VERSION, partial(_node, "driver.js"), "sends no unique id"),
+    ThirdPartyClient("rocketmq (PyPI, C++)", "0.4.4", _python("rocketmq==0.4.4")),
+    ThirdPartyClient("rocketmq-python-cvs (PyPI, C++)", "2.1.0.3", _python("rocketmq-python-cvs==2.1.0.3")),
     *(each for each in GRPC if each.push),
 ]

@@ -1,6 +1,6 @@
 """A test program for RocketMQ 5's gRPC client for Python (PyPI `rocketmq-python-client`), run in its own venv.
 
-Its arguments and JSON lines are specified in `tests/interop/foreign.py`. It must not import trimq.
+Its arguments and JSON lines are specified in `tests/interop/drivers.py`. It must not import trimq.
 """
 
 import itertools

@@ -21,10 +21,10 @@ from click.testing import CliRunner
 import trimq
 from tests.interop import chromium, java_home
 from tests.interop.bench import Killer, bodies, cluster_for_clients, create_topic, stored
-from tests.interop.foreign import CLIENTS, Foreign
+from tests.interop.drivers import CLIENTS, ThirdPartyClient
 from tests.interop.java_home import Unavailable
 from tests.interop.table import FAILED, PASSED, Row, record
-from tests.interop.test_foreign import KILLS, MESSAGES, send_and_push
+from tests.interop.test_clients import KILLS, MESSAGES, send_and_push
 from tests.interop.test_java import Bench, long, measured
 from tests.interop.test_mqadmin import _invoke, _leader
 from trimq.cli import main
@@ -190,9 +190,11 @@ def test_java_logs_in(module: str, how: str, tmp_path: Path, monkeypatch: pytest
 @pytest.mark.parametrize(
     ("client", "how"),
     [(client, how) for client in CLIENTS for how in (ACCOUNT, TLS) if how == ACCOUNT or client.tls],
-    ids=lambda each: each.name.split()[0] + each.version if isinstance(each, Foreign) else each.split()[-1],
+    ids=lambda each: each.name.split()[0] + each.version if isinstance(each, ThirdPartyClient) else each.split()[-1],
 )
-def test_other_clients_log_in(client: Foreign, how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_clients_log_in(
+    client: ThirdPartyClient, how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     try:
         command = client.command()
     except chromium.Unavailable as reason:
@@ -202,7 +204,7 @@ def test_other_clients_log_in(client: Foreign, how: str, tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize("how", [ACCOUNT, TLS], ids=["account", "tls"])
-def test_ours_logs_in(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trimq_client_logs_in(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     read: set[str] = set()
 
     async def work(cluster: LocalCluster, killer: Killer) -> None:

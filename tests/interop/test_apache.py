@@ -415,7 +415,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str]
 
 
 @pytest.mark.parametrize(("module", "feature"), ROWS)
-def test_our_client_at_apache(module: str, feature: str, servers: Callable[[str], Apache]) -> None:
+def test_trimq_client_against_apache_rocketmq(module: str, feature: str, servers: Callable[[str], Apache]) -> None:
     try:
         running = servers(module)
     except Unavailable as reason:

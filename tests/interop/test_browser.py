@@ -188,7 +188,7 @@ def test_a_page_shares_a_group_with_a_handler_that_fails_now_and_then(
     assert all(attempts[body] >= 2 for body in seen if body.endswith("7"))
 
 
-def test_the_demo_page_works_for_somebody_who_types(stage: tuple[Browser, LocalCluster, str], tmp_path: Path) -> None:
+def test_the_demo_page_works_interactively(stage: tuple[Browser, LocalCluster, str], tmp_path: Path) -> None:
     browser, cluster, origin = stage
     browser.open(f"{origin}/examples/browser/?namesrv={cluster.websocket_address}")
     ready = "while (document.getElementById('body').disabled) await new Promise((r) => setTimeout(r, 50));"

@@ -15,7 +15,7 @@ import pytest
 
 from tests.interop.bench import Killer, cluster_for_clients, create_topic, stored
 from tests.interop.chromium import Unavailable
-from tests.interop.foreign import CLIENTS, GRPC, Foreign, Program
+from tests.interop.drivers import CLIENTS, GRPC, Program, ThirdPartyClient
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from trimq.testing.local_cluster import LocalCluster
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 
 
 @pytest.mark.parametrize("client", REMOTING, ids=[f"{each.name.split()[0]}-{each.version}" for each in REMOTING])
-def test_ten_thousand_messages_and_three_leader_kills(client: Foreign, tmp_path: Path) -> None:
+def test_ten_thousand_messages_and_three_leader_kills(client: ThirdPartyClient, tmp_path: Path) -> None:
     try:
         command = client.command()
     except Unavailable as error:
@@ -36,7 +36,9 @@ def test_ten_thousand_messages_and_three_leader_kills(client: Foreign, tmp_path:
         send_and_push(client, command, cluster, tmp_path)
 
 
-def send_and_push(client: Foreign, command: list[str], cluster: LocalCluster, home: Path, how: str = "") -> None:
+def send_and_push(
+    client: ThirdPartyClient, command: list[str], cluster: LocalCluster, home: Path, how: str = ""
+) -> None:
     """Send and consume while leaders are killed. Record both rows, with `how` appended to their features."""
     namesrv, topic = cluster.namesrv_address, "foreign"
     create_topic(namesrv, topic)

@@ -15,7 +15,7 @@ import pytest
 
 from tests.interop.bench import bodies, cluster_for_clients, create_topic, send, stored
 from tests.interop.chromium import Unavailable
-from tests.interop.foreign import GRPC, Foreign, Program, java_program
+from tests.interop.drivers import GRPC, Program, ThirdPartyClient, java_program
 from tests.interop.table import FAILED, PASSED, Row, record
 from trimq import blocking
 from trimq.standalone import BrokerThread, standalone_config
@@ -27,17 +27,17 @@ WAIT_S = 90
 FEATURE = "send + consume, default settings"
 CLIENTS = [each for each in GRPC if each.push]
 STARTERS = [
-    Foreign("rocketmq-spring-boot-starter (Java)", "2.3.4", partial(java_program, "spring", "interop.Spring")),
-    Foreign(
+    ThirdPartyClient("rocketmq-spring-boot-starter (Java)", "2.3.4", partial(java_program, "spring", "interop.Spring")),
+    ThirdPartyClient(
         "rocketmq-v5-client-spring-boot-starter (Java, gRPC)",
         "2.3.1",
         partial(java_program, "spring5", "interop.Spring5"),
     ),
 ]
-STREAMS = Foreign("rocketmq-streams (Java)", "1.1.1", partial(java_program, "streams", "interop.WordCount"))
+STREAMS = ThirdPartyClient("rocketmq-streams (Java)", "1.1.1", partial(java_program, "streams", "interop.WordCount"))
 
 
-def short_name(client: Foreign) -> str:
+def short_name(client: ThirdPartyClient) -> str:
     return client.name.split()[0]
 
 
@@ -46,7 +46,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Program]]:
     """Starts a client's program, which is stopped after the test."""
     with ExitStack() as stack:
 
-        def start(client: Foreign, *arguments: object) -> Program:
+        def start(client: ThirdPartyClient, *arguments: object) -> Program:
             try:
                 return stack.enter_context(closing(Program(client.command(), tmp_path, *arguments)))
             except Unavailable as error:
@@ -62,7 +62,7 @@ def namesrv() -> Iterator[str]:
         yield server.namesrv
 
 
-def check_received(client: Foreign, consumer: Program) -> None:
+def check_received(client: ThirdPartyClient, consumer: Program) -> None:
     wanted = set(bodies(MESSAGES))
     got = set(consumer.deliveries(wanted, WAIT_S))
     result = PASSED if got == wanted else FAILED
@@ -80,7 +80,9 @@ def check_received(client: Foreign, consumer: Program) -> None:
 
 
 @pytest.mark.parametrize("client", CLIENTS, ids=short_name)
-def test_a_grpc_client_needs_only_the_endpoint(client: Foreign, namesrv: str, start: Callable[..., Program]) -> None:
+def test_a_grpc_client_needs_only_the_endpoint(
+    client: ThirdPartyClient, namesrv: str, start: Callable[..., Program]
+) -> None:
     consumer = start(client, "push", namesrv, "orders", "billing")
     assert start(client, "send", namesrv, "orders", MESSAGES).until("done", WAIT_S)["failed"] == []
     check_received(client, consumer)
@@ -88,7 +90,7 @@ def test_a_grpc_client_needs_only_the_endpoint(client: Foreign, namesrv: str, st
 
 @pytest.mark.parametrize("client", CLIENTS, ids=short_name)
 def test_a_grpc_client_stays_in_its_namespace(
-    client: Foreign, start: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
+    client: ThirdPartyClient, start: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CLIENT_NAMESPACE", "live")
     with BrokerThread(configure=replace(standalone_config(), isolate_namespaces=True)) as server:
@@ -107,7 +109,9 @@ def test_a_grpc_client_stays_in_its_namespace(
 
 
 @pytest.mark.parametrize("starter", STARTERS, ids=short_name)
-def test_a_spring_application_sends_and_listens(starter: Foreign, namesrv: str, start: Callable[..., Program]) -> None:
+def test_a_spring_application_sends_and_listens(
+    starter: ThirdPartyClient, namesrv: str, start: Callable[..., Program]
+) -> None:
     application = start(starter, "run", namesrv, MESSAGES)
     application.until("done", WAIT_S)
     check_received(starter, application)

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 
 from tests.interop.bench import Killer, bodies, cluster_for_clients, create_topic, stored
 from tests.interop.chromium import Unavailable
-from tests.interop.foreign import GRPC, Foreign, Program
+from tests.interop.drivers import GRPC, Program, ThirdPartyClient
 from tests.interop.table import FAILED, PASSED, Row, record
 from tests.interop.test_accounts import ACCOUNT, guarded
 from trimq.cli import main
@@ -39,7 +39,9 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
 class Flow:
     """One kind of message, in a topic of that name: its producer and its consumer."""
 
-    def __init__(self, client: Foreign, command: list[str], namesrv: str, home: Path, stack: ExitStack) -> None:
+    def __init__(
+        self, client: ThirdPartyClient, command: list[str], namesrv: str, home: Path, stack: ExitStack
+    ) -> None:
         self.kind = home.name
         self._client, self._command, self._namesrv, self._home, self._stack = client, command, namesrv, home, stack
         self._rolled_back = set(bodies(MESSAGES)[2::4] if self.kind == "transaction" else ())
@@ -121,7 +123,7 @@ def _in_order(found: Iterable[str]) -> bool:
 
 @pytest.mark.parametrize("client", GRPC, ids=[each.name.split()[0] for each in GRPC])
 def test_each_kind_of_message_and_of_consumer_through_leader_kills(
-    client: Foreign, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: ThirdPartyClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     try:
         command = client.command()

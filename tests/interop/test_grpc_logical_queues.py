@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from tests.interop.bench import Killer, bodies, cluster_for_clients, stored
 from tests.interop.chromium import Unavailable
-from tests.interop.foreign import GRPC, Foreign, Program
+from tests.interop.drivers import GRPC, Program, ThirdPartyClient
 from tests.interop.test_grpc import SILENT_S, _in_order
 from trimq.cli import main
 
@@ -32,7 +32,7 @@ def admin(namesrv: str, line: str) -> None:
 
 
 @pytest.mark.parametrize("client", CLIENTS, ids=[each.name.split()[0] for each in CLIENTS])
-def test_fifo_order_is_kept_through_moves_and_leader_kills(client: Foreign, tmp_path: Path) -> None:
+def test_fifo_order_is_kept_through_moves_and_leader_kills(client: ThirdPartyClient, tmp_path: Path) -> None:
     try:
         command = client.command()
     except Unavailable as error:

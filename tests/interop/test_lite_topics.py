@@ -16,7 +16,7 @@ import pytest
 
 from tests.interop.bench import Killer, cluster_for_clients
 from tests.interop.chromium import Unavailable
-from tests.interop.foreign import GRPC, Program
+from tests.interop.drivers import GRPC, Program
 from tests.interop.test_grpc_logical_queues import admin
 
 TOPIC = "sessions"

@@ -13,7 +13,7 @@ import trio
 import trimq
 from tests.interop import chromium, java_home
 from tests.interop.bench import Killer, bodies, cluster_for_clients, stored
-from tests.interop.foreign import CLIENTS, Program
+from tests.interop.drivers import CLIENTS, Program
 from tests.interop.test_java import _in_order
 from tests.interop.test_mqadmin import _invoke
 from trimq.testing.local_cluster import LocalCluster
@@ -119,7 +119,7 @@ def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, 
     assert set(read["bodies"]) == there.bodies
 
 
-def test_ours_notices_nothing(cluster: LocalCluster, mqadmin: Tool) -> None:
+def test_trimq_client_is_unaffected(cluster: LocalCluster, mqadmin: Tool) -> None:
     trio.run(ours, cluster, mqadmin)
 
 

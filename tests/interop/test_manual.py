@@ -232,7 +232,7 @@ def test_the_script_for_browsers(machine: Machine) -> None:
     assert machine.start("node --experimental-websocket page.js").stdout.readline() == "hello\n"
 
 
-def test_campaigns_in_small() -> None:
+def test_campaigns_at_small_scale() -> None:
     script = SEEDS.text + CAMPAIGNS.text + DAMAGE.text
     for large, small in {
         r"--seeds \d\d+( --hours \d+)?": "--seeds 1",

@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 
 
 @pytest.mark.parametrize("module", ["client4", "client5", "client55"])
-def test_every_command_gives_a_right_or_a_clear_answer(
+def test_every_command_gives_a_correct_result_or_a_clear_error(
     module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     version = java_home.VERSIONS[module]

@@ -17,7 +17,7 @@ import trio
 import trimq
 from tests.interop.bench import Killer, cluster_for_clients, create_topic, stored
 from tests.interop.chromium import Unavailable
-from tests.interop.foreign import CLIENTS, Program
+from tests.interop.drivers import CLIENTS, Program
 from tests.interop.table import FAILED, PASSED, Row, record
 from trimq.remoting.websocket import PORT_OFFSET
 

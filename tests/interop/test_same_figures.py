@@ -16,7 +16,7 @@ import trio
 from click.testing import CliRunner
 
 import trimq
-from tests.cli.test_truth import ours, walk
+from tests.cli.test_output_values import run_trimq, walk
 from tests.interop import java_home
 from tests.interop.bench import cluster_for_clients
 from tests.interop.java_home import Program, Unavailable
@@ -55,7 +55,7 @@ async def fill(namesrv: str) -> None:
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_both_tools_tell_the_truth(tmp_path: Path, module: str) -> None:
+def test_both_tools_report_correct_figures(tmp_path: Path, module: str) -> None:
     try:
         java_home.built()
     except Unavailable as reason:
@@ -92,7 +92,7 @@ def test_both_tools_tell_the_truth(tmp_path: Path, module: str) -> None:
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_mqadmin_says_the_same_at_every_step(tmp_path: Path, module: str) -> None:
+def test_mqadmin_reports_the_same_at_every_step(tmp_path: Path, module: str) -> None:
     try:
         java_home.built()
     except Unavailable as reason:
@@ -104,7 +104,7 @@ def test_mqadmin_says_the_same_at_every_step(tmp_path: Path, module: str) -> Non
 
         def invoke(form: str, words: list[str]) -> str:
             if form != "mqadmin":
-                return ours(form, words)
+                return run_trimq(form, words)
             requested.add(words[0])
             if module == "client4" and words[0] == "queryMsgById":
                 words = [words[0], *words[3:]]  # it has no option for the topic

@@ -52,7 +52,7 @@ def test_the_document_is_as_the_suite_writes_it() -> None:
     assert table.section(table.read(table.RESULTS)) in table.DOCUMENT.read_text(encoding="utf-8")
 
 
-def test_the_summary_has_a_line_for_each_version_and_none_for_what_could_not_be_had() -> None:
+def test_the_summary_has_a_line_for_each_version_and_none_for_unavailable_ones() -> None:
     rows = [
         Row(client="go", version="1", feature="push", result=PASSED, messages=1_000, kills=3, lost=0),
         Row(client="go", version="1", feature="send", result=FAILED, messages=1_000, lost=1),

@@ -15,7 +15,7 @@ import trio
 import trimq
 from tests.backup.test_backup import run, waiting
 from tests.broker.support import User
-from tests.cli.test_truth import says
+from tests.cli.test_output_values import says
 from tests.interop.apache import Apache, apache
 from tests.interop.java_home import Unavailable
 from tests.support.processes import local_cluster
@@ -73,7 +73,7 @@ class Load:
                     self.all_done.set()
 
 
-def test_nothing_is_lost_when_a_running_rocketmq_is_left(servers: Apache, tmp_path: Path) -> None:
+def test_nothing_is_lost_when_migrating_from_a_running_rocketmq(servers: Apache, tmp_path: Path) -> None:
     load = Load(servers.namesrv)
     topics = ("orders", "events")
 

@@ -37,7 +37,7 @@ def replayed(entries: list[Entry]) -> Replica:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_the_view_of_the_writing_leader_is_what_its_log_will_make_true(seed: int) -> None:
+def test_the_leader_view_equals_the_state_after_its_log_is_applied(seed: int) -> None:
     leader, _ = random_leader(seed)
     leader.take()
     view = leader.admission.view
@@ -48,7 +48,7 @@ def test_the_view_of_the_writing_leader_is_what_its_log_will_make_true(seed: int
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_a_scan_gives_what_applying_gives_wherever_it_begins_and_whatever_is_applied_meanwhile(seed: int) -> None:
+def test_a_scan_equals_applying_the_log_from_any_start_despite_concurrent_applies(seed: int) -> None:
     leader, rng = random_leader(seed)
     leader.take()
     entries = leader.log.entries
@@ -86,7 +86,7 @@ def test_a_scan_gives_what_applying_gives_wherever_it_begins_and_whatever_is_app
     assert follower.records()[-1].properties == b"UNIQ_KEY\x01new\x02"
 
 
-def test_what_is_applied_before_the_scan_reads_its_first_entry_counts_too() -> None:
+def test_entries_applied_before_the_scan_reads_its_first_entry_are_included() -> None:
     leader, _ = random_leader(3)
     leader.take()
     entries = leader.log.entries

@@ -47,7 +47,7 @@ def stored(replica: Replica) -> int | None:
     return replica.state.offsets.get(1, key_of(1, 0))
 
 
-def test_an_answer_comes_when_the_offset_is_applied_not_before(replica: Replica) -> None:
+def test_the_response_is_sent_only_after_the_offset_is_applied(replica: Replica) -> None:
     client = Client()
     commit(replica, 5, client)
     assert replica.admission.leader_term.in_flight.has_work()
@@ -87,7 +87,7 @@ async def test_with_no_entry_forming_one_is_formed_after_200_ms(
         nursery.cancel_scope.cancel()
 
 
-def test_updates_of_one_queue_coalesce_and_all_waiters_are_told(replica: Replica) -> None:
+def test_updates_of_one_queue_coalesce_and_all_waiters_get_a_response(replica: Replica) -> None:
     client = Client()
     for offset in (3, 4, 5):
         commit(replica, offset, client)
@@ -114,7 +114,7 @@ def test_beyond_the_end_in_the_leader_view_is_refused(replica: Replica) -> None:
     assert stored(replica) == 11
 
 
-def test_lower_is_taken_only_from_the_newest_puller_or_when_forced(replica: Replica) -> None:
+def test_a_lower_offset_is_accepted_only_from_the_newest_puller_or_when_forced(replica: Replica) -> None:
     client = Client()
     commit(replica, 8)
     commit(replica, 5, client)  # lower than pending
@@ -135,7 +135,7 @@ def test_lower_is_taken_only_from_the_newest_puller_or_when_forced(replica: Repl
     assert stored(replica) == 2
 
 
-def test_the_same_offset_is_answered_when_it_is_applied(replica: Replica) -> None:
+def test_an_unchanged_offset_is_acknowledged_once_it_is_applied(replica: Replica) -> None:
     client = Client()
     commit(replica, 5)
     replica.admission.leader_term.flush_offsets()
@@ -181,7 +181,7 @@ def test_a_fence_ends_after_a_minute_also_under_a_new_leader(replica: Replica) -
     assert stored(replica) == 9
 
 
-def test_a_second_reset_fences_anew(replica: Replica) -> None:
+def test_a_second_reset_fences_again(replica: Replica) -> None:
     replica.admission.put_ops([Reset(1, [(1, 0, 3)])])
     replica.admission.note_pull("billing", "orders", 0, 0)
     replica.clock.now_ms += 1
@@ -190,7 +190,7 @@ def test_a_second_reset_fences_anew(replica: Replica) -> None:
     assert replica.admission.leader_term.statistics.offsets.ignored_fenced == 1
 
 
-def test_a_reset_overtakes_what_is_pending_and_its_waiters_are_told(replica: Replica) -> None:
+def test_a_reset_supersedes_pending_commits_and_their_waiters_get_a_response(replica: Replica) -> None:
     client = Client()
     commit(replica, 8, client)
     replica.admission.put_ops([Reset(1, [(1, 0, 3)])])
@@ -242,7 +242,7 @@ def test_an_unknown_consumer_group_is_created_with_its_retry_topic(replica: Repl
     assert (retry.write_queues, retry.perm) == (1, 6)
 
 
-def test_offsets_of_a_lost_entry_are_answered_as_not_stored(replica: Replica) -> None:
+def test_offsets_of_a_lost_entry_are_reported_as_not_stored(replica: Replica) -> None:
     for outcome, code in ((LOST, ResponseCode.SERVICE_NOT_AVAILABLE), (UNKNOWN, ResponseCode.SYSTEM_ERROR)):
         client = Client()
         commit(replica, 5, client)
@@ -328,7 +328,7 @@ async def test_apply_returns_when_the_ops_are_applied(replica: Replica) -> None:
 
 @pytest.mark.trio
 @pytest.mark.parametrize(("outcome", "error"), [(LOST, NotLeading), (UNKNOWN, OutcomeUnknown)])
-async def test_apply_says_what_became_of_the_ops(replica: Replica, outcome: object, error: type[Exception]) -> None:
+async def test_apply_returns_the_outcome_of_the_ops(replica: Replica, outcome: object, error: type[Exception]) -> None:
     async with trio.open_nursery() as nursery:
 
         async def create() -> None:
@@ -341,7 +341,7 @@ async def test_apply_says_what_became_of_the_ops(replica: Replica, outcome: obje
         replica.settle(outcome)  # type: ignore[arg-type]  # a parameter
 
 
-def test_ops_tell_their_outcome_when_it_is_settled(replica: Replica) -> None:
+def test_ops_report_their_outcome_when_settled(replica: Replica) -> None:
     outcomes: list[object] = []
     replica.admission.put_ops([replica.admission.topic_op("made", read_queues=1, write_queues=1)], outcomes.append)
     replica.take()

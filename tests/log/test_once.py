@@ -67,14 +67,14 @@ class TestSequences:
             self.settle(replica, applied)
         assert [record.queue_offset for record in replica.records()] == [0, 1, 2]
 
-    def test_the_floor_lifts_what_is_next(self, replica: Replica, applied: bool) -> None:
+    def test_the_floor_advances_the_next_expected_sequence(self, replica: Replica, applied: bool) -> None:
         numbered(replica, Client(), 5, floor=5)
         self.settle(replica, applied)
         assert len(replica.records()) == 1
         assert refusal(replica, 7, floor=6) == (ResponseCode.OUT_OF_SEQUENCE, "6")
         numbered(replica, Client(), 8, floor=8)
 
-    def test_the_same_sequence_and_count_is_a_duplicate_with_the_first_answer(
+    def test_the_same_sequence_and_count_is_a_duplicate_with_the_original_response(
         self, replica: Replica, applied: bool
     ) -> None:
         client = Client()
@@ -117,7 +117,7 @@ class TestSequences:
         assert refusal(replica, 1) == (ResponseCode.OUT_OF_SEQUENCE, "0")
         numbered(replica, Client(), 0)
 
-    def test_a_send_that_was_given_up_is_stale_when_it_comes_late(self, replica: Replica, applied: bool) -> None:
+    def test_an_abandoned_send_that_arrives_late_is_stale(self, replica: Replica, applied: bool) -> None:
         numbered(replica, Client(), 0)
         numbered(replica, Client(), 2, floor=2)  # 1 was abandoned
         self.settle(replica, applied)
@@ -155,7 +155,7 @@ def test_a_duplicate_of_an_uncommitted_entry_is_settled_with_it_never_earlier(re
     assert len(replica.records()) == 1
 
 
-def test_a_duplicate_shares_the_fate_of_the_first_copy(replica: Replica) -> None:
+def test_a_duplicate_shares_the_outcome_of_the_first_copy(replica: Replica) -> None:
     again = Client()
     numbered(replica, Client(), 0)
     replica.take()
@@ -220,7 +220,9 @@ def lost(replica: Replica, **fields: object) -> None:
     client.close()
 
 
-def test_a_foreign_repeat_is_answered_with_the_first_copy(replica: Replica, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_rocketmq_clients_retry_gets_the_response_of_the_first_copy(
+    replica: Replica, caplog: pytest.LogCaptureFixture
+) -> None:
     again = Client()
     caplog.set_level(logging.INFO)
     lost(replica, uniq=b"ID1", queue_id=1)
@@ -263,7 +265,7 @@ def test_the_window_turned_off_stores_everything() -> None:
     assert len(replica.records()) == 2
 
 
-def test_batch_elements_are_judged_one_by_one(replica: Replica) -> None:
+def test_batch_elements_are_deduplicated_one_by_one(replica: Replica) -> None:
     client = Client()
     lost(replica, uniq=b"E1", body=b"1")
     replica.flush()
@@ -292,7 +294,7 @@ async def run_lookups(replica: Replica) -> None:
 
 
 @pytest.mark.trio
-async def test_a_suspect_that_is_not_in_memory_is_read_and_compared(replica: Replica) -> None:
+async def test_a_possible_duplicate_that_is_not_in_memory_is_read_and_compared(replica: Replica) -> None:
     client = Client()
     lost(replica, uniq=b"ID1")
     lost(replica, uniq=b"ID2")
@@ -309,7 +311,7 @@ async def test_a_suspect_that_is_not_in_memory_is_read_and_compared(replica: Rep
 
 
 @pytest.mark.trio
-async def test_nothing_proves_that_an_expired_record_was_the_same_message(replica: Replica) -> None:
+async def test_a_retry_of_an_expired_record_is_stored_as_new(replica: Replica) -> None:
     lost(replica, uniq=b"ID1")
     replica.flush()
     replica.log.first_position, replica.log.cached = replica.log.last.end, False
@@ -320,7 +322,7 @@ async def test_nothing_proves_that_an_expired_record_was_the_same_message(replic
 
 
 @pytest.mark.trio
-async def test_a_record_that_expires_while_it_is_looked_up_proves_nothing_either(replica: Replica) -> None:
+async def test_a_retry_is_stored_as_new_if_its_record_expires_during_the_lookup(replica: Replica) -> None:
     async def expired(position: int) -> bytes:
         raise LookupError(position)
 
@@ -334,7 +336,7 @@ async def test_a_record_that_expires_while_it_is_looked_up_proves_nothing_either
 
 
 @pytest.mark.trio
-async def test_again_finds_the_first_copy_in_the_key_index_once_all_is_applied(replica: Replica) -> None:
+async def test_a_flagged_resend_finds_the_first_copy_in_the_key_index_once_all_is_applied(replica: Replica) -> None:
     numbered(replica, Client(), 0)  # uniq S0; its outcome is never learnt
     replica.take()
     client = Client()
@@ -358,7 +360,7 @@ async def test_again_finds_the_first_copy_in_the_key_index_once_all_is_applied(r
 @pytest.mark.parametrize(
     ("made", "stored", "again"), [(3, 0, 0), (0, 3, 0), (0, 0, 3)], ids=["fast client", "fast leader", "slow leader"]
 )
-async def test_again_finds_the_first_copy_whatever_the_clocks_said(
+async def test_a_flagged_resend_finds_the_first_copy_despite_clock_skew(
     replica: Replica, made: int, stored: int, again: int
 ) -> None:
     start, hour = replica.clock.now_ms, 3_600_000
@@ -376,7 +378,7 @@ async def test_again_finds_the_first_copy_whatever_the_clocks_said(
 
 
 @pytest.mark.trio
-async def test_again_stores_what_is_not_found_and_later_sends_keep_their_order(replica: Replica) -> None:
+async def test_a_flagged_resend_is_stored_if_not_found_and_later_sends_keep_their_order(replica: Replica) -> None:
     numbered(replica, Client(), 0)
     replica.flush()
     client = Client()
@@ -404,7 +406,7 @@ async def test_sends_held_by_a_lookup_are_lost_with_the_term(replica: Replica) -
     assert client.got == []
 
 
-def test_what_is_held_behind_a_lookup_is_bounded(replica: Replica) -> None:
+def test_sends_held_by_a_lookup_are_bounded(replica: Replica) -> None:
     numbered(replica, Client(), 0)
     replica.flush()
     replica.put(uniq=b"N", sequence=(PID, 0, 1, 1), again=True)

@@ -33,7 +33,7 @@ def add(batches: BatchQueue, size: int) -> None:
     batch.add_records([size.to_bytes(4, "big") + bytes(size - 4)], batch.at + size)
 
 
-def test_an_entry_closes_at_1024_records_and_the_next_one_grows_behind_it() -> None:
+def test_an_entry_closes_at_1024_records_and_the_next_one_follows_it() -> None:
     batches = queue(StoredEntryId(4, 3, 99, 1000), 16 << 20)
     for _ in range(CLOSE_RECORDS):
         add(batches, 100)
@@ -78,7 +78,7 @@ def test_a_request_larger_than_a_segment_is_refused() -> None:
         queue(StoredEntryId(0, 0, 0, 0)).reserve(SEGMENT - 64, 1)
 
 
-def test_a_batch_that_might_not_fit_begins_behind_a_filler() -> None:
+def test_a_batch_that_might_not_fit_begins_after_a_filler() -> None:
     last = StoredEntryId(9, 3, 5, SEGMENT - 1000)
     batches = queue(last)
     add(batches, 900)
@@ -147,7 +147,7 @@ def test_a_batch_of_more_than_1024_records_is_one_entry() -> None:
     assert len(client.take()) == 1
 
 
-def test_waking_happens_once_a_batch() -> None:
+def test_the_replicator_is_woken_once_per_batch() -> None:
     replica = Replica()
     replica.lead()
     for _ in range(100):

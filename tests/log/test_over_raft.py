@@ -207,7 +207,7 @@ async def commit_offsets(cluster: AdmissionCluster, reported: list[int], produce
     "seed", [0, *(pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.computes]) for seed in range(1, 4))]
 )
 @pytest.mark.parametrize("keep", [1.0, 0.0], ids=["kill", "power cut"])
-async def test_numbered_sends_are_stored_once_and_in_order_through_leader_changes(
+async def test_sequenced_sends_are_stored_once_and_in_order_through_leader_changes(
     seed: int, keep: float, autojump_clock: MockClock
 ) -> None:
     rng = random.Random(seed)
@@ -254,14 +254,14 @@ async def test_numbered_sends_are_stored_once_and_in_order_through_leader_change
         assert len({member.store.state.snapshot()() for member in members}) == 1, "state is a function of the log"
 
 
-async def test_ops_of_a_deposed_leader_are_told_lost_or_unknown_or_applied(autojump_clock: MockClock) -> None:
+async def test_ops_of_a_deposed_leader_are_reported_lost_unknown_or_applied(autojump_clock: MockClock) -> None:
     async with running(9) as cluster:
         leader = cluster.admitting()
         assert leader is not None
         name = leader.replicator.node_id
         await leader.admission.apply([leader.admission.topic_op("before", read_queues=1, write_queues=1)])
         assert leader.store.state.topics.get(b"before") is not None
-        cluster.net.cut(name, [other for other in cluster.names if other != name])
+        cluster.net.partition(name, [other for other in cluster.names if other != name])
         with trio.fail_after(10), pytest.raises((NotLeading, OutcomeUnknown)):
             await leader.admission.apply([leader.admission.topic_op("cut", read_queues=1, write_queues=1)])
 

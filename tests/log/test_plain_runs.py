@@ -373,7 +373,7 @@ def test_every_form_of_header_and_all_of_unicode_are_plain(form: str) -> None:
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("outcome", [LOST, UNKNOWN, SHORT])
-def test_every_send_of_a_run_hears_what_became_of_it(outcome: WriteOutcome, form: str) -> None:
+def test_every_send_of_a_run_gets_its_outcome(outcome: WriteOutcome, form: str) -> None:
     both = [Server(runs=False), Server(runs=True)]
     given = [
         frame({"e": str(number % 4)}, top={"opaque": number, "flag": 2 if number == 3 else 0}, form=form)
@@ -406,7 +406,7 @@ def test_a_run_of_several_connections_remembers_the_sender_of_each_message(lost:
     assert sorted(duplicates) == list(range(lost, 30, 3))
 
 
-def test_a_whole_read_is_one_answer() -> None:
+def test_a_whole_read_gets_one_response_write() -> None:
     server = Server(runs=True)
     server.serve([frame(top={"opaque": number}) for number in range(100)])
     current = server.replica.admission.leader_term.leading.batches.current
@@ -418,7 +418,7 @@ def test_a_whole_read_is_one_answer() -> None:
     assert [response.opaque for response in server.client.got] == list(range(100))
 
 
-def test_sends_that_are_not_plain_cost_no_look_at_all_that_follow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sends_that_are_not_plain_do_not_reparse_the_following_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client resends a thousand messages. Each is deduplicated without the following frames being parsed again."""
     server = Server(runs=True)
     given = [frame({"i": f"UNIQ_KEY\x01ID{number}\x02"}) for number in range(1_000)]
@@ -443,7 +443,7 @@ def test_sends_that_are_not_plain_cost_no_look_at_all_that_follow(monkeypatch: p
 
 
 @pytest.mark.parametrize("cut", range(0, 330, 3))
-def test_a_header_that_is_cut_or_spoiled_is_left_to_the_decoder(cut: int) -> None:
+def test_a_truncated_or_corrupt_header_is_left_to_the_decoder(cut: int) -> None:
     """For any bytes, both paths agree and neither reads out of bounds."""
     whole = frame(body=b"")
     for spoiled in (
@@ -473,7 +473,7 @@ def test_text_of_json_is_read_as_the_decoder_reads_it() -> None:
     assert server.taken == 1
 
 
-def test_answers_are_those_of_the_codec() -> None:
+def test_responses_match_the_codec() -> None:
     server = Server(runs=True)
     server.serve([frame(top={"opaque": -5})])
     server.replica.flush()
@@ -505,7 +505,7 @@ def spoiled(rng: random.Random, whole: bytes) -> bytes:
     return bytes(raw)
 
 
-def test_what_is_taken_for_plain_is_what_the_decoder_reads() -> None:
+def test_sends_classified_as_plain_match_the_decoder() -> None:
     rng = random.Random("spoiled")
     made = list(frames(rng, 200))
     assert compiled.make_run is not None

@@ -28,7 +28,7 @@ def wait(replica: Replica, seconds: float) -> None:
     replica.clock.now_ms += round(seconds * 1000)
 
 
-def test_an_object_that_is_sent_again_after_its_answer_is_another_message(replica: Replica) -> None:
+def test_an_object_resent_after_its_response_is_a_new_message(replica: Replica) -> None:
     client = Client()
     for _ in range(5):  # a tick
         replica.put(client, uniq=b"TICK")
@@ -50,7 +50,7 @@ def test_an_object_that_is_sent_several_times_at_once_is_as_many_messages(replic
     assert len(client.take()) == len(stored(replica)) == 8
 
 
-def test_a_repeat_after_a_timeout_on_a_living_connection_is_stored_once(replica: Replica) -> None:
+def test_a_retry_after_a_timeout_on_an_open_connection_is_stored_once(replica: Replica) -> None:
     client = Client()
     replica.put(client, uniq=b"ID")
     replica.take()
@@ -61,7 +61,7 @@ def test_a_repeat_after_a_timeout_on_a_living_connection_is_stored_once(replica:
     assert stored(replica) == [0]
 
 
-def test_requests_that_waited_together_are_told_apart_by_their_clients_clock(replica: Replica) -> None:
+def test_a_retry_queued_with_its_original_is_recognised_by_the_clients_clock(replica: Replica) -> None:
     client = Client()
     replica.put(client, uniq=b"ID", born_ms=1_000)
     replica.put(client, uniq=b"ID", born_ms=4_000)
@@ -69,7 +69,7 @@ def test_requests_that_waited_together_are_told_apart_by_their_clients_clock(rep
     assert stored(replica) == [0]
 
 
-def test_a_repeat_after_a_lost_connection_is_stored_once_and_excuses_no_other(replica: Replica) -> None:
+def test_only_the_first_retry_after_a_lost_connection_is_deduplicated(replica: Replica) -> None:
     first, again = Client(), Client()
     replica.put(first, uniq=b"ID")
     replica.flush()
@@ -81,7 +81,7 @@ def test_a_repeat_after_a_lost_connection_is_stored_once_and_excuses_no_other(re
     assert len(stored(replica)) == 3
 
 
-def test_a_repeat_that_is_lost_too_may_be_repeated(replica: Replica) -> None:
+def test_a_lost_retry_may_be_retried_again(replica: Replica) -> None:
     for _ in range(4):
         client = Client()
         replica.put(client, uniq=b"ID")
@@ -90,7 +90,7 @@ def test_a_repeat_that_is_lost_too_may_be_repeated(replica: Replica) -> None:
     assert len(stored(replica)) == 1
 
 
-def test_a_client_that_says_goodbye_has_read_its_answers(replica: Replica) -> None:
+def test_a_client_that_unregisters_has_read_its_responses(replica: Replica) -> None:
     for _ in range(2):
         client = Client()
         replica.put(client, uniq=b"ID")
@@ -99,7 +99,7 @@ def test_a_client_that_says_goodbye_has_read_its_answers(replica: Replica) -> No
     assert len(stored(replica)) == 2
 
 
-def test_a_client_that_leaves_before_the_answer_has_not_read_it(replica: Replica) -> None:
+def test_a_client_that_disconnects_before_the_response_has_not_read_it(replica: Replica) -> None:
     client = Client()
     replica.put(client, uniq=b"ID")
     client.close(lost=False)
@@ -109,7 +109,7 @@ def test_a_client_that_leaves_before_the_answer_has_not_read_it(replica: Replica
     assert len(stored(replica)) == 1
 
 
-def test_a_connection_that_breaks_long_after_the_answer_excuses_nothing(replica: Replica) -> None:
+def test_a_disconnect_long_after_the_response_deduplicates_nothing(replica: Replica) -> None:
     client = Client()
     replica.put(client, uniq=b"ID")
     replica.flush()
@@ -120,7 +120,7 @@ def test_a_connection_that_breaks_long_after_the_answer_excuses_nothing(replica:
     assert len(stored(replica)) == 2
 
 
-def test_who_was_told_that_the_outcome_is_unknown_may_repeat_at_once(replica: Replica) -> None:
+def test_a_send_with_an_unknown_outcome_may_be_retried_at_once(replica: Replica) -> None:
     client = Client()
     replica.put(client, uniq=b"ID")
     replica.take()
@@ -131,7 +131,7 @@ def test_who_was_told_that_the_outcome_is_unknown_may_repeat_at_once(replica: Re
     assert client.take()[-1].ext["dup"] == "1"
 
 
-def test_a_oneway_send_is_never_a_repeat_and_is_never_repeated(replica: Replica) -> None:
+def test_a_oneway_send_is_never_deduplicated(replica: Replica) -> None:
     client = Client()
     replica.put(client, uniq=b"ID")
     client.close()
@@ -143,7 +143,7 @@ def test_a_oneway_send_is_never_a_repeat_and_is_never_repeated(replica: Replica)
     assert stored(replica) == [0, 0, 0]  # the retry matches the first one
 
 
-def test_each_of_several_lost_sends_excuses_one_repeat_of_its_own_queue(replica: Replica) -> None:
+def test_each_lost_send_deduplicates_one_retry_in_its_own_queue(replica: Replica) -> None:
     client, again = Client(), Client()
     for queue_id in range(3):
         replica.put(client, uniq=b"ID", queue_id=queue_id)
@@ -170,7 +170,7 @@ def test_a_batch_that_is_lost_is_stored_once_and_sent_twice_it_is_stored_twice(r
 # --- another leader
 
 
-def test_a_new_leader_excuses_one_repeat_of_what_the_old_one_may_not_have_answered(replica: Replica) -> None:
+def test_a_new_leader_deduplicates_one_retry_of_each_possibly_lost_response(replica: Replica) -> None:
     replica.put(Client(), uniq=b"ANSWERED")
     replica.flush()
     replica.put(Client(), uniq=b"CAUGHT")
@@ -197,7 +197,7 @@ def restarted(replica: Replica) -> Replica:
     return after
 
 
-def test_after_an_outage_the_first_repeat_is_recognised_though_another_message_came_between(replica: Replica) -> None:
+def test_after_an_outage_the_first_retry_is_deduplicated_despite_a_message_in_between(replica: Replica) -> None:
     replica.put(Client(), uniq=b"X")
     replica.take()
     after = restarted(replica)
@@ -211,7 +211,7 @@ def test_after_an_outage_the_first_repeat_is_recognised_though_another_message_c
     assert len(stored(after)) == 3
 
 
-def test_after_an_outage_the_log_says_what_was_answered_before_it(replica: Replica) -> None:
+def test_after_an_outage_the_log_shows_which_sends_were_acknowledged(replica: Replica) -> None:
     for uniq in (b"X", b"Y", b"Z"):
         replica.put(Client(), uniq=uniq)
         replica.take()
@@ -224,7 +224,7 @@ def test_after_an_outage_the_log_says_what_was_answered_before_it(replica: Repli
     assert len(stored(after)) == 3 + 2
 
 
-def test_what_one_leader_left_open_stays_so_for_the_leader_after_the_next(replica: Replica) -> None:
+def test_a_possibly_lost_response_is_remembered_across_several_leader_changes(replica: Replica) -> None:
     replica.put(Client(), uniq=b"X")
     replica.take()
     for _ in range(3):
@@ -237,7 +237,7 @@ def test_what_one_leader_left_open_stays_so_for_the_leader_after_the_next(replic
     assert sum(record.properties == b"UNIQ_KEY\x01X\x02" for record in replica.records()) == 1
 
 
-def test_a_lost_answer_counts_from_when_it_went_out_however_idle_the_group_was_before(replica: Replica) -> None:
+def test_the_loss_window_starts_at_the_response_however_long_the_group_was_idle(replica: Replica) -> None:
     wait(replica, 3_600)
     for queue_id in range(2):
         client = Client()
@@ -250,7 +250,7 @@ def test_a_lost_answer_counts_from_when_it_went_out_however_idle_the_group_was_b
     assert stored(replica) == [0, 1]
 
 
-def test_a_repeat_that_was_sent_before_the_late_answer_went_out_is_stored_once(replica: Replica) -> None:
+def test_a_retry_sent_before_the_late_response_is_stored_once(replica: Replica) -> None:
     client, start = Client(), 5_000
     replica.put(client, uniq=b"ID", born_ms=start)
     replica.take()
@@ -266,7 +266,7 @@ def test_a_repeat_that_was_sent_before_the_late_answer_went_out_is_stored_once(r
     assert len(stored(replica)) == 3
 
 
-def test_the_newest_answers_of_a_leader_that_was_cut_off_may_be_lost(replica: Replica) -> None:
+def test_the_newest_responses_of_a_partitioned_leader_may_be_lost(replica: Replica) -> None:
     replica.put(Client(), uniq=b"OLD")
     replica.flush()
     wait(replica, 10)
@@ -283,7 +283,7 @@ def test_the_newest_answers_of_a_leader_that_was_cut_off_may_be_lost(replica: Re
     assert [response.ext.get("dup") for response in client.take()] == [None, "1", None]
 
 
-def test_a_leader_that_lived_on_after_its_last_answer_has_not_lost_it(replica: Replica) -> None:
+def test_a_response_long_before_the_leader_failed_is_not_considered_lost(replica: Replica) -> None:
     replica.put(Client(), uniq=b"ID")
     replica.flush()
     wait(replica, 3)

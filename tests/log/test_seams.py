@@ -39,7 +39,7 @@ if TYPE_CHECKING:
         return keys
 
 
-def test_the_stores_dispatcher_feeds_a_group_state_what_the_intake_wrote() -> None:
+def test_the_dispatcher_applies_the_entries_written_by_admission_to_the_group_state() -> None:
     leader = Replica()
     leader.lead()
     leader.put(properties=b"UNIQ_KEY\x01A\x02TAGS\x01red\x02KEYS\x01k1 k2\x02")

@@ -22,7 +22,7 @@ def replica() -> Replica:
     return leader
 
 
-def test_a_message_is_stored_as_it_was_sent_and_answered_when_settled(replica: Replica) -> None:
+def test_a_message_is_stored_as_sent_and_acknowledged_when_settled(replica: Replica) -> None:
     client = Client()
     replica.put(client, uniq=b"A1", queue_id=2, flag=7, sys_flag=0x1, body=b"hello")
     assert client.got == []
@@ -99,14 +99,14 @@ def test_multi_tag_and_host_bits_come_from_topic_and_addresses(replica: Replica)
     assert len(tagged.born_host) == 20
 
 
-def test_a_message_without_unique_id_gets_one_behind_a_separator(replica: Replica) -> None:
+def test_a_message_without_a_unique_id_gets_one_after_a_separator(replica: Replica) -> None:
     replica.put(properties=b"KEYS\x01k")
     replica.flush()
     (record,) = replica.records()
     assert record.properties == b"KEYS\x01k\x02UNIQ_KEY\x01BROKER%026d\x02" % 1
 
 
-def test_without_room_for_a_unique_id_a_message_has_none_and_is_not_checked(replica: Replica) -> None:
+def test_a_message_too_large_for_a_unique_id_gets_none_and_is_not_deduplicated(replica: Replica) -> None:
     for _ in range(2):
         replica.put(properties=b"KEYS\x01" + b"k" * 32_750)
     replica.flush()
@@ -135,7 +135,7 @@ def test_store_time_never_goes_back(replica: Replica) -> None:
     assert replica.records()[2].store_ms == first.store_ms
 
 
-def test_a_batch_is_one_entry_in_one_queue_with_one_answer(replica: Replica) -> None:
+def test_a_batch_is_one_entry_in_one_queue_with_one_response(replica: Replica) -> None:
     client = Client()
     replica.put(queue_id=1)
     elements = [BatchElement(b"%d" % n, b"UNIQ_KEY\x01B%d" % n, n) for n in range(3)]
@@ -156,7 +156,7 @@ def test_an_empty_batch_is_refused(replica: Replica) -> None:
         replica.put_elements([], Client())
 
 
-def test_lost_and_unknown_have_codes_for_foreign_clients_and_for_ours(replica: Replica) -> None:
+def test_lost_and_unknown_have_codes_for_rocketmq_and_trimq_clients(replica: Replica) -> None:
     for outcome, foreign, is_trimq in (
         (LOST, ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.NOT_STORED),
         (UNKNOWN, ResponseCode.SYSTEM_ERROR, ResponseCode.OUTCOME_UNKNOWN),
@@ -172,7 +172,7 @@ def test_lost_and_unknown_have_codes_for_foreign_clients_and_for_ours(replica: R
         assert [response.ext["leaderAddr"] for response in responses] == ["10.0.0.2:10911"] * 2
 
 
-def test_answers_of_an_entry_reach_a_connection_in_one_send(replica: Replica) -> None:
+def test_responses_of_an_entry_reach_a_connection_in_one_send(replica: Replica) -> None:
     one, two = Client(), Client()
     for client in (one, two, one, one):
         replica.put(client)
@@ -180,7 +180,7 @@ def test_answers_of_an_entry_reach_a_connection_in_one_send(replica: Replica) ->
     assert [(client.sends, len(client.got)) for client in (one, two)] == [(1, 3), (1, 1)]
 
 
-def test_the_end_of_a_term_loses_what_was_not_taken_and_only_that(replica: Replica) -> None:
+def test_the_end_of_a_term_fails_only_sends_not_yet_proposed(replica: Replica) -> None:
     client = Client()
     replica.put(client)
     replica.take()
@@ -193,7 +193,7 @@ def test_the_end_of_a_term_loses_what_was_not_taken_and_only_that(replica: Repli
         replica.put(client)
 
 
-def test_no_room_means_busy_once_a_batch(replica: Replica) -> None:
+def test_capacity_is_checked_once_per_batch(replica: Replica) -> None:
     replica.put()
     replica.owner.has_capacity = False
     replica.put()

@@ -33,7 +33,7 @@ METHODS = ["zlib", "lz4", "zstd"]
 
 @PROPERTY
 @given(st.lists(elements, min_size=1, max_size=6))
-def test_a_batch_survives(batch: list[BatchElement]) -> None:
+def test_a_batch_round_trips(batch: list[BatchElement]) -> None:
     assert iter_batch(encode_batch(batch)) == batch
 
 
@@ -78,7 +78,7 @@ heads = st.builds(
 
 @PROPERTY
 @given(heads, st.lists(elements, max_size=4))
-def test_the_records_of_a_batch_say_what_its_elements_say(head: RunHead, batch: list[BatchElement]) -> None:
+def test_the_records_of_a_batch_match_its_elements(head: RunHead, batch: list[BatchElement]) -> None:
     records = pack_run(head, batch)
     at = head.position
     for number, (raw, element) in enumerate(zip(records, batch, strict=True)):
@@ -110,7 +110,7 @@ def test_a_run_that_fits_no_record_is_refused_as_one_record_is() -> None:
     assert bytes(unpack_record(record).body) == b"view"
 
 
-def test_batches_that_are_none() -> None:
+def test_invalid_batches() -> None:
     good = encode_batch([BatchElement(b"ab", b"TAGS\x01A\x02")])
     for bad in (b"", good[:-1], good + b"\0", pack(">I", 0) + good[4:], good[:16] + b"\xff\xff\xff\xff" + good[20:]):
         with pytest.raises(RecordError):
@@ -123,7 +123,7 @@ def test_batches_that_are_none() -> None:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_compressed_body_survives(method: str) -> None:
+def test_a_compressed_body_round_trips(method: str) -> None:
     body = b"hello hello hello " * 100
     data, bits = compress(body, method)
     assert len(data) < len(body)
@@ -133,7 +133,7 @@ def test_a_compressed_body_survives(method: str) -> None:
     assert decompress(*compress(b"", method)) == b""
 
 
-def test_zlib_is_also_what_no_type_means() -> None:
+def test_the_default_compression_type_is_zlib() -> None:
     assert decompress(zlib.compress(b"old client"), COMPRESSED) == b"old client"
     assert decompress(b"as it is", 0) == b"as it is"
 
@@ -155,7 +155,7 @@ def test_a_zstd_frame_that_hides_its_size_stops_at_the_cap_too() -> None:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_damaged_or_cut_compressed_body_is_refused(method: str) -> None:
+def test_a_corrupt_or_truncated_compressed_body_is_refused(method: str) -> None:
     data, bits = compress(bytes(range(256)) * 20, method)
     for bad in (b"", b"garbage", data[:-3], data[: len(data) // 2]):
         with pytest.raises(RecordError):
@@ -173,7 +173,7 @@ def test_any_bytes_expand_or_raise_a_record_error(data: bytes, kind: int) -> Non
             pass
 
 
-def test_a_missing_library_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_library_error_names_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
     import sys
 
     monkeypatch.setitem(sys.modules, "lz4.frame", None)

@@ -89,7 +89,7 @@ def test_equal_seeds_give_equal_ids_and_other_seeds_others() -> None:
     assert source(now)[0].new_id()[:20] != source(now, 2)[0].new_id()[:20]
 
 
-def test_the_source_in_force_is_the_contexts_own_else_the_process_default(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_id_source_of_the_context_overrides_the_process_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ids, "_default", [])
     own, _ = source(datetime(2026, 3, 1, tzinfo=UTC))
     other, _ = source(datetime(2026, 3, 1, tzinfo=UTC), 2)

@@ -19,7 +19,7 @@ raw_strings = st.lists(
 
 @PROPERTY
 @given(st.dictionaries(names, names, max_size=6))
-def test_what_is_formatted_parses_to_the_same(pairs: dict[str, str]) -> None:
+def test_properties_round_trip(pairs: dict[str, str]) -> None:
     text = properties.format(pairs)
     assert parse(text) == pairs
     assert parse(text.encode()) == pairs
@@ -38,14 +38,14 @@ def test_getting_one_property_agrees_with_parsing_all(raw: bytes, name: bytes) -
 
 @PROPERTY
 @given(raw_strings, st.sampled_from([b"A", b"TAGS"]))
-def test_appending_and_taking_away(raw: bytes, name: bytes) -> None:
+def test_appending_and_removing(raw: bytes, name: bytes) -> None:
     longer = append(raw, name, b"value")
     assert parse(longer) == parse(raw) | {name.decode(): "value"}
     shorter = parse(without(longer, name))
     assert shorter == {key: value for key, value in parse(raw).items() if key != name.decode()}
 
 
-def test_pairs_that_are_none() -> None:
+def test_malformed_pairs() -> None:
     assert parse("") == {}
     assert parse("a\x02\x01b\x02c\x01\x02d\x01e") == {"d": "e"}
     assert parse("a\x01b\x01c\x02") == {"a": "b\x01c"}
@@ -71,7 +71,7 @@ def test_keys_are_words() -> None:
     assert keys_of(b"TAGS\x01A\x02") == []
 
 
-def test_nothing_changes_when_there_is_nothing_to_take_away() -> None:
+def test_removing_a_missing_property_changes_nothing() -> None:
     raw = b"A\x01b\x02"
     assert without(raw, b"X", b"Y") is raw
     assert without(raw, b"A") == b""

@@ -69,7 +69,7 @@ def packed(**changes: Any) -> bytes:
 
 @PROPERTY
 @given(record_fields)
-def test_what_is_packed_unpacks_to_the_same(fields: dict[str, Any]) -> None:
+def test_records_round_trip(fields: dict[str, Any]) -> None:
     data = pack_record(**fields)
     record = unpack_record(data)
     sys_flag = with_hosts(fields["sys_flag"], fields["born_host"], fields["store_host"])
@@ -133,7 +133,7 @@ def test_any_bytes_with_a_magic_are_records_or_raise_a_record_error(data: bytes,
 
 
 @pytest.mark.parametrize("cut", range(1, len(packed())))
-def test_a_record_cut_short_anywhere_is_refused(cut: int) -> None:
+def test_a_record_truncated_anywhere_is_refused(cut: int) -> None:
     short = packed()[:-cut]
     with pytest.raises(RecordError):
         unpack_record(short)
@@ -141,7 +141,7 @@ def test_a_record_cut_short_anywhere_is_refused(cut: int) -> None:
         list(iter_records(packed() + short))
 
 
-def test_damage_of_the_body_is_found_unless_nobody_looks() -> None:
+def test_body_corruption_is_detected_unless_the_check_is_off() -> None:
     raw = bytearray(packed())
     raw[raw.index(b"hello")] ^= 1
     with pytest.raises(RecordError, match="checksum"):
@@ -190,7 +190,7 @@ def test_another_store_host_changes_nothing_else(born_host: bytes, size: int) ->
     assert with_store_host(raw, bytes(28 - size)) == raw, "there is no room for one of another size"
 
 
-def test_what_a_record_cannot_hold_is_refused_before_packing() -> None:
+def test_oversized_fields_are_refused_before_packing() -> None:
     with pytest.raises(BadRequest, match="32767"):
         packed(properties=b"x" * 32768)
     with pytest.raises(BadRequest, match="hosts"):

@@ -121,7 +121,7 @@ def test_every_code_has_a_level() -> None:
 
 
 @pytest.mark.parametrize("payload", [[2, 5, []], [1, 5, [[13, 1]]], [1, 5, [[63]]], [1, 5, [["x"]]], [1, 5, [[True]]]])
-def test_what_is_unknown_was_written_by_a_newer_version(payload: Any) -> None:
+def test_an_unknown_op_is_attributed_to_a_newer_version(payload: Any) -> None:
     with pytest.raises(ops.NewerVersion, match="written by a newer version"):
         ops.decode_payload(cbor2.dumps(payload))
 
@@ -162,7 +162,7 @@ def test_what_is_unknown_was_written_by_a_newer_version(payload: Any) -> None:
         cbor2.dumps([1, 5, [[51, 1, 0, 0, 1, "YQ=="]]]),
     ],
 )
-def test_what_is_malformed_stops_the_group_too(payload: bytes) -> None:
+def test_a_malformed_op_stops_the_group_too(payload: bytes) -> None:
     with pytest.raises(ops.ControlError):
         ops.decode_payload(payload)
 

@@ -76,7 +76,7 @@ class Writer:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_the_view_says_now_what_the_applied_table_says_later(seed: int) -> None:
+def test_the_view_matches_the_table_once_its_ops_are_applied(seed: int) -> None:
     rng = random.Random(seed)
     stamp, applied = Stamp(), Applied()
     view, writer = Overlaid(applied, stamp), Writer(rng)
@@ -129,7 +129,7 @@ def test_a_scan_that_is_overtaken_by_applying_starts_over() -> None:
     assert list(queue.offsets()) == [1]
 
 
-def test_what_is_dropped_is_gone_in_both() -> None:
+def test_dropped_state_is_gone_from_view_and_table() -> None:
     stamp, base, offsets = Stamp(), PopTable(), Offsets()
     base.apply(PopTake(GID, TID, 0, 2, 1, 61, [0, 1]), offsets)
     base.apply(OrderTake(2, TID, 1, 2, 1, 61, "", [0, 1]), offsets)

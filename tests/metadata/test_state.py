@@ -75,7 +75,7 @@ def test_a_newer_snapshot_is_refused_by_name() -> None:
         fresh().restore(cbor2.dumps({"format": 1_000}))
 
 
-def test_listeners_hear_of_changes_when_the_entry_is_applied() -> None:
+def test_listeners_are_notified_when_the_entry_is_applied() -> None:
     leader = Replica()
     leader.lead()
     state = leader.state

@@ -30,7 +30,7 @@ from broker.metadata.topics import Topics
 # --- producers
 
 
-def test_runs_below_the_floor_go() -> None:
+def test_runs_below_the_floor_are_dropped() -> None:
     state: ProducerState | None = None
     for first in range(5):
         state = advance(state, 0, SequenceRun(first, 1, 0, first, first * 100), floor=max(0, first - 2))
@@ -54,7 +54,7 @@ def test_positions_of_a_run_survive_packing() -> None:
     assert unpack_positions(SequenceRun(0, 1, 0, 0, 7)) == [7]
 
 
-def test_the_least_recently_used_producer_goes_in_log_order() -> None:
+def test_the_least_recently_used_producer_is_evicted_in_log_order() -> None:
     table = Producers(limit=3)
     for pid in (1, 2, 3):
         table.apply(pid, 0, SequenceRun(0, 1, 0, 0, pid), 0)
@@ -83,7 +83,7 @@ def test_an_id_is_remembered_for_one_to_two_periods() -> None:
     assert window.get(2) == 200
 
 
-def test_generations_turn_by_count_too() -> None:
+def test_generations_rotate_by_count_too() -> None:
     window = IdWindow(period_ms=10**9, count_max=3)
     window.turn(10**10)
     for key in range(3):
@@ -123,7 +123,7 @@ def test_the_newest_record_of_an_id_counts() -> None:
     assert window.get(1) == 200
 
 
-def test_an_id_key_tells_topic_id_and_retry_apart() -> None:
+def test_an_id_key_distinguishes_topic_id_and_retry() -> None:
     keys = {id_key(b"t", b"id", 0), id_key(b"t", b"id", 1), id_key(b"ti", b"d", 0), id_key(b"t", b"id0", 0)}
     assert len(keys) == 4
     assert id_key(b"t", b"id", 0) == id_key(b"t", b"id", 0) < 2**64
@@ -186,7 +186,7 @@ def test_a_topic_id_never_changes_its_name() -> None:
     assert (topics.get(b"a"), topics.highest) == (None, 1)
 
 
-def test_a_deleted_groups_id_waits_for_its_name_only_when_offsets_are_kept() -> None:
+def test_a_deleted_groups_id_is_reserved_only_when_offsets_are_kept() -> None:
     groups = Groups()
     groups.put(GroupPut(1, "a"))
     groups.put(GroupPut(2, "b"))
@@ -225,7 +225,7 @@ def test_only_allowed_settings_may_be_written(key: str, value: str) -> None:
         check_setting(key, value)
 
 
-def test_a_setting_is_taken_back_with_an_empty_value() -> None:
+def test_an_empty_value_clears_a_setting() -> None:
     check_setting("fileReservedTime", "")
     check_setting("fileReservedTime", "48")
 
@@ -261,7 +261,7 @@ def test_only_the_owner_unlocks() -> None:
     assert leases.unlock(1, "a", [10, 11]) == [10]
 
 
-def test_the_lock_of_an_owner_that_is_gone_ends_when_it_can_not_believe_in_it_any_more() -> None:
+def test_the_lock_of_a_disconnected_owner_expires_after_the_clients_own_timeout() -> None:
     locks = Locks()
     leases = LockLeases(locks, now=0.0)
     locks.put(1, "dead", leases.lock(1, "dead", [10], 0.0).changed)
@@ -271,7 +271,7 @@ def test_the_lock_of_an_owner_that_is_gone_ends_when_it_can_not_believe_in_it_an
     assert (result.granted, result.changed) == ([10], [10])
 
 
-def test_a_grant_that_never_reached_the_log_does_not_renew_the_lock_of_the_owner_before() -> None:
+def test_an_unlogged_grant_does_not_renew_the_previous_owners_lock() -> None:
     locks = Locks()
     leases = LockLeases(locks, now=0.0)
     locks.put(1, "a", leases.lock(1, "a", [10], 0.0).changed)

@@ -66,7 +66,7 @@ def test_an_invalid_stored_limit_deletes_nothing() -> None:
         (logical(), logical(queues=3), "topic spread"),
     ],
 )
-def test_forbidden_changes_say_why(known: Topic | None, wanted: Topic, reason: str) -> None:
+def test_forbidden_changes_give_a_reason(known: Topic | None, wanted: Topic, reason: str) -> None:
     assert reason in change_conflict(known, wanted)
 
 

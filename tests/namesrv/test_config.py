@@ -77,6 +77,6 @@ def test_toml_and_variables_are_read_as_for_brokers(tmp_path: Path) -> None:
     assert (config.listen_port, config.kv_config_path) == (9877, "/h/kv.json")
 
 
-def test_what_is_shown_can_be_read_again() -> None:
+def test_the_displayed_configuration_round_trips() -> None:
     config = NamesrvConfig(listen_port=1, enable_topic_list=False)
     assert parse(to_properties(config)) == (config, [])

@@ -31,7 +31,7 @@ def refused(tmp_path: Path, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_says_when_it_is_ready_and_ends_gracefully_on_a_signal(tmp_path: Path, number: signal.Signals) -> None:
+def test_it_reports_ready_and_exits_gracefully_on_a_signal(tmp_path: Path, number: signal.Signals) -> None:
     (tmp_path / "n.conf").write_text("bindAddress=127.0.0.1\nserverWorkerThreads=8\n")
     with start(tmp_path, "-p", "0", "-c", str(tmp_path / "n.conf")) as process:
         assert process.stderr is not None

@@ -48,7 +48,7 @@ def test_a_route_is_rocketmqs_json_byte_for_byte() -> None:
     )
 
 
-def test_an_unknown_topic_is_code_17_with_javas_words() -> None:
+def test_an_unknown_topic_is_code_17_with_javas_message() -> None:
     response = requested(registered(), RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="Nope")
     assert response.code == ResponseCode.TOPIC_NOT_EXIST
     assert response.remark.startswith("No topic route info in name server for the topic: Nope")
@@ -73,7 +73,7 @@ def test_cached_routes_follow_every_change() -> None:
     assert route() == {}
 
 
-def test_an_answer_has_the_header_form_of_its_request() -> None:
+def test_a_response_has_the_header_format_of_its_request() -> None:
     command = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, opaque=3, serialize=SerializeType.ROCKETMQ)
     assert responded(registered(), command).serialize == SerializeType.ROCKETMQ
 
@@ -112,7 +112,7 @@ def test_both_forms_of_a_registration_are_read(compressed: bool) -> None:
     assert processor.table.topics() == ["T", "U"]
 
 
-def test_a_slave_is_told_its_master_and_a_broker_the_order_settings() -> None:
+def test_registration_returns_the_master_to_a_slave_and_the_order_settings_to_a_broker() -> None:
     processor = registered()
     processor.change_kv(KVConfig().changed("ORDER_TOPIC_CONFIG", "T", "broker-a:4"))
     response = responded(processor, register_command("10.0.0.2:10911", 1), 2)
@@ -211,7 +211,7 @@ def test_no_request_changes_the_configuration() -> None:
 
 
 @pytest.mark.parametrize("code", [0, 1, 10, 25, 34, 217000, -1, 32767])
-def test_an_unknown_code_is_answered_with_3(code: int) -> None:
+def test_an_unknown_request_code_returns_3(code: int) -> None:
     response = requested(registered(), code)
     assert (response.code, response.remark) == (3, f" request type {code} not supported")
 
@@ -252,7 +252,7 @@ def test_a_bad_registration_body_is_refused(body: bytes) -> None:
     assert processor.table.groups() == []
 
 
-def test_what_clients_are_told_is_changed_from_this_machine_only() -> None:
+def test_routes_and_settings_are_changed_from_allowed_hosts_only() -> None:
     wipe = Command(code=RequestCode.WIPE_WRITE_PERM_OF_BROKER, ext={"brokerName": "broker-a"})
     processor = registered()
     far = responded(processor, wipe, peer="10.0.0.7:40000")
@@ -266,7 +266,7 @@ def test_what_clients_are_told_is_changed_from_this_machine_only() -> None:
     assert responded(named, wipe, peer="10.0.0.8:40000").code == ResponseCode.NO_PERMISSION
 
 
-def test_every_code_with_empty_header_and_body_is_answered() -> None:
+def test_every_code_with_empty_header_and_body_gets_a_response() -> None:
     processor = registered()
     for code in range(-10, 10_000):
         response = processor.process(NamesrvRequest(Command(code=code), 1, "p", 0))
@@ -286,7 +286,7 @@ CHANGES: dict[int, tuple[dict[str, str], bytes]] = {
 
 
 @pytest.mark.parametrize("code", CHANGES)
-def test_what_is_answered_0_changes_the_routes(code: int) -> None:
+def test_a_successful_admin_request_changes_the_routes(code: int) -> None:
     processor = registered()
     before = requested(processor, RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T").body
     ext, body = CHANGES[code]
@@ -295,7 +295,7 @@ def test_what_is_answered_0_changes_the_routes(code: int) -> None:
 
 
 @pytest.mark.parametrize("code", [RequestCode.WIPE_WRITE_PERM_OF_BROKER, RequestCode.ADD_WRITE_PERM_OF_BROKER])
-def test_permissions_of_an_unknown_broker_are_not_answered_0(code: int) -> None:
+def test_changing_permissions_of_an_unknown_broker_fails(code: int) -> None:
     refused = requested(registered(), code, brokerName="broker-b")
     assert (refused.code, "broker-b" in refused.remark) == (1, True)
 

@@ -57,7 +57,7 @@ def test_a_registered_leader_and_its_replicas_are_in_the_route() -> None:
     assert table.route("nobody has it") is None
 
 
-def test_a_replica_is_told_its_leader() -> None:
+def test_registration_returns_the_leader_to_a_replica() -> None:
     table = reported(RouteTable(), reg("h1:1", 0))
     response = table.register(reg("h2:1", 1), conn_id=2, now=0)
     assert (response.master_addr, response.ha_addr) == ("h1:1", "h1:19")
@@ -184,7 +184,7 @@ def test_a_single_topic_of_an_unknown_broker_is_refused_so_that_it_sends_all() -
     assert "register broker failed" in response.reason
 
 
-def test_an_unchanged_registration_changes_no_answer() -> None:
+def test_an_unchanged_registration_changes_no_response() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h2:1", 1))
     before = table.generation
     table.register(reg("h1:1", 0), conn_id=1, now=5)

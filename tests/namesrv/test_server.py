@@ -97,7 +97,7 @@ async def test_bad_bytes_and_unknown_codes_cost_only_their_sender() -> None:
 
 
 @pytest.mark.trio
-async def test_a_response_nobody_asked_for_and_a_oneway_request_get_no_answer() -> None:
+async def test_an_unsolicited_response_and_a_oneway_request_get_no_response() -> None:
     async with namesrv_running() as addr, client_of() as client:
         channel = await client.channel(addr)
         channel.send(encode(Command(code=0, opaque=1, flag=1)))

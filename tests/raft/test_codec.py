@@ -139,7 +139,7 @@ def test_any_header_is_an_array_or_raises_the_codec_error(header: bytes) -> None
 
 
 @given(st.lists(st.binary(max_size=40), max_size=6), st.lists(st.integers(1, 30), max_size=20))
-def test_frames_survive_any_cutting_of_the_stream(bodies: list[bytes], cuts: list[int]) -> None:
+def test_frames_survive_any_split_of_the_stream(bodies: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(encode_frame([number, "x"], [body]) for number, body in enumerate(bodies))
     reader = FrameReader()
     frames: list[memoryview] = []

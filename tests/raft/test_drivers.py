@@ -39,7 +39,7 @@ def hello(name: str, *, uuid: str = "", lineage: int = 0) -> Introduction:
 
 
 class TestFormation:
-    async def test_the_first_by_id_forms_when_all_are_there(self) -> None:
+    async def test_the_lowest_id_forms_the_group_when_all_peers_are_present(self) -> None:
         formation = Formation(hello("n0"), PEERS)
         formation.hello(hello("n2"))
         assert formation.membership() is None
@@ -51,13 +51,13 @@ class TestFormation:
             (name, f"uuid-{name}", f"{name}:10911") for name in ("n0", "n1", "n2")
         ]
 
-    async def test_the_others_wait_for_it(self) -> None:
+    async def test_other_peers_wait_for_the_lowest_id_to_form_the_group(self) -> None:
         formation = Formation(hello("n1"), PEERS)
         formation.hello(hello("n0"))
         formation.hello(hello("n2"))
         assert formation.membership() is None
 
-    async def test_nobody_forms_beside_a_formed_peer(self) -> None:
+    async def test_no_group_is_formed_if_a_peer_is_already_formed(self) -> None:
         formation = Formation(hello("n0"), PEERS)
         formation.hello(hello("n1", lineage=7))
         formation.hello(hello("n2"))
@@ -181,7 +181,9 @@ def nothing() -> None:
 
 class TestWriter:
     @pytest.mark.parametrize("begun", [False, True])
-    async def test_what_gathers_during_a_write_goes_together(self, begun: bool, autojump_clock: MockClock) -> None:
+    async def test_batches_queued_during_a_write_are_written_together(
+        self, begun: bool, autojump_clock: MockClock
+    ) -> None:
         disk = Disk()
         writer = LogWriter(as_storage(disk), await hard_state(), nothing, nothing)
         async with trio.open_nursery() as nursery:
@@ -212,7 +214,7 @@ class TestWriter:
             nursery.cancel_scope.cancel()
 
     @pytest.mark.parametrize("begun", [False, True])
-    async def test_hard_state_and_truncation_are_durable_before_what_follows(
+    async def test_hard_state_and_truncation_are_durable_before_later_writes(
         self, begun: bool, autojump_clock: MockClock
     ) -> None:
         disk = Disk()
@@ -259,7 +261,7 @@ class TestWriter:
         assert (writer.fault, writer.done_seq, disk.calls) == (StorageFault.FAILED, 0, [])
         assert "broken" in writer.reason
 
-    async def test_damage_ends_the_writer_without_blaming_the_disk(self, autojump_clock: MockClock) -> None:
+    async def test_corruption_stops_the_writer_without_a_disk_error(self, autojump_clock: MockClock) -> None:
         disk = Disk()
         disk.errors = [StorageDamaged("rot", 7)]
         writer = LogWriter(as_storage(disk), await hard_state(), nothing, nothing)
@@ -283,7 +285,9 @@ class TestWriter:
         assert reported == [StorageFault.FAILED]
         assert "broken" in writer.reason
 
-    async def test_it_ends_behind_a_write_that_has_begun_and_begins_no_other(self, autojump_clock: MockClock) -> None:
+    async def test_cancellation_waits_for_the_current_write_and_starts_no_other(
+        self, autojump_clock: MockClock
+    ) -> None:
         disk = Disk()
         writer = LogWriter(as_storage(disk), await hard_state(), nothing, nothing)
         async with trio.open_nursery() as write_nursery:
@@ -299,7 +303,7 @@ class TestWriter:
             await trio.sleep(1)
         assert disk.calls == ["write 1-1"]
 
-    async def test_what_only_waits_its_turn_is_done_with_what_stands_before_it(self, autojump_clock: MockClock) -> None:
+    async def test_an_empty_batch_completes_with_the_preceding_write(self, autojump_clock: MockClock) -> None:
         disk = Disk()
         turns: list[int] = []
         writer = LogWriter(as_storage(disk), await hard_state(), lambda: turns.append(writer.done_seq), nothing)
@@ -328,7 +332,7 @@ def request(first: int, last: int) -> AppendRequest:
 
 
 class TestFeeder:
-    async def test_what_is_in_memory_leaves_at_once(self) -> None:
+    async def test_entries_in_memory_are_sent_at_once(self) -> None:
         disk = Disk()
         disk.in_memory = {entry.index: entry for entry in things(1, 5)}
         sent: list[tuple[int, int]] = []

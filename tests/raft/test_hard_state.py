@@ -73,7 +73,7 @@ async def test_a_crash_during_a_save_leaves_the_old_or_the_new_state(seed: int) 
 
 
 @pytest.mark.parametrize("copy", range(2))
-async def test_one_rotten_copy_of_the_newest_record_loses_no_vote_and_is_mended(copy: int) -> None:
+async def test_one_corrupt_copy_of_the_newest_record_loses_no_vote_and_is_repaired(copy: int) -> None:
     fs = memory()
     await saved(fs, StoredState(term=4), VOTED)
     newest = 0  # sequence 2 lives in slot 0
@@ -86,7 +86,7 @@ async def test_one_rotten_copy_of_the_newest_record_loses_no_vote_and_is_mended(
     assert (await opened(fs)).state == VOTED
 
 
-async def test_no_valid_record_beside_a_log_is_damage_and_not_a_beginning() -> None:
+async def test_a_log_without_a_valid_hard_state_is_corruption_and_not_a_fresh_start() -> None:
     fs = memory()
     await saved(fs, VOTED)
     fs.replace(PATH, b"\xff" * 4 * BLOCK_BYTES)

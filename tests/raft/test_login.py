@@ -48,7 +48,7 @@ def complaints(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
 @pytest.mark.parametrize(
     ("one", "two"), [(OFFERED, OFFERED), (REQUIRED, OFFERED), (OFFERED, REQUIRED), (REQUIRED, REQUIRED)]
 )
-async def test_who_knows_the_key_takes_part(
+async def test_a_peer_with_the_key_is_admitted(
     one: ClusterKey, two: ClusterKey, autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with keyed(one, two) as (both, first, second):
@@ -85,7 +85,7 @@ async def test_while_the_key_is_not_required_others_are_let_in_and_reported(
     ("one", "two"),
     [(REQUIRED, None), (None, REQUIRED), (REQUIRED, OTHER), (OTHER, REQUIRED), (REQUIRED, OTHER_REQUIRED)],
 )
-async def test_who_lacks_a_required_key_gets_nothing_and_reads_why(
+async def test_a_peer_without_a_required_key_is_refused_with_the_reason(
     one: ClusterKey | None, two: ClusterKey | None, autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with keyed(one, two) as (both, first, second):
@@ -99,7 +99,7 @@ async def test_who_lacks_a_required_key_gets_nothing_and_reads_why(
     assert not any("s3cret" in str(record.__dict__) for record in caplog.records)
 
 
-async def test_a_stranger_learns_nothing_and_the_peer_whose_name_it_uses_does_not_notice(
+async def test_an_impostor_learns_nothing_and_does_not_disturb_the_real_peer(
     autojump_clock: MockClock,
 ) -> None:
     async with keyed(REQUIRED, REQUIRED) as (both, first, second):
@@ -121,7 +121,7 @@ async def test_a_stranger_learns_nothing_and_the_peer_whose_name_it_uses_does_no
         assert second.got == []
 
 
-async def test_strangers_are_counted_until_they_have_proved_themselves(autojump_clock: MockClock) -> None:
+async def test_connections_count_as_unauthenticated_until_they_prove_the_key(autojump_clock: MockClock) -> None:
     async with keyed(REQUIRED, REQUIRED) as (both, _first, _second):
         hello = {"v": 1, "feature": 1, "from": "a:1", "to": "b:1", "groups": {}, "nonce": b"x"}
         streams = [await both.net.host("x").connect("b", 1) for _ in range(UNAUTHENTICATED_MAX + 1)]
@@ -137,7 +137,7 @@ async def test_strangers_are_counted_until_they_have_proved_themselves(autojump_
         assert await stream.receive_some(10_000), "there is room again"
 
 
-async def test_a_proof_is_of_one_conversation_and_one_part_in_it() -> None:
+async def test_a_proof_is_bound_to_one_handshake_and_one_side() -> None:
     hellos = (b"one", b"two")
     proof = proof_of(OFFERED, dialled=True, hellos=hellos)
     assert proves(proof, REQUIRED, dialled=True, hellos=hellos)

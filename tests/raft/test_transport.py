@@ -140,7 +140,7 @@ async def test_control_messages_of_all_groups_leave_in_one_frame_before_data(aut
 
 @pytest.mark.parametrize("gathers", [False, True])
 @pytest.mark.parametrize("prompt_bytes", [0, 7, 100, 1 << 20])
-async def test_prompt_messages_stay_in_order_whatever_goes_out_at_once(
+async def test_prompt_messages_stay_in_order_despite_partial_writes(
     prompt_bytes: int, gathers: bool, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     uncopied = []
@@ -170,7 +170,7 @@ async def test_prompt_messages_stay_in_order_whatever_goes_out_at_once(
     assert set(uncopied) == ({True} if gathers else set())
 
 
-async def test_what_is_sent_promptly_leaves_in_this_very_pass_with_what_waits(autojump_clock: MockClock) -> None:
+async def test_a_prompt_message_flushes_the_queued_messages_in_the_same_pass(autojump_clock: MockClock) -> None:
     one, two = Party("n0"), Party("n1")
     async with pair(g=(one, two)) as both:
         link = both.a.link(B)
@@ -194,7 +194,7 @@ async def test_the_application_channel_is_separate(autojump_clock: MockClock) ->
         assert one.got == []
 
 
-async def test_a_mismatch_refuses_that_group_only_and_says_so_once(
+async def test_a_mismatch_refuses_that_group_only_and_is_logged_once(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     good = (Party("n0"), Party("n1"))
@@ -220,7 +220,7 @@ async def test_a_link_without_any_agreement_is_closed_and_tried_slowly(
         assert sum("cluster differs" in r.message for r in caplog.records) <= 4
 
 
-async def test_a_node_that_two_peers_refuse_tries_slowly_and_says_so_once(autojump_clock, caplog):
+async def test_a_node_that_two_peers_refuse_backs_off_and_logs_once(autojump_clock, caplog):
     """Like a machine that returns with an empty disk, it accepts the others while they refuse it."""
     net, addresses = MemoryNetwork(), [A, B, Address("c", 1)]
     parties = [Party("n0", "another"), Party("n1"), Party("n2")]
@@ -271,7 +271,7 @@ async def test_a_dead_process_is_noticed_on_both_sides_of_the_dialling(autojump_
 async def test_a_silent_peer_is_not_called_dead_and_comes_back(autojump_clock: MockClock) -> None:
     one, two = Party("n0"), Party("n1")
     async with pair(g=(one, two)) as both:
-        both.net.cut("a", ["b"])
+        both.net.partition("a", ["b"])
         await trio.sleep(5)
         assert one.events == ["up b:1", "down b:1"]
         both.net.heal()
@@ -303,7 +303,9 @@ async def test_garbage_at_the_listener_ends_that_connection_only(autojump_clock:
         assert two.events == ["up a:1"]
 
 
-async def test_strangers_do_not_fill_the_log(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unknown_connections_do_not_flood_the_log(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
     async with pair(g=(Party("n0"), Party("n1"))) as both:
 
         async def knock() -> None:
@@ -330,7 +332,7 @@ async def test_garbage_within_a_session_ends_it_and_a_new_one_begins(autojump_cl
         assert both.a.link(B).agreed("g")
 
 
-async def test_a_stranger_is_refused(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_unknown_peer_is_refused(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
     async with pair(g=(Party("n0"), Party("n1"))) as both:
         hello = {"v": 1, "feature": 1, "from": "x:1", "to": "b:1", "groups": {"g": {"cluster": "c"}}}
         stream = await both.net.host("x").connect("b", 1)

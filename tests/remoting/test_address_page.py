@@ -79,7 +79,7 @@ async def test_the_query_of_a_pages_address_is_sent(autojump_clock: object) -> N
     assert page.requested[0].startswith(b"GET /rocketmq/nsaddr?unit=a&x=1 HTTP/1.1\r\n")
 
 
-async def test_a_name_server_given_as_a_page_is_told_from_one(autojump_clock: object) -> None:
+async def test_an_address_page_url_is_distinguished_from_a_name_server_address(autojump_clock: object) -> None:
     assert is_page("http://10.0.7.1:8080/nsaddr")
     assert is_page(" http://10.0.7.1:8080")
     assert not is_page("http://10.0.0.1:9876;http://10.0.0.2:9876")
@@ -110,7 +110,7 @@ async def test_slaves_find_their_master_by_a_page(autojump_clock: object) -> Non
     ],
     ids=range(6),
 )
-async def test_what_is_no_such_page_is_refused_with_the_reason(
+async def test_an_invalid_address_page_is_refused_with_the_reason(
     response: bytes, reason: str, autojump_clock: object
 ) -> None:
     world = World()

@@ -98,7 +98,7 @@ def run(backend: str, body: Callable[[RemotingClient, str, list[Command]], Await
 
 
 @BACKENDS
-def test_requests_in_flight_together_each_get_their_own_answer(backend: str) -> None:
+def test_concurrent_requests_each_get_their_own_response(backend: str) -> None:
     async def body(client: RemotingClient, addr: str, seen: list[Command]) -> None:
         responses: dict[int, bytes] = {}
 
@@ -115,7 +115,7 @@ def test_requests_in_flight_together_each_get_their_own_answer(backend: str) -> 
 
 
 @BACKENDS
-def test_answers_may_come_in_any_order(backend: str) -> None:
+def test_responses_may_arrive_in_any_order(backend: str) -> None:
     async def body(client: RemotingClient, addr: str, seen: list[Command]) -> None:
         order: list[bytes] = []
         channel = await client.channel(addr)
@@ -185,7 +185,7 @@ def test_a_lost_connection_ends_every_request_in_flight_once(backend: str) -> No
 
 
 @BACKENDS
-def test_invoke_raises_disconnected_when_the_server_hangs_up_or_talks_garbage(backend: str) -> None:
+def test_invoke_raises_disconnected_when_the_server_closes_or_sends_garbage(backend: str) -> None:
     async def body(client: RemotingClient, addr: str, seen: list[Command]) -> None:
         for code in (HANG_UP, GARBAGE):
             with pytest.raises(Disconnected, match=r"closed the connection|bad frame|reset"):
@@ -195,7 +195,7 @@ def test_invoke_raises_disconnected_when_the_server_hangs_up_or_talks_garbage(ba
 
 
 @BACKENDS
-def test_nobody_listening_is_connect_failed_with_address_and_cause(backend: str) -> None:
+def test_a_refused_connection_raises_connect_failed_with_address_and_cause(backend: str) -> None:
     async def body(client: RemotingClient, addr: str, seen: list[Command]) -> None:
         listener = await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=0)
         port = listener.extra_attributes[anyio.abc.SocketAttribute.local_port]()
@@ -207,7 +207,7 @@ def test_nobody_listening_is_connect_failed_with_address_and_cause(backend: str)
 
 
 @BACKENDS
-def test_the_callers_deadline_ends_the_wait_and_the_late_answer_is_dropped(backend: str) -> None:
+def test_the_callers_deadline_ends_the_wait_and_the_late_response_is_dropped(backend: str) -> None:
     async def body(client: RemotingClient, addr: str, seen: list[Command]) -> None:
         with anyio.move_on_after(0.05) as scope:
             await client.invoke(addr, Command(code=SILENT))
@@ -231,7 +231,7 @@ def test_a_oneway_request_is_flagged_and_waits_for_nothing(backend: str) -> None
 
 
 @BACKENDS
-def test_a_request_of_the_server_is_handled_and_answered_though_its_opaque_is_in_use(backend: str) -> None:
+def test_a_server_request_gets_a_response_though_its_opaque_is_in_use(backend: str) -> None:
     requested: list[tuple[str, int, bytes]] = []
 
     def on_request(addr: str, command: Command) -> Command | None:
@@ -286,7 +286,7 @@ def test_callers_share_one_connection_attempt_and_a_cancelled_one_does_not_spoil
 
 
 @BACKENDS
-def test_room_waits_while_too_much_is_queued(backend: str) -> None:
+def test_backpressure_blocks_while_too_much_is_queued(backend: str) -> None:
     async def body(client: RemotingClient, addr: str, seen: list[Command]) -> None:
         channel = await client.channel(addr)
         for _ in range(3):
@@ -301,7 +301,7 @@ def test_room_waits_while_too_much_is_queued(backend: str) -> None:
 
 
 @BACKENDS
-def test_an_error_in_the_block_comes_out_as_it_is(backend: str) -> None:
+def test_an_error_in_the_block_propagates_unwrapped(backend: str) -> None:
     async def body(client: RemotingClient, addr: str, seen: list[Command]) -> None:
         await client.channel(addr)
         raise KeyError("mine")
@@ -342,7 +342,7 @@ def test_bad_addresses_are_named(addr: str) -> None:
         split_addr(addr)
 
 
-def test_addresses_are_cut_at_the_last_colon() -> None:
+def test_addresses_are_split_at_the_last_colon() -> None:
     assert split_addr("10.0.0.1:9876") == ("10.0.0.1", 9876)
     assert split_addr("::1:9876") == ("::1", 9876)
     assert split_addr("[::1]:9876") == ("::1", 9876)

@@ -75,7 +75,7 @@ async def test_a_frame_larger_than_any_buffer_is_still_one_message() -> None:
 
 
 @pytest.mark.parametrize("form", list(SerializeType))
-async def test_every_header_form_is_answered_in_its_own(form: SerializeType) -> None:
+async def test_a_response_uses_the_header_format_of_its_request(form: SerializeType) -> None:
     async with serving() as (port, _, _), browser(port) as socket:
         await socket.send_message(encode(Command(code=10, opaque=7, serialize=form, body=b"hello")))
         response = await socket.get_message()
@@ -83,7 +83,7 @@ async def test_every_header_form_is_answered_in_its_own(form: SerializeType) -> 
         assert (decode(response[4:]).serialize, decode(response[4:]).body) == (form, b"hello")
 
 
-async def test_our_client_speaks_to_it_and_shares_its_connection_limit() -> None:
+async def test_trimq_client_uses_the_gateway_and_shares_its_connection_limit() -> None:
     async with serving(ServerLimits(connections_max=1)) as (port, _, _), open_remoting_client(AnyioNetwork()) as client:
         response = await client.invoke(f"ws://127.0.0.1:{port}", Command(code=10, body=b"hello"))
         assert response.body == b"hello"
@@ -116,7 +116,7 @@ async def test_which_pages_may_connect(origin: str | None, host: str, allowed: t
     assert origin_allowed(origin, host, allowed) is response
 
 
-async def test_a_page_of_another_site_is_refused_and_told_why(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_page_of_another_origin_is_refused_with_the_reason(caplog: pytest.LogCaptureFixture) -> None:
     async with serving(allowed=("http://ours.example",)) as (port, _, gateway):
         page = [(b"Origin", b"http://evil.example")]
         ws = WSConnection(ConnectionType.CLIENT)
@@ -149,7 +149,7 @@ async def test_a_page_of_another_site_is_refused_and_told_why(caplog: pytest.Log
         (b"GET / HTTP/1.1\r\nHost: " + b"h" * 100_000, b"4", b""),
     ],
 )
-async def test_what_is_no_websocket_gets_an_answer(declared: bytes, status: bytes, text: bytes) -> None:
+async def test_a_non_websocket_request_gets_a_response(declared: bytes, status: bytes, text: bytes) -> None:
     async with serving() as (port, server, _):
         stream = await trio.open_tcp_stream("127.0.0.1", port)
         await stream.send_all(declared)
@@ -166,7 +166,7 @@ async def test_what_is_no_websocket_gets_an_answer(declared: bytes, status: byte
         await stream.aclose()
 
 
-async def test_a_gateway_that_refuses_our_client_is_quoted() -> None:
+async def test_a_gateways_refusal_is_quoted_in_the_client_error() -> None:
     async def no(stream: trio.SocketStream) -> None:
         await stream.receive_some()
         await stream.send_all(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 9\r\n\r\nnot today")
@@ -183,7 +183,7 @@ async def test_a_gateway_that_refuses_our_client_is_quoted() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_oversized_message_is_refused_with_its_reason_and_nobody_else_notices() -> None:
+async def test_an_oversized_message_is_refused_with_a_reason_and_affects_no_other_client() -> None:
     async with serving(ServerLimits(frame_max_bytes=64 * KIB)) as (port, server, _), browser(port) as other:
         async with browser(port) as socket:
             with pytest.raises(ConnectionClosed) as closed:  # noqa: PT012  (either call may be the one that notices)
@@ -223,7 +223,7 @@ async def shake(network: ServerHost, max_buffer: int = 1 << 30) -> tuple[MemoryS
     return end, ws
 
 
-async def test_a_client_that_stops_reading_is_not_read_and_bounds_what_is_held(autojump_clock: object) -> None:
+async def test_a_client_that_stops_reading_gets_backpressure_and_bounded_buffers(autojump_clock: object) -> None:
     limits = ServerLimits(queued_high_bytes=64 * KIB, queued_low_bytes=32 * KIB, read_bytes=16 * KIB)
     async with on_pipes(limits) as (network, server, _):
         end, ws = await shake(network, 64 * KIB)
@@ -249,7 +249,7 @@ async def test_a_client_that_stops_reading_is_not_read_and_bounds_what_is_held(a
             nursery.cancel_scope.cancel()
 
 
-async def test_half_a_message_is_counted_and_ends_after_its_time(autojump_clock: object) -> None:
+async def test_a_partial_message_is_counted_and_times_out(autojump_clock: object) -> None:
     async with on_pipes(ServerLimits(half_frame_s=30)) as (network, server, _):
         end, ws = await shake(network)
         await end.send_all(ws.send(BytesMessage(data=request(1, bytes(KIB))[:500], message_finished=False)))
@@ -265,7 +265,7 @@ async def test_half_a_message_is_counted_and_ends_after_its_time(autojump_clock:
             nursery.cancel_scope.cancel()
 
 
-async def test_who_answers_pings_stays_and_who_does_not_is_closed(
+async def test_a_client_is_closed_only_if_it_does_not_respond_to_pings(
     autojump_clock: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -296,7 +296,7 @@ async def test_who_answers_pings_stays_and_who_does_not_is_closed(
     assert "ping timed out" in caplog.text
 
 
-async def test_a_handshake_that_is_begun_and_not_finished_ends(autojump_clock: object) -> None:
+async def test_an_unfinished_handshake_times_out(autojump_clock: object) -> None:
     async with on_pipes() as (network, server, _):
         end = await network.open()
         await end.send_all(b"GET / HTTP/1.1\r\nHost: h\r\n")
@@ -306,7 +306,7 @@ async def test_a_handshake_that_is_begun_and_not_finished_ends(autojump_clock: o
         assert server.statistics().accepted == 0
 
 
-async def test_a_server_that_stops_says_so(autojump_clock: object) -> None:
+async def test_a_stopping_server_notifies_its_clients(autojump_clock: object) -> None:
     async with on_pipes() as (network, server, _):
         end, ws = await shake(network)
         await trio.testing.wait_all_tasks_blocked()

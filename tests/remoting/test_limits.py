@@ -35,7 +35,9 @@ async def test_a_frame_up_to_the_limit_is_served(size: int, autojump_clock: obje
 
 
 @pytest.mark.parametrize("cut", [5, 40, 1000])
-async def test_a_frame_above_the_limit_is_answered_and_ends_the_connection(cut: int, autojump_clock: object) -> None:
+async def test_a_frame_above_the_limit_gets_an_error_and_closes_the_connection(
+    cut: int, autojump_clock: object
+) -> None:
     echo = Echo()
     async with serving(echo, SMALL) as (network, server):
         stream = await network.open(max_buffer=32 * KIB)
@@ -81,7 +83,7 @@ class Hosts:
         return client
 
 
-async def test_connections_beyond_those_of_all_and_of_one_address_are_told_why(
+async def test_connections_over_the_total_or_per_address_limit_get_a_reason(
     autojump_clock: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -110,7 +112,7 @@ async def test_connections_beyond_those_of_all_and_of_one_address_are_told_why(
         nursery.cancel_scope.cancel()
 
 
-async def test_few_of_the_refused_are_waited_for(autojump_clock: object) -> None:
+async def test_only_a_few_refused_connections_are_kept_open_for_a_response(autojump_clock: object) -> None:
     async with trio.open_nursery() as nursery:
         server = RemotingServer(Echo(), limits=ServerLimits(connections_max=1, refusals_max=2))
         hosts = Hosts(server, nursery)
@@ -134,7 +136,7 @@ class Locked(Echo):
         return any(frame.endswith(b"secret") for frame in frames)
 
 
-async def test_who_has_not_logged_in_makes_room_for_others(autojump_clock: object) -> None:
+async def test_unauthenticated_connections_are_evicted_for_new_ones(autojump_clock: object) -> None:
     locked = Locked()
     async with serving(locked, ServerLimits(unauthenticated_max=2)) as (network, server):
         known = await network.open()
@@ -170,7 +172,7 @@ async def test_a_connection_without_a_request_is_closed_and_one_with_a_late_one_
         assert len(echo.closed) == 1
 
 
-async def test_many_that_leave_slow_ones_and_deaf_ones_keep_nothing_of_the_server(
+async def test_closed_slow_and_non_reading_clients_leak_no_server_resources(
     autojump_clock: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A count-based version of `python -m tests.drills.connections`."""
@@ -221,7 +223,7 @@ async def test_handshakes_up_to_the_limit_may_be_under_way(
         await shake(network)
 
 
-async def test_those_who_have_not_logged_in_share_a_smaller_budget(autojump_clock: object) -> None:
+async def test_unauthenticated_connections_share_a_smaller_budget(autojump_clock: object) -> None:
     locked = Locked()
     async with serving(locked, ServerLimits(unauthenticated_held_max_bytes=100 * KIB)) as (network, server):
         known, small, large = [await network.open() for _ in range(3)]

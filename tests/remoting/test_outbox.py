@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from trimq.remoting.outbox import CHUNK_BYTES, Outbox
 
 
-def test_small_frames_leave_as_one_piece() -> None:
+def test_small_frames_are_sent_as_one_chunk() -> None:
     outbox = Outbox()
     for frame in (b"one", b"two", b"three"):
         outbox.put(frame)
@@ -19,7 +19,7 @@ def test_small_frames_leave_as_one_piece() -> None:
 
 
 @given(st.lists(st.sampled_from([1, 100, CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES, 9 * CHUNK_BYTES]), max_size=12))
-def test_pieces_are_bounded_and_carry_every_byte_in_order(sizes: list[int]) -> None:
+def test_chunks_are_bounded_and_carry_every_byte_in_order(sizes: list[int]) -> None:
     outbox = Outbox()
     frames = [bytes([n + 1]) * size for n, size in enumerate(sizes)]
     for frame in frames:
@@ -33,7 +33,7 @@ def test_pieces_are_bounded_and_carry_every_byte_in_order(sizes: list[int]) -> N
     assert b"".join(pieces) == b"".join(frames)
 
 
-def test_clear_drops_everything_and_says_how_much() -> None:
+def test_clear_drops_everything_and_returns_the_size() -> None:
     outbox = Outbox()
     outbox.put(b"abc")
     outbox.put(b"de")

@@ -85,7 +85,7 @@ async def trickle(stream: MemoryStream, data: bytes) -> None:
 
 
 @pytest.mark.trio
-async def test_all_frames_of_one_read_are_one_pass_and_answered_with_one_send(autojump_clock: object) -> None:
+async def test_all_frames_of_one_read_are_handled_in_one_pass_and_one_send(autojump_clock: object) -> None:
     echo = Echo()
     async with serving(echo) as (network, server):
         stream = await network.open()
@@ -98,7 +98,7 @@ async def test_all_frames_of_one_read_are_one_pass_and_answered_with_one_send(au
 
 
 @pytest.mark.trio
-async def test_a_stream_cut_at_every_byte_gives_the_same_answers(autojump_clock: object) -> None:
+async def test_a_stream_split_at_every_byte_gives_the_same_responses(autojump_clock: object) -> None:
     echo = Echo()
     async with serving(echo) as (network, _):
         stream = await network.open()
@@ -160,7 +160,7 @@ async def test_a_client_that_never_reads_is_closed_when_idle_time_is_over(autoju
 
 
 @pytest.mark.trio
-async def test_answers_beyond_the_hard_limit_close_only_that_connection(
+async def test_responses_beyond_the_hard_limit_close_only_that_connection(
     autojump_clock: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     echo = Echo()
@@ -180,7 +180,7 @@ async def test_answers_beyond_the_hard_limit_close_only_that_connection(
 
 
 @pytest.mark.trio
-async def test_all_connections_together_hold_a_bounded_amount_and_the_heaviest_goes(autojump_clock: object) -> None:
+async def test_total_buffer_memory_is_bounded_and_the_largest_connection_is_closed(autojump_clock: object) -> None:
     echo = Echo()
     async with serving(echo, ServerLimits(held_max_bytes=300 * KIB)) as (network, server):
         streams = [await network.open(max_buffer=64 * KIB) for _ in range(3)]
@@ -200,7 +200,7 @@ async def test_all_connections_together_hold_a_bounded_amount_and_the_heaviest_g
 
 
 @pytest.mark.trio
-async def test_half_a_frame_and_silence_ends_the_connection(
+async def test_a_stalled_partial_frame_closes_the_connection(
     autojump_clock: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     echo = Echo()
@@ -279,7 +279,7 @@ async def test_another_protocol_is_refused_with_one_clear_line(
 
 
 @pytest.mark.trio
-async def test_a_browser_is_told_what_this_port_speaks(autojump_clock: object) -> None:
+async def test_a_browser_gets_an_explanation_of_the_ports_protocol(autojump_clock: object) -> None:
     async with serving(Echo()) as (network, _):
         stream = await network.open()
         await stream.send_all(b"GET /health HTTP/1.1\r\nHost: broker:10911\r\n\r\n")
@@ -441,7 +441,7 @@ async def test_connections_above_the_limit_are_refused_and_counted(
 
 
 @pytest.mark.trio
-async def test_draining_sends_what_is_queued_and_accepts_nobody(autojump_clock: object) -> None:
+async def test_draining_flushes_queued_data_and_accepts_no_connections(autojump_clock: object) -> None:
     echo = Echo()
     async with serving(echo) as (network, server):
         reading, stuck = await network.open(), await network.open(max_buffer=KIB)
@@ -461,7 +461,7 @@ async def test_draining_sends_what_is_queued_and_accepts_nobody(autojump_clock: 
 
 
 @pytest.mark.trio
-async def test_on_closed_is_called_once_for_every_way_to_go(autojump_clock: object) -> None:
+async def test_on_closed_is_called_once_for_every_kind_of_close(autojump_clock: object) -> None:
     echo = Echo()
     async with serving(echo) as (network, _):
         gone, open_ = await network.open(), await network.open()

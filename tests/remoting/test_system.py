@@ -80,7 +80,7 @@ async def test_a_port_in_use_is_an_oserror_before_started() -> None:
 
 
 @pytest.mark.trio
-async def test_what_was_sent_together_is_read_together_and_the_end_comes_behind_it() -> None:
+async def test_data_sent_together_is_read_together_and_eof_follows_it() -> None:
     sent = random.Random(1).randbytes(150_000)
     ours, theirs = socket.socketpair()
     with theirs:
@@ -98,7 +98,7 @@ async def test_what_was_sent_together_is_read_together_and_the_end_comes_behind_
 
 
 @pytest.mark.trio
-async def test_a_stream_that_is_closed_while_somebody_reads_says_so() -> None:
+async def test_closing_a_stream_during_a_read_raises() -> None:
     async def handle(stream: Stream) -> None:
         await trio.sleep_forever()
 
@@ -154,7 +154,7 @@ def test_descriptors_are_left_for_files_and_peers() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_a_log_line_ends_with_its_facts() -> None:
+def test_a_log_line_ends_with_its_structured_fields() -> None:
     record = logging.LogRecord("x.y", logging.INFO, "", 0, "leader elected", (), None)
     record.term, record.note = 7, "two words"
     assert FieldsFormatter().format(record).endswith("INFO x.y: leader elected  term=7 note='two words'")
@@ -163,7 +163,7 @@ def test_a_log_line_ends_with_its_facts() -> None:
 
 
 @pytest.mark.trio
-async def test_a_refused_connect_is_told_apart() -> None:
+async def test_a_refused_connect_raises_connection_refused() -> None:
     """Raft treats it as a hint that a peer's process has died, which a bare OSError would hide."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -221,7 +221,7 @@ async def talking(limits: ServerLimits | None = None) -> AsyncIterator[tuple[Con
 
 
 @pytest.mark.trio
-async def test_an_answer_goes_out_before_any_task_runs() -> None:
+async def test_a_response_is_sent_before_any_task_runs() -> None:
     async with talking() as (conn, client):
         conn.send(b"answer")
         assert conn.queued == 0
@@ -231,7 +231,7 @@ async def test_an_answer_goes_out_before_any_task_runs() -> None:
 
 
 @pytest.mark.trio
-async def test_what_does_not_go_out_at_once_follows_in_order() -> None:
+async def test_the_rest_of_a_partial_write_follows_in_order() -> None:
     """Send 10 MB to a client that is not reading yet. The socket accepts part of it, and the writer queues the rest."""
     async with talking(ServerLimits(queued_max_bytes=64 << 20, held_max_bytes=64 << 20)) as (conn, client):
         frames = [bytes([number % 251]) * (1 + number * 131 % 5_000) for number in range(4_000)]
@@ -280,7 +280,7 @@ class InParts(Addresses):
         pytest.param([(10, 30), (1000, 30)], id="more parts than a call takes"),
     ],
 )
-async def test_answers_in_parts_arrive_whole_and_in_order(requested):
+async def test_multipart_responses_arrive_complete_and_in_order(requested):
     rng = random.Random(1)
     requests = [Command(code=part, opaque=at, body=rng.randbytes(size)) for at, (part, size) in enumerate(requested)]
     expected = b"".join(response_to(each, 0, body=each.body * 1000) for each in requests)

@@ -42,7 +42,7 @@ def events(ws: WSConnection, data: bytes) -> list[WSEvent]:
 
 @settings(max_examples=40)
 @given(st.lists(st.integers(8, 70_000), min_size=1, max_size=5), st.lists(st.integers(1, 50_000), max_size=20))
-def test_frames_cut_anywhere_arrive_as_one_message_each(sizes: list[int], cuts: list[int]) -> None:
+def test_frames_split_anywhere_arrive_as_one_message_each(sizes: list[int], cuts: list[int]) -> None:
     client, server = connected()
     sender = Codec(client)
     stream = b"".join(frame(size, b"%d" % n) for n, size in enumerate(sizes))
@@ -63,7 +63,7 @@ def test_frames_cut_anywhere_arrive_as_one_message_each(sizes: list[int], cuts: 
 
 @settings(max_examples=40)
 @given(st.lists(st.integers(8, 1_000), min_size=1, max_size=5), st.integers(1, 700))
-def test_messages_read_in_pieces_give_the_frames_that_were_sent(sizes: list[int], cut: int) -> None:
+def test_messages_read_in_chunks_give_the_frames_that_were_sent(sizes: list[int], cut: int) -> None:
     client, server = connected()
     frames = [frame(size, b"%d" % n) for n, size in enumerate(sizes)]
     data = b"".join(client.send(BytesMessage(data=each)) for each in frames)
@@ -111,7 +111,7 @@ def test_a_message_that_is_not_one_frame_ends_the_connection_with_the_reason(mes
     assert bye.reason in str(codec.failure)
 
 
-def test_a_ping_between_the_pieces_of_a_message_is_answered_at_once() -> None:
+def test_a_ping_between_message_fragments_gets_an_immediate_pong() -> None:
     client, server = connected()
     codec = Codec(server)
     whole = frame(100)
@@ -121,7 +121,7 @@ def test_a_ping_between_the_pieces_of_a_message_is_answered_at_once() -> None:
     assert codec.receive(client.send(BytesMessage(data=whole[50:]))) == whole[50:]
 
 
-def test_the_other_sides_close_is_answered_and_ends_the_stream() -> None:
+def test_the_peers_close_frame_is_echoed_and_ends_the_stream() -> None:
     client, server = connected()
     codec = Codec(server)
     codec.receive(client.send(CloseConnection(code=1000)))
@@ -134,7 +134,7 @@ def test_the_other_sides_close_is_answered_and_ends_the_stream() -> None:
 
 
 @pytest.mark.trio
-async def test_a_goodbye_never_comes_in_the_middle_of_a_message(autojump_clock: object) -> None:
+async def test_a_close_frame_is_never_sent_in_the_middle_of_a_message(autojump_clock: object) -> None:
     client_end, server_end = pipe("c", "s", max_buffer=KIB)
     client, server = connected()
     stream = WebSocketStream(server_end, Codec(server))
@@ -149,7 +149,7 @@ async def test_a_goodbye_never_comes_in_the_middle_of_a_message(autojump_clock: 
 
 
 @pytest.mark.trio
-async def test_what_comes_with_the_handshakes_answer_is_not_forgotten() -> None:
+async def test_data_that_arrives_with_the_handshake_response_is_kept() -> None:
     client_end, _ = pipe("c", "s")
     client, server = WSConnection(ConnectionType.CLIENT), WSConnection(ConnectionType.SERVER)
     server.receive_data(client.send(Request(host="h", target="/")))
@@ -163,7 +163,7 @@ async def test_what_comes_with_the_handshakes_answer_is_not_forgotten() -> None:
     ("declared", "response"),
     [(Ping(), Pong), (CloseConnection(code=1000), CloseConnection), (TextMessage("x"), CloseConnection)],
 )
-async def test_what_comes_with_the_handshake_is_answered_at_once(
+async def test_data_that_arrives_with_the_handshake_is_handled_at_once(
     autojump_clock: object, declared: WSEvent, response: type[WSEvent]
 ) -> None:
     client_end, server_end = pipe("c", "s")

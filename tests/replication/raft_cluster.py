@@ -175,7 +175,7 @@ class Cluster:
     def isolate(self, replica: Replica) -> None:
         """Partition a replica's machine from all others."""
         name = replica.replicator.node_id
-        self.net.cut(name, [other for other in self.names if other != name])
+        self.net.partition(name, [other for other in self.names if other != name])
 
     async def until(self, what: Callable[[], object], seconds: float = 5.0) -> None:
         await until(what, seconds)

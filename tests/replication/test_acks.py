@@ -33,20 +33,20 @@ def test_only_the_very_entry_that_was_proposed_is_stored() -> None:
     assert fate(Entry(3, 1)) is EntryFate.LOST, "another leader's entry stands there"
 
 
-def test_what_would_follow_a_newer_term_is_lost() -> None:
+def test_an_entry_that_would_follow_a_newer_term_is_lost() -> None:
     assert fate(Entry(7, 1)) is EntryFate.LOST
 
 
-def test_what_may_still_be_committed_is_waited_for_until_it_is_overdue() -> None:
+def test_an_entry_that_may_still_commit_is_pending_until_its_timeout() -> None:
     assert fate(Entry(4, 3)) is None
     assert fate(Entry(5, 4)) is None
     assert fate(Entry(4, 3), now=3.0) is EntryFate.UNKNOWN
 
 
-def test_nobody_knows_what_stood_before_the_log_begins() -> None:
+def test_an_entry_before_the_log_start_has_an_unknown_outcome() -> None:
     assert fate(Entry(2, 1), first=3) is EntryFate.UNKNOWN
 
 
-def test_without_a_log_nothing_is_said_but_that_time_is_over() -> None:
+def test_without_a_log_an_entry_is_pending_until_its_timeout() -> None:
     assert fate(Entry(2, 1), commit=0, first=9) is None
     assert fate(Entry(2, 1), commit=0, first=9, now=3.0) is EntryFate.UNKNOWN

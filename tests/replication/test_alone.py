@@ -86,7 +86,7 @@ async def test_an_empty_store_is_formed_and_ready(autojump_clock: MockClock) -> 
         assert r.replicator.leader.addr == "a:1"
 
 
-async def test_what_is_put_is_synced_acknowledged_and_dispatched_in_order(autojump_clock: MockClock) -> None:
+async def test_proposals_are_synced_acknowledged_and_dispatched_in_order(autojump_clock: MockClock) -> None:
     fs = memory_fs(2)
     sent = [b"%d" % number for number in range(5000)]
     async with running(fs) as r:
@@ -206,7 +206,7 @@ async def test_drain_settles_everything(autojump_clock: MockClock) -> None:
         assert not r.replicator.admitting
 
 
-async def test_there_is_nobody_to_hand_over_to(autojump_clock: MockClock) -> None:
+async def test_a_single_replica_has_no_transfer_target(autojump_clock: MockClock) -> None:
     async with running(memory_fs(10)) as r:
         with pytest.raises(TransferFailed, match="no healthy follower"):
             await r.replicator.transfer()
@@ -215,7 +215,7 @@ async def test_there_is_nobody_to_hand_over_to(autojump_clock: MockClock) -> Non
         assert (event.role, event.ready) == (ReplicaRole.LEADER, True)
 
 
-async def test_after_a_disk_error_the_group_ends_to_be_opened_anew(autojump_clock: MockClock) -> None:
+async def test_after_a_disk_error_the_group_stops_to_be_reopened(autojump_clock: MockClock) -> None:
     fs = memory_fs(11)
 
     async def until_it_ends() -> None:
@@ -262,7 +262,7 @@ async def test_it_leads_at_once(autojump_clock: MockClock) -> None:
             fs.crash(keep=1.0)
 
 
-async def test_whoever_listens_at_its_former_address_is_left_alone(autojump_clock: MockClock) -> None:
+async def test_a_single_replica_does_not_connect_to_its_former_address(autojump_clock: MockClock) -> None:
     fs, network = memory_fs(18), MemoryNetwork()
     async with running(fs, peers=[RaftPeer("n0", "h", 1000)]) as r:
         assert r.replicator.status().peer_address == "h:1000"
@@ -279,7 +279,9 @@ async def test_whoever_listens_at_its_former_address_is_left_alone(autojump_cloc
         nursery.cancel_scope.cancel()
 
 
-async def test_what_a_power_cut_took_under_asynchronous_flush_stops_nothing(autojump_clock: MockClock) -> None:
+async def test_entries_lost_to_power_loss_under_asynchronous_flush_do_not_block_startup(
+    autojump_clock: MockClock,
+) -> None:
     fs = memory_fs(14)
     async with running(fs, flush_sync=False) as r:
         r.source.put(b"on the disk")
@@ -293,7 +295,7 @@ async def test_what_a_power_cut_took_under_asynchronous_flush_stops_nothing(auto
         assert r.store.applied[0][1] == b"on the disk"
 
 
-async def test_a_power_cut_under_asynchronous_flush_and_load_leaves_no_damage(autojump_clock: MockClock) -> None:
+async def test_power_loss_under_asynchronous_flush_and_load_leaves_no_corruption(autojump_clock: MockClock) -> None:
     fs = memory_fs(19)
     async with running(fs, flush_sync=False, segment_bytes=32 << 20) as r:
         for megabytes in (10, 18):  # the first round makes the background task extend and sync the whole file
@@ -325,7 +327,7 @@ async def old_store(seed: int, payloads: Sequence[bytes]) -> MemoryFileSystem:
 
 
 @pytest.mark.parametrize("count", [0, 3])
-async def test_a_store_of_before_opens_whole_and_goes_on(autojump_clock: MockClock, count: int) -> None:
+async def test_a_legacy_store_opens_intact_and_accepts_writes(autojump_clock: MockClock, count: int) -> None:
     expected = [b"old %d" % number for number in range(count)]
     fs = await old_store(15, expected)
     for incarnation in range(3):
@@ -339,7 +341,7 @@ async def test_a_store_of_before_opens_whole_and_goes_on(autojump_clock: MockClo
             fs.crash(keep=0.0)
 
 
-async def test_a_store_of_before_opens_when_its_first_entry_is_deleted(autojump_clock: MockClock) -> None:
+async def test_a_legacy_store_opens_when_its_first_entry_is_deleted(autojump_clock: MockClock) -> None:
     fs = await old_store(16, [bytes([number]) * 100_000 for number in range(20)])
     async with open_small_store(fs) as store:
         store.allow(store.log.last.index)

@@ -48,7 +48,7 @@ async def filled(c: Cluster) -> Replica:
 
 
 @pytest.mark.parametrize("where", ["sealed", "active"])
-async def test_a_flipped_bit_found_at_start_is_mended_from_the_peers(autojump_clock: MockClock, where: str) -> None:
+async def test_a_flipped_bit_found_at_start_is_repaired_from_the_peers(autojump_clock: MockClock, where: str) -> None:
     async with cluster() as c:
         leader = await filled(c)
         victim = followers(c, leader)[0]
@@ -82,7 +82,7 @@ async def read_all(replica: Replica) -> None:
         index = entries[-1].index + 1
 
 
-async def test_rot_found_by_a_running_follower_is_mended_without_a_restart(autojump_clock: MockClock) -> None:
+async def test_corruption_found_by_a_running_follower_is_repaired_without_a_restart(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await filled(c)
         victim = followers(c, leader)[0]
@@ -98,7 +98,7 @@ async def test_rot_found_by_a_running_follower_is_mended_without_a_restart(autoj
         assert victim.lives == 1
 
 
-async def test_a_leader_that_finds_rot_stops_leading_and_comes_back_whole(autojump_clock: MockClock) -> None:
+async def test_a_leader_that_finds_corruption_steps_down_and_is_repaired(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await filled(c)
         machine = c.machines[leader.replicator.node_id]
@@ -141,7 +141,7 @@ async def elected_on_a_cold_log(c: Cluster) -> Replica:
 
 
 @pytest.mark.parametrize("finder", ["the new leader", "another reader"])
-async def test_damage_under_a_new_leader_that_reads_its_log_is_mended_without_a_restart(
+async def test_corruption_found_by_a_new_leaders_log_scan_is_repaired_without_a_restart(
     autojump_clock: MockClock, finder: str
 ) -> None:
     async with cluster() as c:
@@ -159,7 +159,7 @@ async def test_damage_under_a_new_leader_that_reads_its_log_is_mended_without_a_
         assert not replica.replicator.failed.is_set()
 
 
-async def test_an_operator_gets_an_answer_from_a_leader_that_stops_before_it_hears_the_request(
+async def test_a_transfer_request_fails_promptly_if_the_leader_stops_before_handling_it(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster() as c:
@@ -172,7 +172,7 @@ async def test_an_operator_gets_an_answer_from_a_leader_that_stops_before_it_hea
             await leader.replicator.transfer()
 
 
-async def test_while_it_is_damaged_a_replica_counts_for_nothing(autojump_clock: MockClock) -> None:
+async def test_a_damaged_replica_does_not_count_towards_a_quorum(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await filled(c)
         victim, other = followers(c, leader)
@@ -191,7 +191,7 @@ async def test_while_it_is_damaged_a_replica_counts_for_nothing(autojump_clock: 
         await c.ready("g", besides=leader.replicator.node_id)
 
 
-async def test_a_hole_at_the_end_is_filled_with_what_is_committed(autojump_clock: MockClock) -> None:
+async def test_a_hole_at_the_end_is_filled_with_committed_entries(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await filled(c)
         victim = followers(c, leader)[0]
@@ -246,7 +246,7 @@ async def suspect_and_behind(
 
 
 @pytest.mark.parametrize(("noticed", "power_cut"), [(True, True), (True, False), (False, False)])
-async def test_rot_that_looks_like_a_torn_write_elects_nobody_who_lacks_what_was_acknowledged(
+async def test_corruption_like_a_torn_write_elects_no_leader_missing_acknowledged_entries(
     autojump_clock: MockClock, noticed: bool, power_cut: bool
 ) -> None:
     """The newest acknowledged record is corrupted, and a sector of zeros makes it look torn to the next recovery.
@@ -353,7 +353,7 @@ async def test_a_disk_that_fails_in_the_background_ends_the_group_for_reopening_
         assert victim.replicas["g"].replicator.status().health is StorageHealth.OK
 
 
-async def test_a_full_disk_of_a_follower_harms_nobody_and_recovers(autojump_clock: MockClock) -> None:
+async def test_a_followers_full_disk_does_not_affect_the_group_and_recovers(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await filled(c)
         victim = followers(c, leader)[0]

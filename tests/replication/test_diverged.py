@@ -26,7 +26,7 @@ pytestmark = pytest.mark.trio
 NEW = [b"new 1", b"new 2", b"new 3"]
 
 
-class Parted:
+class Diverged:
     """A cluster whose old leader is down, and in which `a` and `b` have continued without its last entries."""
 
     def __init__(self, c: Cluster, old: ReplicatorNode, a: ReplicatorNode, b: ReplicatorNode) -> None:
@@ -77,7 +77,7 @@ async def watch(c: Cluster) -> None:
 
 
 @asynccontextmanager
-async def parted_cluster() -> AsyncIterator[Parted]:
+async def diverged_cluster() -> AsyncIterator[Diverged]:
     async with cluster() as c:
         c.reopens = True
         leader = await c.ready("g")
@@ -106,12 +106,12 @@ async def parted_cluster() -> AsyncIterator[Parted]:
         await c.settled("g")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch, c)
-            yield Parted(c, old, a, b)
+            yield Diverged(c, old, a, b)
             nursery.cancel_scope.cancel()
 
 
-async def test_it_returns_as_a_follower(autojump_clock: MockClock) -> None:
-    async with parted_cluster() as p:
+async def test_a_diverged_replica_returns_as_a_follower(autojump_clock: MockClock) -> None:
+    async with diverged_cluster() as p:
         await p.old.start()
         await p.c.until(p.is_out)
         await p.old.kill()
@@ -120,8 +120,8 @@ async def test_it_returns_as_a_follower(autojump_clock: MockClock) -> None:
         await p.check_goes_on()
 
 
-async def test_it_returns_as_the_only_link_to_a_majority(autojump_clock: MockClock) -> None:
-    async with parted_cluster() as p:
+async def test_a_diverged_replica_returns_as_the_only_link_to_a_majority(autojump_clock: MockClock) -> None:
+    async with diverged_cluster() as p:
         await p.b.kill()
         await p.old.start()
         await trio.sleep(10)
@@ -131,8 +131,8 @@ async def test_it_returns_as_the_only_link_to_a_majority(autojump_clock: MockClo
         await p.check_goes_on()
 
 
-async def test_it_returns_during_an_election(autojump_clock: MockClock) -> None:
-    async with parted_cluster() as p:
+async def test_a_diverged_replica_returns_during_an_election(autojump_clock: MockClock) -> None:
+    async with diverged_cluster() as p:
         leader = await p.c.ready("g")
         machine = p.c.machines[leader.replicator.node_id]
         await machine.kill()
@@ -142,8 +142,8 @@ async def test_it_returns_during_an_election(autojump_clock: MockClock) -> None:
         await p.check_goes_on()
 
 
-async def test_it_returns_under_load(autojump_clock: MockClock) -> None:
-    async with parted_cluster() as p:
+async def test_a_diverged_replica_returns_under_load(autojump_clock: MockClock) -> None:
+    async with diverged_cluster() as p:
         leader = await p.c.ready("g")
         sent = [b"load %d" % number for number in range(200)]
         async with trio.open_nursery() as nursery:
@@ -153,9 +153,11 @@ async def test_it_returns_under_load(autojump_clock: MockClock) -> None:
         await p.check_goes_on(*sent)
 
 
-async def test_it_returns_after_retention_removed_what_it_could_be_compared_with(autojump_clock: MockClock) -> None:
+async def test_a_diverged_replica_returns_after_retention_removed_the_comparable_entries(
+    autojump_clock: MockClock,
+) -> None:
     """Its extra entries would have expired anyway, so it installs the group's log without operator action."""
-    async with parted_cluster() as p:
+    async with diverged_cluster() as p:
         leader = await p.c.ready("g")
         sent = [bytes([number]) * 60_000 for number in range(40)]
         await put_all(leader, sent)

@@ -151,7 +151,7 @@ async def test_parked_requests_are_served_here_when_this_replica_is_elected() ->
     assert len(client.got) == 3
 
 
-async def test_a_replica_that_was_removed_keeps_nobody_waiting() -> None:
+async def test_a_removed_replica_leaves_no_request_waiting() -> None:
     a, b = joined()
     client = Client()
     a.forwarder.submit(b"parked", client)
@@ -164,7 +164,7 @@ async def test_a_replica_that_was_removed_keeps_nobody_waiting() -> None:
     assert (b.served, a.forwarder.parked_bytes) == ([], 0)
 
 
-async def test_what_is_parked_too_long_surely_was_not_stored(autojump_clock: MockClock) -> None:
+async def test_a_request_parked_too_long_fails_as_not_stored(autojump_clock: MockClock) -> None:
     a = Host("a")
     client = Client()
     a.forwarder.submit(b"want", client)
@@ -209,7 +209,7 @@ async def test_parking_is_bounded_per_connection() -> None:
     assert a.forwarder.submit(big, greedy)
 
 
-async def test_what_is_in_flight_is_bounded() -> None:
+async def test_requests_in_flight_are_bounded() -> None:
     a, b = joined()
     b.lead()
     b.silent = True
@@ -236,7 +236,7 @@ async def test_a_link_that_breaks_after_a_write_makes_the_outcome_unknown() -> N
     assert [frame for _peer, frame in a.served] == [b"held"]
 
 
-async def test_an_answer_of_an_earlier_life_of_the_link_reaches_nobody() -> None:
+async def test_a_response_from_an_earlier_link_incarnation_is_dropped() -> None:
     a, b = joined()
     b.lead()
     b.silent = True
@@ -259,7 +259,7 @@ async def test_an_answer_of_an_earlier_life_of_the_link_reaches_nobody() -> None
     assert client.got == [b"unknown:old-"]
 
 
-async def test_an_answer_that_never_comes_is_given_up(autojump_clock: MockClock) -> None:
+async def test_a_request_without_a_response_times_out(autojump_clock: MockClock) -> None:
     a, b = joined()
     b.lead()
     b.silent = True
@@ -299,7 +299,7 @@ async def test_a_forwarded_request_waits_for_the_new_leaders_view() -> None:
     assert client.got == [b"answer:wait"]
 
 
-async def test_at_the_end_everybody_gets_an_answer() -> None:
+async def test_on_shutdown_every_request_gets_a_response() -> None:
     a, b = joined()
     b.lead()
     b.silent = True

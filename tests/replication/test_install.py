@@ -97,7 +97,7 @@ async def test_an_installation_survives_a_crash_in_the_middle(autojump_clock: Mo
         assert applied(victim.replicas["g"]) == applied(leader)
 
 
-async def test_a_missing_segment_is_beyond_mending_and_leads_to_an_installation(autojump_clock: MockClock) -> None:
+async def test_a_missing_segment_cannot_be_repaired_and_leads_to_an_installation(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         c.reopens = True
         leader = await c.ready("g")
@@ -117,7 +117,9 @@ async def test_a_missing_segment_is_beyond_mending_and_leads_to_an_installation(
         await c.until(lambda: victim.replicas["g"].replicator.status().health is StorageHealth.OK, 10)
 
 
-async def test_rot_in_a_segment_that_the_peers_have_removed_leads_to_an_installation(autojump_clock: MockClock) -> None:
+async def test_corruption_in_a_segment_that_the_peers_have_removed_leads_to_an_installation(
+    autojump_clock: MockClock,
+) -> None:
     async with cluster() as c:
         c.reopens = True
         leader = await c.ready("g")

@@ -69,13 +69,13 @@ async def test_sync_without_a_slave_is_stored_but_not_acknowledged(autojump_cloc
 async def test_a_slave_that_hangs_costs_the_slave_timeout(autojump_clock: MockClock) -> None:
     async with cluster(("n0", "n1"), strategy="sync", slave_timeout_s=1.0) as c:
         master = await full(c)
-        c.net.cut("n1", ["n0"])
+        c.net.partition("n1", ["n0"])
         began = trio.current_time()
         assert await put(master, b"waits") == [(EntryFate.SHORT, Shortfall.FLUSH_SLAVE_TIMEOUT)]
         assert 1.0 <= trio.current_time() - began < 1.2
 
 
-async def test_async_waits_for_nobody(autojump_clock: MockClock) -> None:
+async def test_async_does_not_wait_for_slaves(autojump_clock: MockClock) -> None:
     async with cluster(("n0", "n1"), strategy="async") as c:
         master = await full(c)
         await c.machines["n1"].kill()
@@ -85,7 +85,7 @@ async def test_async_waits_for_nobody(autojump_clock: MockClock) -> None:
         assert applied(c.machines["n1"].replicas["g"]) == [b"alone"]
 
 
-async def test_nobody_takes_over_by_itself_and_the_master_comes_back(autojump_clock: MockClock) -> None:
+async def test_there_is_no_automatic_failover_and_the_master_comes_back(autojump_clock: MockClock) -> None:
     async with cluster(strategy="sync") as c:
         master = await full(c)
         assert await put(master, b"before") == [OK]
@@ -128,7 +128,7 @@ async def test_a_master_that_was_killed_while_writing_goes_on_though_its_slaves_
             assert applied(replica) == [b"before", b"after"]
 
 
-async def test_a_promoted_slave_has_all_that_was_acknowledged_and_the_old_master_follows_it(
+async def test_a_promoted_slave_has_all_acknowledged_entries_and_the_old_master_follows_it(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster(strategy="sync") as c:
@@ -136,7 +136,7 @@ async def test_a_promoted_slave_has_all_that_was_acknowledged_and_the_old_master
         master = await full(c)
         sent = [b"%d" % number for number in range(200)]
         assert await put(master, *sent) == [OK] * 200
-        c.net.cut("n0", ["n1", "n2"])
+        c.net.partition("n0", ["n1", "n2"])
         assert master.source.put(b"unconfirmed")
         await trio.sleep(0.2)
         assert master.source.outcomes.get(b"unconfirmed") is None
@@ -158,7 +158,7 @@ async def test_a_promoted_slave_has_all_that_was_acknowledged_and_the_old_master
         assert not c.machines["n0"].failures
 
 
-async def test_a_promotion_says_what_is_missing(autojump_clock: MockClock) -> None:
+async def test_a_promotion_reports_what_is_missing(autojump_clock: MockClock) -> None:
     async with cluster(strategy="sync") as c:
         await full(c)
         await c.machines["n0"].kill()
@@ -172,7 +172,7 @@ async def test_a_promotion_says_what_is_missing(autojump_clock: MockClock) -> No
         await c.ready("g")
 
 
-async def test_a_living_master_is_not_voted_down(autojump_clock: MockClock) -> None:
+async def test_a_promotion_is_refused_while_the_master_is_alive(autojump_clock: MockClock) -> None:
     async with cluster(strategy="sync") as c:
         master = await full(c)
         with pytest.raises(PromotionRefused, match="refused: it is in contact with a master"):
@@ -197,7 +197,7 @@ async def test_two_masters_cannot_both_confirm(autojump_clock: MockClock) -> Non
     async with cluster(strategy="sync") as c:
         c.reopens = True
         old = await full(c)
-        c.net.cut("n0", ["n1", "n2"])
+        c.net.partition("n0", ["n1", "n2"])
         await trio.sleep(1)
         await c.machines["n1"].replicas["g"].replicator.promote()
         await c.until(lambda: c.machines["n1"].replicas["g"].replicator.is_ready)
@@ -279,7 +279,7 @@ async def test_under_raft_a_moved_group_elects_by_itself_and_back_under_sync_it_
         assert c.leader("g") is None
 
 
-async def test_the_doubt_that_a_power_cut_left_outlives_a_restart_of_the_process(autojump_clock: MockClock) -> None:
+async def test_a_log_doubted_after_power_loss_stays_doubted_across_a_process_restart(autojump_clock: MockClock) -> None:
     """A log that is doubted at the first start after a power loss is still doubted at the second."""
     async with cluster(("n0", "n1"), strategy="sync", flush_sync=False) as c:
         c.reopens = True
@@ -311,7 +311,7 @@ async def test_the_doubt_that_a_power_cut_left_outlives_a_restart_of_the_process
         )
 
 
-async def test_a_power_cut_of_a_master_that_does_not_flush_loses_nothing_a_slave_holds(
+async def test_power_loss_on_a_master_that_does_not_flush_loses_nothing_a_slave_holds(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster(("n0", "n1"), strategy="sync", flush_sync=False) as c:

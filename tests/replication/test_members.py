@@ -204,7 +204,7 @@ async def test_three_become_five_and_three_again_without_the_first(autojump_cloc
             assert voters(replica) == ["n2", "n3", "n4"]
 
 
-async def test_a_removed_leader_hands_over_and_is_told_to_be_silent(autojump_clock: MockClock) -> None:
+async def test_a_removed_leader_hands_over_and_stops_campaigning(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         new = await c.grow("n3")
         leader = await c.ready("g")
@@ -228,7 +228,7 @@ async def test_a_removed_leader_hands_over_and_is_told_to_be_silent(autojump_clo
         assert successor.replicator.role.term == term
 
 
-async def test_a_removed_leader_leaves_nobody_waiting(autojump_clock: MockClock) -> None:
+async def test_a_removed_leader_leaves_no_request_waiting(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         new = await c.grow("n3")
         await c.ready("g")
@@ -317,7 +317,7 @@ async def test_an_empty_replica_that_comes_after_retention_is_installed(autojump
         assert new.replicas["g"].replicator.status().health is StorageHealth.OK
 
 
-async def test_changes_that_make_no_sense_are_refused_with_the_reason(autojump_clock: MockClock) -> None:
+async def test_invalid_changes_are_refused_with_the_reason(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         follower = next(r for r in c.replicas("g") if r is not leader)
@@ -364,7 +364,7 @@ async def test_a_change_during_a_transfer_leaves_the_open_batch_alone(autojump_c
     async with cluster() as c:
         leader = await c.ready("g")
         target, other = (m for m in c.machines.values() if m.name != leader.replicator.node_id)
-        c.net.cut(target.name, [m.name for m in c.machines.values() if m is not target])
+        c.net.partition(target.name, [m.name for m in c.machines.values() if m is not target])
         async with trio.open_nursery() as nursery:
 
             async def hand_over() -> None:
@@ -411,7 +411,7 @@ async def test_requests_in_flight_survive_a_change(autojump_clock: MockClock) ->
         assert applied(new.replicas["g"]) == sent
 
 
-async def test_a_change_that_is_asked_for_again_is_answered_again(autojump_clock: MockClock) -> None:
+async def test_a_retried_change_gets_the_same_response(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         joins = MembershipChange(kind=ChangeKind.ADD, node_id="n9", address="n9:40911", uuid="u")

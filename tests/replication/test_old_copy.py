@@ -40,7 +40,7 @@ def health(machine: ReplicatorNode) -> StorageHealth:
 
 
 @pytest.mark.parametrize("cold", [True, False])
-async def test_it_is_noticed_and_made_good_by_the_leader(
+async def test_an_old_copy_is_detected_and_repaired_by_the_leader(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, cold: bool
 ) -> None:
     async with cluster() as c:
@@ -62,7 +62,7 @@ async def test_it_is_noticed_and_made_good_by_the_leader(
 
 
 @pytest.mark.parametrize("cold", [True, False])
-async def test_with_a_stale_replica_it_elects_nobody(autojump_clock: MockClock, cold: bool) -> None:
+async def test_an_old_copy_and_a_stale_replica_elect_no_leader(autojump_clock: MockClock, cold: bool) -> None:
     """Only the leader and the victim have the latest messages. Then only the old copy and the third node are up."""
     async with cluster() as c:
         leader = await c.ready("g")
@@ -90,7 +90,9 @@ async def test_with_a_stale_replica_it_elects_nobody(autojump_clock: MockClock, 
         assert applied(victim.replicas["g"]) == [b"before", *LATER]
 
 
-async def test_a_snapshot_of_a_machine_that_led_is_noticed_by_its_followers(autojump_clock: MockClock) -> None:
+async def test_a_leader_restored_from_a_machine_snapshot_is_detected_by_its_followers(
+    autojump_clock: MockClock,
+) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         victim = c.machines[leader.replicator.node_id]
@@ -107,7 +109,7 @@ async def test_a_snapshot_of_a_machine_that_led_is_noticed_by_its_followers(auto
         assert c.leader("g") is None
 
 
-async def test_a_follower_remembers_too_when_the_leader_is_gone(autojump_clock: MockClock) -> None:
+async def test_a_follower_detects_an_old_copy_when_the_leader_is_gone(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         victim, third = followers(c, leader)
@@ -126,7 +128,7 @@ async def test_a_follower_remembers_too_when_the_leader_is_gone(autojump_clock: 
         await c.until(lambda: health(victim) is StorageHealth.OK)
 
 
-async def test_it_returns_under_load(autojump_clock: MockClock) -> None:
+async def test_an_old_copy_rejoins_under_load(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         victim, _ = followers(c, leader)
@@ -141,7 +143,7 @@ async def test_it_returns_under_load(autojump_clock: MockClock) -> None:
         assert applied(victim.replicas["g"]) == [b"before", *LATER, *sent]
 
 
-async def test_it_returns_after_retention_removed_the_entries(autojump_clock: MockClock) -> None:
+async def test_an_old_copy_rejoins_after_retention_removed_the_entries(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         victim, _ = followers(c, leader)

@@ -52,7 +52,7 @@ async def test_three_empty_replicas_form_a_group_and_elect_a_leader(autojump_clo
             assert replica.replicator.leader.addr == f"{name}:10911"
 
 
-async def test_nobody_forms_a_group_without_all_peers(
+async def test_no_group_is_formed_without_all_peers(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -66,7 +66,7 @@ async def test_nobody_forms_a_group_without_all_peers(
         await c.ready("g")
 
 
-async def test_what_is_acknowledged_is_on_every_replica_in_order(autojump_clock: MockClock) -> None:
+async def test_acknowledged_entries_are_on_every_replica_in_order(autojump_clock: MockClock) -> None:
     sent = [b"%d" % number for number in range(3000)]
     async with cluster() as c:
         leader = await c.ready("g")
@@ -129,7 +129,7 @@ async def test_three_groups_share_links_and_fail_over_apart(autojump_clock: Mock
             await c.settled(group)
 
 
-async def test_a_leader_cut_off_stops_being_ready_and_its_open_requests_get_an_answer(
+async def test_a_partitioned_leader_stops_being_ready_and_its_open_requests_get_a_response(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster() as c:
@@ -221,7 +221,7 @@ async def test_drain_settles_and_hands_over(autojump_clock: MockClock) -> None:
         assert not leader.replicator.admitting
 
 
-async def test_barriers_share_a_round_and_see_what_was_acknowledged(autojump_clock: MockClock) -> None:
+async def test_barriers_share_a_round_and_see_acknowledged_entries(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         await put_all(leader, [b"x"])
@@ -245,7 +245,7 @@ async def test_barriers_share_a_round_and_see_what_was_acknowledged(autojump_clo
             await follower.barrier()
 
 
-async def test_role_events_tell_leader_then_ready_and_the_newest_only(autojump_clock: MockClock) -> None:
+async def test_role_events_report_leader_then_ready_and_only_the_newest(autojump_clock: MockClock) -> None:
     async with cluster(start=False) as c:
         seen: dict[str, list[tuple[ReplicaRole, bool]]] = {name: [] for name in c.names}
 
@@ -338,7 +338,7 @@ async def test_a_failed_group_stops_alone(autojump_clock: MockClock, caplog: pyt
         assert c.leader("gb") is b
 
 
-async def test_whoever_asked_a_group_that_fails_gets_an_answer(autojump_clock: MockClock) -> None:
+async def test_pending_requests_get_a_response_when_a_group_fails(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
         c.isolate(leader)  # keeps the first pass's requests pending in the second
@@ -370,7 +370,9 @@ async def test_whoever_asked_a_group_that_fails_gets_an_answer(autojump_clock: M
 @pytest.mark.slow
 @pytest.mark.computes
 @pytest.mark.parametrize("seed", range(8))
-async def test_a_storm_of_kills_and_cuts_loses_no_acknowledged_payload(autojump_clock: MockClock, seed: int) -> None:
+async def test_a_storm_of_kills_and_partitions_loses_no_acknowledged_payload(
+    autojump_clock: MockClock, seed: int
+) -> None:
     rng = random.Random(seed)
     async with cluster(groups=("ga", "gb"), seed=seed) as c:
         acknowledged: dict[str, list[bytes]] = {"ga": [], "gb": []}
@@ -406,7 +408,7 @@ async def test_a_storm_of_kills_and_cuts_loses_no_acknowledged_payload(autojump_
                     await trio.sleep(rng.uniform(0.0, 1.5))
                     await machine.start()
                 else:
-                    c.net.cut(name, [other for other in c.names if other != name][: rng.randint(1, 2)])
+                    c.net.partition(name, [other for other in c.names if other != name][: rng.randint(1, 2)])
                     await trio.sleep(rng.uniform(0.2, 3.0))
                     c.net.heal()
             await trio.sleep(3)
@@ -439,7 +441,7 @@ async def test_leadership_comes_to_the_preferred_replica_in_the_end(autojump_clo
         assert c.leader("g") is preferred
 
 
-async def test_a_preferred_replica_that_has_just_gone_is_not_asked_to_lead(autojump_clock, monkeypatch):
+async def test_leadership_is_not_transferred_to_a_preferred_replica_that_just_left(autojump_clock, monkeypatch):
     monkeypatch.setattr(member_changes, "BALANCE_S", 0)
     monkeypatch.setattr(member_changes, "JITTER_S", 0)
     async with cluster() as c:

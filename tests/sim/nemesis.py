@@ -307,7 +307,7 @@ class Nemesis:
 
     def _cut(self, links: Sequence[tuple[str, str]], lasts: Sequence[float] = LASTS_S) -> None:
         for source, target in links:
-            self.world.net.cut(source, target)
+            self.world.net.partition(source, target)
         self._later_repair(links, lasts)
 
     async def _isolate(self) -> None:
@@ -349,7 +349,7 @@ class Nemesis:
                 if self._healed:
                     return
                 for source, target in links:
-                    self.world.net.cut(source, target)
+                    self.world.net.partition(source, target)
                 await trio.sleep(rng.uniform(0.05, 0.7))
                 self.world.net.heal_links(links)
                 await trio.sleep(rng.uniform(0.05, 0.7))
@@ -515,7 +515,7 @@ class Nemesis:
             if replica is None or not isinstance(replica.replicator, RaftReplicator):
                 continue
             health = replica.replicator.status().health
-            if health is StorageHealth.DAMAGED and replica.replicator._turns.trust.parted:
+            if health is StorageHealth.DAMAGED and replica.replicator._turns.trust.has_diverged:
                 with trio.move_on_after(2.0), suppress(ReplicatorError):
                     await replica.replicator.trust_log(accept_loss=True)
             elif (

@@ -98,8 +98,10 @@ class Oracle:
     def saw(self, core: RaftCore, lineage: int, ready: Ready) -> None:
         """Check the output of one turn."""
         incarnation = self._incarnation(core, lineage)
-        if ready.parted:
-            self._require((lineage, core.id) in self.diverged, f"S4: {core.id} parts from the group: {ready.parted}")
+        if ready.divergence:
+            self._require(
+                (lineage, core.id) in self.diverged, f"S4: {core.id} parts from the group: {ready.divergence}"
+            )
         commit = incarnation.commit
         self._monotone(core, incarnation)
         if ready.role is not None and core.role is Role.LEADER:

@@ -22,7 +22,7 @@ import broker.log.sequences
 import broker.store.recovery
 import trimq.client.producer
 import trimq.client.queue_reader
-from broker.features.pop.choosing import PopSelector
+from broker.features.pop.selector import PopSelector
 from broker.log.batch import PendingBatches
 from broker.log.leader_term import LeaderTerm
 from broker.log.leader_view import LeaderView
@@ -472,18 +472,25 @@ BUGS: tuple[Bug, ...] = (
     Bug("dispatch: a restart skips an entry", ("stop", "rolling"), patch=_restart_skips_an_entry),
     Bug("dispatch: a leader skips its own offsets", ("kill",), patch=_leader_skips_its_own_offsets),
     Bug("dispatch: producers missing in snapshots", ("stop",), patch=_snapshot_without_producers),
-    Bug("intake: no scan of the tail", (*CRASHES, "isolate"), patch=_no_tail_scan, change=_busy),
-    Bug("intake: duplicates are not looked for", ("kill", "resets"), patch=_duplicates_not_looked_for, change=_busy),
+    Bug("admission: no scan of the tail", (*CRASHES, "isolate"), patch=_no_tail_scan, change=_busy),
+    Bug("admission: no duplicate check", ("kill", "resets"), patch=_duplicates_not_looked_for, change=_busy),
     Bug(
-        "intake: a duplicate is answered early",
+        "admission: a duplicate is acknowledged early",
         ("resets", "isolate", "kill", "slow disk"),
         patch=_duplicate_responded_early,
         change=_busy,
     ),
     Bug(
-        "intake: answered when proposed", ("power all", "isolate", "kill"), patch=_responded_when_proposed, change=_busy
+        "admission: responds before the commit",
+        ("power all", "isolate", "kill"),
+        patch=_responded_when_proposed,
+        change=_busy,
     ),
-    Bug("intake: offsets told unapplied", ("kill", "isolate", "power all"), patch=_offsets_responded_unapplied),
+    Bug(
+        "admission: offsets acknowledged before they apply",
+        ("kill", "isolate", "power all"),
+        patch=_offsets_responded_unapplied,
+    ),
     Bug(
         "client: unknown is called failed",
         ("isolate", "kill majority"),

@@ -32,7 +32,7 @@ def test_every_feature_has_a_planted_bug() -> None:
     assert {bug.feature for bug in BUGS if bug.feature} == {*DRAWN, "compaction"}
 
 
-def test_features_do_not_want_different_brokers() -> None:
+def test_features_do_not_need_conflicting_broker_settings() -> None:
     for one in FEATURES.values():
         for other in FEATURES.values():
             assert all(other.broker[field] == value for field, value in one.broker.items() if field in other.broker)

@@ -23,7 +23,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert (first.sent, first.reached) == (second.sent, second.reached)
 
 
-def test_a_master_that_acknowledges_alone_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_master_that_acknowledges_alone_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupRules, "_acknowledged", lambda self, core, membership, reached: reached[core.id])
     for seed in range(1, 20):
         run = simulate(seed, Strategy.SYNC)
@@ -32,7 +32,7 @@ def test_a_master_that_acknowledges_alone_is_found_out(monkeypatch: pytest.Monke
     raise AssertionError("acknowledging alone went unnoticed for 19 seeds")
 
 
-def test_a_vote_for_whatever_is_shorter_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_votes_for_shorter_logs_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slave may vote for a candidate with a shorter log only if that is the returning master."""
     monkeypatch.setattr(GroupRules, "yields_tail", lambda *_: True)
     for seed in range(1, 40):

@@ -66,7 +66,7 @@ def test_a_failed_send_that_is_there_is_a_phantom() -> None:
     assert rules(made) == {"phantom"}
 
 
-def test_a_message_that_nobody_sent_is_a_phantom() -> None:
+def test_a_message_that_was_never_sent_is_a_phantom() -> None:
     made = history()
     made.saw("a tailer", QUEUE, 4, Value(7, 7))
     assert rules(made) == {"phantom"}
@@ -86,7 +86,7 @@ def test_a_reader_that_saw_something_else_disagrees() -> None:
     assert "disagree" in rules(made)
 
 
-def test_a_message_that_stands_elsewhere_than_told_has_moved() -> None:
+def test_a_message_at_another_offset_than_reported_has_moved() -> None:
     made = history()
     made.reported[Value(0, 1)] = 3
     assert rules(made) == {"moved"}
@@ -119,20 +119,20 @@ def test_a_message_that_the_application_sent_again_may_come_late_but_once() -> N
     assert "duplicates" in rules(made)
 
 
-def test_told_offsets_and_ends_never_go_back() -> None:
+def test_reported_offsets_and_ends_never_go_back() -> None:
     made = history()
     made.reported_offsets["g", QUEUE] += [1, 3, 2]
     made.told_ends[QUEUE] += [4, 3]
     assert rules(made) == {"offsets back", "ends back"}
 
 
-def test_what_no_consumer_got_is_undelivered() -> None:
+def test_a_message_that_no_consumer_got_is_undelivered() -> None:
     made = history()
     del made.deliveries[Value(0, 2)]
     assert rules(made) == {"undelivered"}
 
 
-def test_what_no_pop_consumer_got_is_invisible() -> None:
+def test_a_message_that_no_pop_consumer_got_is_invisible() -> None:
     made = history()
     del made.popped[Value(0, 2)]
     assert rules(made) == {"invisible"}
@@ -150,14 +150,14 @@ def test_a_message_popped_after_its_acknowledgement_came_back() -> None:
 
 
 @pytest.mark.parametrize("value", [None, Value(7, 7)])
-def test_a_pop_consumer_that_got_what_nobody_sent_met_a_phantom(value: Value | None) -> None:
+def test_a_popped_message_that_was_never_sent_is_a_phantom(value: Value | None) -> None:
     made = history()
     made.took(value, f"{QUEUE} offset 4")
     assert rules(made) == {"phantom"}
 
 
 @pytest.mark.parametrize("size", [HEAD_BYTES, 64, 6000])
-def test_a_body_proves_its_value_and_a_damaged_one_proves_nothing(size: int) -> None:
+def test_an_intact_body_yields_its_value_and_a_corrupt_one_does_not(size: int) -> None:
     body = full_body(Value(3, 9), size)
     assert len(body) == size
     assert value_of(body) == Value(3, 9)

@@ -9,7 +9,7 @@ from trimq.sim import run_simulation
 
 
 @pytest.mark.parametrize(("how", "bound_s"), [("stop", 0.1), ("kill", 0.3)])
-def test_a_node_that_has_just_returned_is_there_when_the_next_leader_goes(how, bound_s):
+def test_a_just_restarted_node_is_available_for_the_next_failover(how, bound_s):
     async def scenario(sim):
         acknowledged = []
 
@@ -40,7 +40,7 @@ def test_a_producer_that_met_a_follower_goes_on_to_the_leader():
             await mq.send("t", b"x")
             victim = sim.leader(sim.groups[0])
             behind, successor = (node for node in sim.nodes if node is not victim)
-            sim.net.cut(victim.ip, behind.ip)
+            sim.net.partition(victim.ip, behind.ip)
             await mq.send("t", b"x")
             await victim.kill()
             assert (await mq.send("t", b"x")).leader.startswith(behind.ip)

@@ -166,7 +166,7 @@ def test_a_retry_is_stored_once_when_the_response_died_with_the_leader_on_its_wa
     async def scenario(group: Group) -> None:
         through, direct = await group.connect(group.follower), await group.connect(group.leader)
         assert (await through.send(TOPIC, "ACKNOWLEDGED")).positions
-        group.sim.net.cut(group.leader.ip, group.follower.ip)
+        group.sim.net.partition(group.leader.ip, group.follower.ip)
         attempt = await through.start(TOPIC, "M")
         for filler in ("X", "Y"):  # the other follower learns that M is committed
             await trio.sleep(0.05)
@@ -226,10 +226,10 @@ def test_a_lost_response_is_recognised_after_a_leader_with_a_fast_clock() -> Non
     run(scenario)
 
 
-def test_a_response_lost_in_a_power_cut_is_recognised_when_the_machine_returns_before_the_election() -> None:
+def test_a_response_lost_to_power_loss_is_recognised_if_the_node_returns_before_the_election() -> None:
     async def scenario(group: Group) -> None:
         connection = await group.connect(group.leader)
-        group.sim.net.cut(group.leader.ip, CLIENT_IP)
+        group.sim.net.partition(group.leader.ip, CLIENT_IP)
         for message in ("M", "X"):
             await connection.start(TOPIC, message)
             await trio.sleep(0.05)
@@ -247,11 +247,11 @@ def test_a_retry_that_waits_for_a_receipt_is_not_stored_after_the_next_retry() -
         first, again = await group.connect(group.follower), await group.connect(group.leader)
         await first.start(TOPIC, "M")
         await trio.sleep(0.003)
-        group.sim.net.cut(group.leader.ip, group.follower.ip)
+        group.sim.net.partition(group.leader.ip, group.follower.ip)
         await trio.sleep(0.1)
         await again.start(TOPIC, "M")  # waits for the follower
         await trio.sleep(0.6)
-        group.sim.net.cut(group.follower.ip, group.leader.ip)
+        group.sim.net.partition(group.follower.ip, group.leader.ip)
         last = await again.start(TOPIC, "M")
         await last.done.wait()
         group.sim.net.heal()

@@ -246,7 +246,9 @@ async def check_healed(r: Returning, *, stands_aside: bool) -> None:
     "way", [as_a_follower, as_the_only_link_to_a_majority, during_an_election, under_load, after_retention]
 )
 @pytest.mark.parametrize("past", [another_history, an_old_copy])
-def test_it_returns(past: Callable[[Returning], Awaitable[None]], way: Callable[[Returning], Awaitable[None]]) -> None:
+def test_a_node_returns_with_an_outdated_or_diverged_store(
+    past: Callable[[Returning], Awaitable[None]], way: Callable[[Returning], Awaitable[None]]
+) -> None:
     async def scenario(sim: Simulation) -> None:
         async with sim.client() as mq, trio.open_nursery() as watching:
             await mq.admin.create_topic("t", queues=1)

@@ -30,7 +30,7 @@ def run(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[st
 
 
 @pytest.mark.parametrize("seed", QUICK_SEEDS)
-def test_a_seed_loses_doubles_and_reorders_nothing(seed: int) -> None:
+def test_a_seeded_run_has_no_loss_duplicates_or_reordering(seed: int) -> None:
     result = simulate(draw_plan(seed, fault_s=4.0))
     assert result.violations == []
     assert result.acked > 0
@@ -81,7 +81,7 @@ SHOW_AT_ONCE = [
             "core:",
             "driver:",
             "returns:",
-            "intake: answered",
+            "admission: responds",
             "client:",
             "resends: f",
             "resends: e",

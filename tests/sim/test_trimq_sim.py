@@ -35,12 +35,12 @@ async def power_cut(sim: Simulation) -> None:
         nursery.cancel_scope.cancel()
 
 
-def test_an_applications_handler_survives_a_power_cut_and_the_run_repeats() -> None:
+def test_an_applications_handler_survives_power_loss_and_the_run_is_deterministic() -> None:
     first = run_simulation(power_cut, seed=7)
     assert run_simulation(power_cut, seed=7) == first != run_simulation(power_cut, seed=8)
 
 
-def test_the_run_repeats_when_clients_belong_to_tasks_of_their_own() -> None:
+def test_the_run_is_deterministic_when_clients_have_their_own_tasks() -> None:
     async def scenario(sim: Simulation) -> None:
         async def send() -> None:
             async with sim.client() as mq:
@@ -90,7 +90,7 @@ def test_a_paused_leader_is_replaced_and_goes_on_as_a_follower() -> None:
     run_simulation(scenario, seed=1)
 
 
-def test_what_a_scenario_raises_comes_out() -> None:
+def test_a_scenarios_exception_propagates() -> None:
     async def scenario(sim: Simulation) -> None:
         await trio.sleep(1)
         raise ZeroDivisionError
@@ -157,11 +157,11 @@ def test_sends_that_wait_for_their_first_route_keep_the_order_of_their_calls() -
     run_simulation(scenario, seed=1)
 
 
-def test_bytes_on_their_way_do_not_overtake_those_that_a_cut_has_held() -> None:
+def test_bytes_in_flight_do_not_overtake_those_held_by_a_partition() -> None:
     async def scenario(sim: Simulation) -> None:
         pipe = _Pipe("a", "b")
         sim.net.pipes.append(pipe)
-        sim.net.cut("a", "b")
+        sim.net.partition("a", "b")
         sim.net.transmit(pipe, b"held, ")
         await trio.sleep(0.1)
         sim.net.transmit(pipe, b"on their way, ")

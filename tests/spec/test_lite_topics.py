@@ -133,7 +133,7 @@ async def test_an_idle_lite_topic_expires_and_an_active_one_does_not(cluster, mq
 
 
 @simulated()
-async def test_purged_and_outlived_messages_are_not_owed(cluster, mq):
+async def test_purged_and_expired_messages_are_not_backlog(cluster, mq):
     async with mq.lite("chat", group="web", lite_topics="b") as consumer:
         await send(mq, "a1", "e1")
         assert await drain(consumer) == []
@@ -226,7 +226,7 @@ async def test_refusals(cluster, mq):
     for line, text in [
         ("updateTopic -t chat -r 2 -w 2 -a +message.type=NORMAL", "must stay LITE"),
         ("updateTopic -t chat -r 2 -w 2 -a +lite.topic.expiration=soon", "minutes"),
-        ("updateTopic -t plain -r 1 -w 1 -a +lite.topic.expiration=5", "needs message.type=LITE"),
+        ("updateTopic -t plain -r 1 -w 1 -a +lite.topic.expiration=5", "requires message.type=LITE"),
         ("updateTopic -t new -a +message.type=LITE,+cleanup.policy=COMPACTION", "is compacted"),
         ("updateSubGroup -g web --attributes -lite.bind.topic", "is bound to"),
         ("updateSubGroup -g web --attributes +lite.sub.model=Mine", "Shared or Exclusive"),

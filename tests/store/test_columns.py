@@ -83,7 +83,7 @@ needs_compiled = pytest.mark.skipif(not COMPILED, reason="trimq was installed he
 
 @needs_compiled
 @given(records(st.sampled_from(sorted(TOPICS))))
-def test_the_compiled_walk_gives_what_the_careful_one_gives_or_nothing(data: bytes) -> None:
+def test_the_compiled_walk_matches_the_python_one_or_declines(data: bytes) -> None:
     found = fast(data)
     if found is not None:
         assert astuple(found) == astuple(walk_in_python(data, TOPICS.__getitem__))
@@ -91,7 +91,7 @@ def test_the_compiled_walk_gives_what_the_careful_one_gives_or_nothing(data: byt
 
 @needs_compiled
 @given(records(st.sampled_from([b"T", b"other"])), st.data())
-def test_it_follows_no_length_that_is_wrong(data: bytes, draw: st.DataObject) -> None:
+def test_the_compiled_walk_follows_no_invalid_length(data: bytes, draw: st.DataObject) -> None:
     raw = bytearray(data)
     for _ in range(draw.draw(st.integers(1, 4)) if raw else 0):
         raw[draw.draw(st.integers(0, len(raw) - 1))] = draw.draw(st.integers(0, 255))
@@ -160,7 +160,7 @@ def test_a_gap_in_a_queue_begins_a_run_and_another_queue_between_does_not() -> N
     ]  # fmt: skip
 
 
-def test_what_is_wrong_is_said() -> None:
+def test_invalid_records_raise() -> None:
     with pytest.raises(KeyError, match="nobody"):
         columns_of(record(topic=b"nobody"), TOPICS.__getitem__)
     for wrong in (record()[: MIN_RECORD_BYTES - 1], record() + b"\0", record(body=b"x" * 50)[:-10]):
@@ -174,7 +174,7 @@ def test_no_records_at_all() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"position": -1}, {"queue_offset": -1}, {"queue_id": -1}, {"queue_id": 65_536}])
-def test_a_record_at_a_place_that_no_log_has_is_refused_by_both_walks(wrong: dict[str, int]) -> None:
+def test_a_record_at_an_impossible_position_is_refused_by_both_walks(wrong: dict[str, int]) -> None:
     for walk in (columns_of, walk_in_python):
         with pytest.raises(RecordError, match="invalid location"):
             walk(record() + record(**wrong), TOPICS.__getitem__)

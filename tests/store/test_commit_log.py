@@ -25,7 +25,7 @@ from tests.store.support import DISK_THREADS, LINEAGE, SEGMENT, chain, data, fil
 
 
 @pytest.mark.trio
-async def test_what_was_appended_is_read_back_also_after_a_restart(fs: FileSystem) -> None:
+async def test_appended_entries_are_read_back_also_after_a_restart(fs: FileSystem) -> None:
     async with open_commit_log(fs, recent_bytes=5_000, cold_bytes=3_000) as log:
         assert (log.result, log.formed, log.last, log.first_index) == (LogCondition.UNFORMED, False, START, 1)
         entries = await fill(log, 400, step=7)
@@ -127,14 +127,17 @@ async def test_an_unformed_log_takes_nothing_and_is_formed_once() -> None:
         await fill(log, 1)
         with pytest.raises(LogUnusable, match="already formed"):
             await log.form(8, SEGMENT)
-        for lineage, size in ((0, SEGMENT), (1 << 32, SEGMENT), (5, 100), (5, 1 << 40)):
-            with pytest.raises(ValueError, match="must be a positive"):
-                await log.form(lineage, size)
+        for lineage in (0, 1 << 32):
+            with pytest.raises(ValueError, match="lineage tag must be"):
+                await log.form(lineage, SEGMENT)
+        for size in (100, 1 << 40):
+            with pytest.raises(ValueError, match="segment size must be"):
+                await log.form(5, size)
 
 
 @pytest.mark.trio
 @pytest.mark.parametrize("keep", [0, 1, 5, 117, 118, 119, 120, 250, 399])
-async def test_truncation_is_forgotten_nowhere(fs: FileSystem, keep: int) -> None:
+async def test_truncation_persists_across_a_restart(fs: FileSystem, keep: int) -> None:
     async with open_commit_log(fs) as log:
         entries = await fill(log, 400, step=50)
         await log.quiet()
@@ -233,7 +236,7 @@ async def test_a_failed_sync_is_the_end_of_the_open_log() -> None:
 
 @pytest.mark.trio
 @pytest.mark.parametrize("moment", range(3))
-async def test_what_the_cache_drops_during_recovery_does_not_count_as_durable(moment, monkeypatch):
+async def test_pages_dropped_from_the_cache_during_recovery_do_not_count_as_durable(moment, monkeypatch):
     fs = memory()
     async with open_commit_log(fs) as log:
         entries = await fill(log, 5)
@@ -296,7 +299,7 @@ async def test_appends_without_sync_are_durable_when_synced() -> None:
 
 
 @pytest.mark.trio
-async def test_a_sync_does_not_vouch_for_what_was_cut_off_meanwhile(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_sync_does_not_cover_entries_truncated_meanwhile(autojump_clock: trio.testing.MockClock) -> None:
     fs = memory()
     async with open_commit_log(fs) as log:
         kept = await fill(log, 3)
@@ -382,7 +385,7 @@ async def test_random_walk_against_a_list() -> None:
 
 
 @pytest.mark.trio
-async def test_what_many_want_is_read_from_the_disk_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_readers_share_one_disk_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """Consumers of many queues catch up concurrently. If the first reader is cancelled, another takes over."""
     async with open_commit_log(memory(), recent_bytes=1_000) as log:
         entries = await fill(log, 100)
@@ -468,7 +471,7 @@ async def test_a_begun_append_gives_the_same_log(kind: str, tmp_path: Path, monk
 
 
 @pytest.mark.trio
-async def test_what_has_to_wait_for_something_is_not_begun(tmp_path: Path) -> None:
+async def test_begin_append_declines_when_it_would_block(tmp_path: Path) -> None:
     def never(error: OSError | None) -> None:
         raise AssertionError("nothing was begun")
 
@@ -511,7 +514,7 @@ async def test_a_begun_append_that_fails_leaves_the_log_impaired(tmp_path: Path)
 
 @pytest.mark.trio
 @pytest.mark.parametrize("works", [True, False])
-async def test_room_for_large_entries_is_allocated_where_the_file_system_can(
+async def test_space_for_large_entries_is_preallocated_where_supported(
     works: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requested, real, segment = [], os.posix_fallocate, 4 << 20

@@ -42,7 +42,7 @@ async def test_an_error_at_every_call_loses_nothing(error: int, autojump_clock: 
 
 
 @pytest.mark.trio
-async def test_a_lying_disk_is_caught_by_the_power_cut() -> None:
+async def test_a_lying_disk_is_exposed_by_power_loss() -> None:
     fs = memory()
     story = Story()
     fs.lying = True
@@ -72,7 +72,7 @@ async def test_a_restart_needs_no_space() -> None:
 
 
 @pytest.mark.trio
-async def test_an_append_cancelled_while_it_waits_for_room_has_written_nothing(
+async def test_an_append_cancelled_while_it_waits_for_space_has_written_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     fs = memory()
@@ -110,7 +110,7 @@ async def test_short_writes_are_continued(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.trio
-async def test_a_full_disk_while_the_file_grows_is_told_as_such() -> None:
+async def test_a_full_disk_while_the_file_grows_is_reported_as_full() -> None:
     fs = memory()
     fs.capacity = 300_000
     async with open_commit_log(fs) as log:

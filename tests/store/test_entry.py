@@ -47,7 +47,7 @@ def test_the_header_has_the_documented_layout() -> None:
     assert entry.id == StoredEntryId(7, 4, entry.crc, 1221)
 
 
-def test_records_and_control_are_told_apart_after_parsing() -> None:
+def test_records_and_control_are_distinguished_after_parsing() -> None:
     sealed = sample()
     parsed = parse_entry(b"xx" + sealed.data + b"yy", 2)
     assert parsed == sealed
@@ -86,7 +86,7 @@ def test_a_filler_takes_the_rest_and_travels_as_a_header() -> None:
     ("end", "size", "expected"),
     [(0, 4096, True), (0, 4032, True), (0, 4033, False), (0, 4095, False), (4032, 64, True), (4096, 100, True)],
 )
-def test_an_entry_ends_at_the_segment_end_or_leaves_room_for_a_filler(end: int, size: int, expected: bool) -> None:
+def test_an_entry_ends_at_the_segment_end_or_leaves_space_for_a_filler(end: int, size: int, expected: bool) -> None:
     assert fits(end, size, 4096) is expected
 
 

@@ -40,7 +40,7 @@ async def test_a_mark_that_was_read_after_a_failed_sync_is_written_again() -> No
     assert (await open_marks(fs)).values.suspect
 
 
-async def test_a_torn_write_after_a_failed_sync_leaves_the_marks_before() -> None:
+async def test_a_torn_write_after_a_failed_sync_keeps_the_previous_marks() -> None:
     for call in (1, 2, 3, 4):
         for seed in range(10):
             fs = memory(seed)
@@ -52,7 +52,7 @@ async def test_a_torn_write_after_a_failed_sync_leaves_the_marks_before() -> Non
             assert (await open_marks(fs)).values.dispatched in (2, 3, 4)
 
 
-async def test_a_torn_write_after_a_failed_sync_leaves_the_term_before() -> None:
+async def test_a_torn_write_after_a_failed_sync_keeps_the_previous_term() -> None:
     for call in range(1, 7):
         for seed in range(10):
             fs = memory(seed)
@@ -88,7 +88,7 @@ async def test_entries_that_were_read_after_a_failed_sync_are_written_again() ->
         assert data(await whole(log)) == data(entries)
 
 
-async def test_an_installation_whose_sync_failed_begins_anew() -> None:
+async def test_an_installation_whose_sync_failed_restarts() -> None:
     target = memory(2)
     async with source() as peer, open_export(peer) as export:
         expected = await whole(peer.log)

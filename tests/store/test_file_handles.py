@@ -31,7 +31,9 @@ class _Gate:
 
 
 @pytest.mark.trio
-async def test_a_file_is_closed_once_and_behind_its_own_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_file_is_closed_once_and_after_its_writer_finishes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A log rolls over during a flush. The flush finishes first, then the writer."""
     sync, read = _Gate(), _Gate()
     closed: list[int] = []
@@ -163,7 +165,7 @@ async def test_on_a_full_disk_nothing_is_reported_written(
 
 @pytest.mark.trio
 @pytest.mark.parametrize("thread", DISK_THREADS)
-async def test_a_write_that_finds_room_for_a_part_of_it_has_failed(
+async def test_a_write_that_only_partly_fits_fails(
     thread: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_disk_thread(thread, monkeypatch)
@@ -181,7 +183,7 @@ async def test_a_write_that_finds_room_for_a_part_of_it_has_failed(
     await file.aclose()
 
 
-def test_a_fork_lets_go_of_a_file_that_it_has_no_thread_for(tmp_path: Path) -> None:
+def test_a_forked_child_releases_a_file_without_its_disk_thread(tmp_path: Path) -> None:
     pytest.importorskip("broker.store.disk_thread", reason="no C compiler where trimq was installed")
     program = (
         "import os, sys\n"

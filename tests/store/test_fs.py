@@ -52,7 +52,7 @@ async def test_more_parts_than_one_system_call_takes(fs: FileSystem) -> None:
 
 
 @pytest.mark.trio
-async def test_open_needs_the_file_or_create_and_never_cuts(fs: FileSystem) -> None:
+async def test_open_needs_the_file_or_create_and_never_truncates(fs: FileSystem) -> None:
     with pytest.raises(FileNotFoundError):
         await fs.open("a")
     file = await fs.open("a", create=True)
@@ -77,7 +77,7 @@ async def test_two_handles_see_one_file(fs: FileSystem) -> None:
 
 
 @pytest.mark.trio
-async def test_truncate_cuts_and_extends_with_zeros(fs: FileSystem) -> None:
+async def test_truncate_shrinks_and_extends_with_zeros(fs: FileSystem) -> None:
     file = await fs.open("a", create=True)
     await file.write(0, [b"abcdef"], sync=True)
     await file.truncate(2)
@@ -209,7 +209,7 @@ async def _prompt_file(kind: str, root: Path) -> AsyncIterator[tuple[_BothFile, 
 
 @pytest.mark.trio
 @pytest.mark.parametrize("kind", [*DISK_THREADS, "memory"])
-async def test_writes_that_are_only_begun_end_on_the_disk_and_in_a_later_pass(
+async def test_asynchronous_writes_reach_the_disk_and_complete_in_a_later_pass(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if kind != "memory":
@@ -263,7 +263,7 @@ async def test_a_begun_write_that_fails_is_final_for_the_file(
 
 
 @pytest.mark.trio
-async def test_what_a_file_system_keeps_back_is_not_used_room(tmp_path, monkeypatch):
+async def test_reserved_blocks_do_not_count_as_used_space(tmp_path, monkeypatch):
     """Of 100 blocks, 10 are used and 80 are reserved. Retention must not consider the disk 90% full."""
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((512, 512, 100, 90, 10, 0, 0, 0, 0, 255)))
     assert await RealFileSystem(tmp_path).space() == (10 * 512, 20 * 512)

@@ -79,7 +79,7 @@ async def test_a_rename_between_directories_is_atomic() -> None:
 
 
 @pytest.mark.trio
-async def test_the_power_goes_in_the_middle_of_the_nth_call() -> None:
+async def test_power_loss_in_the_middle_of_the_nth_call() -> None:
     fs = MemoryFileSystem(random.Random(1))
     fs.power_loss_at = 3
     file = await fs.open("a", create=True)
@@ -131,7 +131,7 @@ async def test_a_lying_disk_loses_what_it_called_synced() -> None:
 
 
 @pytest.mark.trio
-async def test_rot_and_stalls(autojump_clock: trio.testing.MockClock) -> None:
+async def test_corruption_and_stalls(autojump_clock: trio.testing.MockClock) -> None:
     fs = MemoryFileSystem(random.Random(1))
     file = await fs.open("a", create=True)
     await file.write(0, [b"abc"], sync=True)
@@ -162,7 +162,7 @@ async def test_equal_seeds_lose_equal_bytes() -> None:
 
 
 @pytest.mark.trio
-async def test_a_failed_sync_forgets_what_was_written_and_the_next_one_says_success() -> None:
+async def test_a_failed_sync_drops_written_data_and_the_next_one_reports_success() -> None:
     fs = MemoryFileSystem(random.Random(1))
     file = await fs.open("a", create=True)
     await file.write(0, [b"old"], sync=True)

@@ -93,7 +93,7 @@ async def test_a_log_is_replaced_by_the_peers_and_goes_on() -> None:
 
 
 @pytest.mark.trio
-async def test_an_interrupted_transfer_goes_on_where_it_was() -> None:
+async def test_an_interrupted_transfer_resumes() -> None:
     target = memory(2)
     async with source() as peer:
         expected = await whole(peer.log)
@@ -153,7 +153,7 @@ async def test_nothing_that_does_not_verify_is_installed() -> None:
 
 
 @pytest.mark.trio
-async def test_only_what_was_announced_comes_in_and_in_order() -> None:
+async def test_only_announced_data_is_accepted_and_in_order() -> None:
     async with source() as peer, open_export(peer) as export:
         staging = Staging(memory(2))
         await staging.begin(export.files, export.lineage, export.last)
@@ -168,7 +168,7 @@ async def test_only_what_was_announced_comes_in_and_in_order() -> None:
 
 
 @pytest.mark.trio
-async def test_a_sick_log_is_no_source() -> None:
+async def test_an_unformed_or_faulty_log_cannot_be_exported() -> None:
     fs = memory()
     async with open_commit_log(fs) as log:
         with pytest.raises(LogUnusable, match="cannot be the source"):
@@ -185,7 +185,7 @@ async def test_a_sick_log_is_no_source() -> None:
 @pytest.mark.trio
 @pytest.mark.slow
 @pytest.mark.computes
-async def test_the_power_goes_at_every_step() -> None:
+async def test_power_loss_at_every_step() -> None:
     """Recovery finds the old log or the new one, never a mixture, and a retry ends with the new one."""
     async with source(150) as peer, open_export(peer) as export:
         new = await whole(peer.log)

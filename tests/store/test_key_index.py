@@ -60,7 +60,7 @@ async def test_keys_are_found_while_their_files_are_merged(autojump_clock: MockC
     assert found == list(range(MERGE_FILES - 1, 0, -1))
 
 
-async def test_a_restart_keeps_sealed_keys_and_drops_those_behind_the_snapshot() -> None:
+async def test_a_restart_keeps_sealed_keys_and_drops_those_after_the_snapshot() -> None:
     fs = MemoryFileSystem(random.Random(1))
     keys = KeyIndex(fs)
     await keys.clear()

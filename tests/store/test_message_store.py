@@ -155,7 +155,7 @@ async def check_keys(writer: Writer) -> None:
 
 
 @pytest.mark.trio
-async def test_dispatch_goes_as_far_as_it_is_allowed_and_wakes_those_who_wait() -> None:
+async def test_dispatch_stops_at_its_limit_and_wakes_waiters() -> None:
     async with open_store(memory()) as writer:
         first = await writer.send(b"A", 0, bodies(1), control=b"+A")
         second = await writer.send(b"A", 0, bodies(1), dispatch=False)
@@ -174,7 +174,7 @@ async def test_dispatch_goes_as_far_as_it_is_allowed_and_wakes_those_who_wait() 
 
 
 @pytest.mark.trio
-async def test_a_record_of_a_topic_that_nobody_made_stops_dispatch() -> None:
+async def test_a_record_of_an_unknown_topic_stops_dispatch() -> None:
     failures: list[Exception] = []
     async with open_store(memory()) as writer:
         writer.store.on_failure = failures.append
@@ -217,7 +217,7 @@ async def test_a_deleted_topic_takes_its_queues_along() -> None:
 
 
 @pytest.mark.trio
-async def test_power_cuts_lose_nothing_that_was_synced(autojump_clock: trio.testing.MockClock) -> None:
+async def test_power_loss_loses_nothing_that_was_synced(autojump_clock: trio.testing.MockClock) -> None:
     for seed in range(12):
         rng = random.Random(seed)
         fs = MemoryFileSystem(rng)
@@ -249,7 +249,7 @@ def tight(**changes: float) -> RetentionConfig:
 
 
 @pytest.mark.trio
-async def test_a_snapshot_names_no_entry_that_a_power_cut_can_take(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_snapshot_references_only_durable_entries(autojump_clock: trio.testing.MockClock) -> None:
     async with open_store(memory()) as writer:
         await writer.send(b"A", 0, bodies(3), control=b"+A", sync=False)
         store = writer.store
@@ -302,7 +302,7 @@ async def test_retention_moves_the_first_offsets(autojump_clock: trio.testing.Mo
 
 
 @pytest.mark.trio
-async def test_a_read_error_during_retention_costs_one_look_and_no_reader_its_connection(
+async def test_a_read_error_during_retention_fails_one_scan_and_no_reader(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """If an error interrupts retention after segments are deleted, the queues' first offsets must still catch up."""
@@ -381,7 +381,7 @@ async def test_a_store_is_installed_from_a_peer_and_serves_what_the_peer_served(
 @pytest.mark.trio
 @pytest.mark.parametrize("what", ["queues/", "keys/", "meta/"])
 @pytest.mark.parametrize("how", ["flip head", "flip middle", "remove", "cut"])
-async def test_damage_to_what_can_be_made_again_is_made_good(what: str, how: str) -> None:
+async def test_corrupt_derived_files_are_rebuilt(what: str, how: str) -> None:
     fs = memory()
     async with open_store(fs) as writer:
         for _ in range(3):
@@ -411,7 +411,7 @@ async def test_damage_to_what_can_be_made_again_is_made_good(what: str, how: str
 
 
 @pytest.mark.trio
-async def test_index_rot_at_run_time_is_mended_under_the_reader() -> None:
+async def test_index_corruption_at_run_time_is_repaired_during_a_read() -> None:
     fs = memory()
     async with open_store(fs) as writer:
         await some(writer)
@@ -438,7 +438,7 @@ async def test_a_reader_of_index_units_has_a_damaged_file_rebuilt() -> None:
 
 
 @pytest.mark.trio
-async def test_without_a_snapshot_a_shortened_log_is_lost_and_says_so() -> None:
+async def test_without_a_snapshot_a_shortened_log_is_reported_as_lost() -> None:
     fs = memory()
     async with open_store(fs) as writer:
         for i in range(40):
@@ -511,7 +511,7 @@ async def test_marks_follow_and_never_run_ahead_of_the_disk(autojump_clock: trio
 @pytest.mark.trio
 @pytest.mark.slow
 @pytest.mark.computes
-async def test_the_power_goes_at_every_step_of_sealing_and_snapshots() -> None:
+async def test_power_loss_at_every_step_of_sealing_and_snapshots() -> None:
     async def story(fs: MemoryFileSystem, reported: list[Writer]) -> None:
         async with open_store(fs) as writer:
             reported.append(writer)
@@ -556,7 +556,7 @@ async def test_the_power_goes_at_every_step_of_sealing_and_snapshots() -> None:
 
 
 @pytest.mark.trio
-async def test_a_process_that_dies_again_and_again_does_not_have_ever_more_to_replay(
+async def test_replay_work_stays_bounded_through_repeated_crashes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """No run lasts a minute, so replayed entries must count towards the next snapshot."""

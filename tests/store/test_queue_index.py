@@ -83,7 +83,7 @@ async def test_a_restart_gives_the_same_and_forgets_what_the_snapshot_does_not_c
     assert again.next_offset(1) == 20
 
 
-async def test_a_file_that_is_merged_while_somebody_reaches_for_it_is_read_in_the_merged_one(
+async def test_a_file_merged_during_a_read_is_read_from_the_merged_file(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(queue_index, "HOT_UNITS", 0)
@@ -107,7 +107,7 @@ async def test_a_file_that_is_merged_while_somebody_reaches_for_it_is_read_in_th
     assert len(found[0]) == 10 * UNIT_WORDS
 
 
-async def test_neighbours_are_merged_and_a_merge_that_was_cut_off_is_finished_by_the_next_start() -> None:
+async def test_neighbours_are_merged_and_an_interrupted_merge_is_finished_at_the_next_start() -> None:
     fs = MemoryFileSystem(random.Random(1))
     index = await fresh(fs)
     sealing = index.freeze(0)

@@ -52,7 +52,7 @@ def wipe_from(fs: MemoryFileSystem, entry: Entry, sectors: bool = False) -> None
 
 
 @pytest.mark.trio
-async def test_normal_is_the_end_that_the_clean_mark_names() -> None:
+async def test_a_log_that_ends_at_the_clean_mark_is_normal() -> None:
     fs, entries = await made(clean=True)
     async with open_commit_log(fs, clean_on_exit=False) as log:
         assert log.result is LogCondition.NORMAL
@@ -98,7 +98,7 @@ async def test_a_lost_tail_below_a_mark_is_damage() -> None:
 
 @pytest.mark.trio
 @pytest.mark.parametrize("cut", range(0, 768, 100))
-async def test_a_torn_last_write_is_cut(cut: int) -> None:
+async def test_a_torn_last_write_is_truncated(cut: int) -> None:
     fs, entries = await made()
     last = entries[-1]
     path, offset = place(last)
@@ -116,7 +116,7 @@ async def test_a_torn_last_write_is_cut(cut: int) -> None:
 
 
 @pytest.mark.trio
-async def test_a_hole_in_an_unsynced_group_is_torn_and_everything_behind_it_goes() -> None:
+async def test_a_hole_in_an_unsynced_group_is_torn_and_everything_after_it_is_dropped() -> None:
     fs, entries = await made(size=1500, count=30)
     path, offset = place(entries[20])
     start = -(-offset // SECTOR_BYTES) * SECTOR_BYTES
@@ -138,7 +138,7 @@ async def test_a_hole_in_an_unsynced_group_is_torn_and_everything_behind_it_goes
 
 
 @pytest.mark.trio
-async def test_rot_in_the_last_entry_is_suspect_and_stays_so_until_cleared() -> None:
+async def test_corruption_in_the_last_entry_is_suspect_until_cleared() -> None:
     fs, entries = await made()
     rot(fs, entries[-1], 200)
     async with open_commit_log(fs) as log:
@@ -156,7 +156,7 @@ async def test_rot_in_the_last_entry_is_suspect_and_stays_so_until_cleared() -> 
 
 @pytest.mark.trio
 @pytest.mark.parametrize("at", [0, 5, 20, 45, 62, 64, 300])
-async def test_rot_below_a_commit_hint_is_damage_and_is_repaired_from_a_peer(at: int) -> None:
+async def test_corruption_below_a_commit_hint_is_repaired_from_a_peer(at: int) -> None:
     fs, entries = await made()
     before = {path: fs.content(path) for path in fs.paths() if path.startswith("commitlog")}
     rot(fs, entries[40], at)
@@ -197,7 +197,7 @@ async def test_two_damaged_places_are_repaired_one_after_the_other() -> None:
 
 
 @pytest.mark.trio
-async def test_rot_in_a_sealed_segment_is_found_by_the_reader_and_repaired() -> None:
+async def test_corruption_in_a_sealed_segment_is_found_by_the_reader_and_repaired() -> None:
     fs, entries = await made(300, clean=True)
     async with open_commit_log(fs, clean_on_exit=False) as log:
         await log.marks.put(floor=log.last)
@@ -218,7 +218,7 @@ async def test_rot_in_a_sealed_segment_is_found_by_the_reader_and_repaired() -> 
 
 
 @pytest.mark.trio
-async def test_a_repair_that_the_disk_does_not_keep_is_not_believed() -> None:
+async def test_a_repair_that_the_disk_does_not_keep_is_not_trusted() -> None:
     fs, entries = await made(300, clean=True)
     async with open_commit_log(fs, clean_on_exit=False) as log:
         await log.marks.put(floor=log.last)
@@ -286,7 +286,7 @@ async def test_swapped_and_stale_files_are_damage() -> None:
 
 
 @pytest.mark.trio
-async def test_bad_header_blocks_are_mended() -> None:
+async def test_bad_header_blocks_are_repaired() -> None:
     for flips in ([10], [10, 2060]):
         fs, entries = await made(300, clean=True)
         path = segment_path(SEGMENT)
@@ -320,7 +320,7 @@ async def test_unreadable_or_missing_marks_make_a_log_suspect() -> None:
 
 
 @pytest.mark.trio
-async def test_garbage_behind_the_end_is_cut_or_suspected_never_served() -> None:
+async def test_garbage_past_the_end_is_truncated_or_suspect_and_never_served() -> None:
     for garbage in (b"\xff" * 100, chain(StoredEntryId(5, 1, 5, 5), 1)[0].data):
         fs, entries = await made(30)
         path, offset = place(entries[-1])
@@ -351,7 +351,7 @@ async def validate(fs: MemoryFileSystem, entries: list[Entry]) -> str:
 @pytest.mark.trio
 @pytest.mark.slow
 @pytest.mark.computes
-async def test_every_byte_of_a_small_log_rotten_is_noticed_or_without_effect() -> None:
+async def test_corruption_of_any_byte_of_a_small_log_is_detected_or_harmless() -> None:
     fs, entries = await made(6, clean=True, size=150)
     path = segment_path(0)
     base = fs.content(path)
@@ -392,7 +392,7 @@ def header(position: int, hint: int) -> EntryHeader:
     return parse_header(entry.data)
 
 
-def test_the_table() -> None:
+def test_log_condition_classification_table() -> None:
     last = StoredEntryId(10, 1, 7, 5000)
     zeros = Beyond(True, 1 << 20, None, None, 0)
 

@@ -65,7 +65,7 @@ async def _repair(log: CommitLog, fs: MemoryFileSystem, peer: CommitLog, peer_fs
     return questions
 
 
-async def test_after_a_finding_the_whole_segment_is_mended() -> None:
+async def test_the_whole_segment_is_repaired_after_corruption_is_found() -> None:
     fs, peer_fs = await _copies(3000, 500)
     async with open_commit_log(fs) as log, open_commit_log(peer_fs) as peer:
         rotten = [50, 51, 52, 90, *range(200, 2000, 24), 2500]
@@ -83,7 +83,7 @@ async def test_after_a_finding_the_whole_segment_is_mended() -> None:
 
 
 @pytest.mark.parametrize("found_by", ["a reader", "the opening"])
-async def test_what_is_missing_behind_a_cut_is_asked_for_in_ranges(found_by: str) -> None:
+async def test_entries_missing_after_a_truncation_are_requested_in_ranges(found_by: str) -> None:
     fs, peer_fs = await _copies(4300, 1000)
     fs.replace(segment_path(0), fs.content(segment_path(0))[:10_000])
     if found_by == "the opening":
@@ -98,7 +98,7 @@ async def test_what_is_missing_behind_a_cut_is_asked_for_in_ranges(found_by: str
         assert data(await whole(log)) == data(peer_entries)
 
 
-async def test_retention_that_meets_damage_says_so_in_one_line(caplog: pytest.LogCaptureFixture) -> None:
+async def test_retention_that_meets_corruption_logs_one_line(caplog: pytest.LogCaptureFixture) -> None:
     fs = memory()
     async with open_store(fs) as writer:
         log = writer.store.log

@@ -14,7 +14,7 @@ from tests.store.support import data, fill, memory, whole
 
 
 @pytest.mark.trio
-async def test_rot_in_an_old_segment_is_found_repaired_and_the_pass_goes_on(
+async def test_corruption_in_an_old_segment_is_repaired_and_the_scrub_continues(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     fs = memory()

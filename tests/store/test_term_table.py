@@ -16,7 +16,7 @@ def table(terms: list[int], base_index: int = 0, base_term: int = 0) -> TermTabl
     return made
 
 
-def test_it_answers_for_every_index_and_for_the_base() -> None:
+def test_term_lookup_covers_every_index_and_the_base() -> None:
     t = table([2, 2, 5, 5, 5, 9], base_index=10, base_term=1)
     assert [t.term_of(i) for i in range(10, 17)] == [1, 2, 2, 5, 5, 5, 9]
     with pytest.raises(LookupError):
@@ -41,7 +41,7 @@ def test_it_agrees_with_the_plain_list(terms: list[int], requested: int, cut: in
     assert t.term_of(len(terms) + 1) == 9
 
 
-def test_a_falling_term_is_a_broken_law() -> None:
+def test_a_decreasing_term_violates_an_invariant() -> None:
     t = table([3])
     with pytest.raises(AssertionError):
         t.note(2, 2, 0)

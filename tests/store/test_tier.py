@@ -93,7 +93,7 @@ async def all_there(writer: Writer) -> None:
     assert await writer.store.query_key(1, b"T-0-0", 0, 1 << 50, 1) == [64]
 
 
-async def test_log_and_indexes_keep_to_their_room(autojump_clock: object) -> None:
+async def test_log_and_indexes_stay_within_the_local_size_limit(autojump_clock: object) -> None:
     disk, objects = memory(), Objects()
     async with open_store(disk, **tiered(objects, local=3 * SEGMENT)) as writer:
         await write(writer, 4)
@@ -110,7 +110,7 @@ async def test_log_and_indexes_keep_to_their_room(autojump_clock: object) -> Non
 
 
 @pytest.mark.parametrize("keep", [0.0, None])
-async def test_the_power_goes_at_every_step_of_a_move(keep: float | None, autojump_clock: object) -> None:
+async def test_power_loss_at_every_step_of_a_move(keep: float | None, autojump_clock: object) -> None:
     step, cut = 0, True
     while cut:
         step += 1
@@ -149,7 +149,7 @@ async def test_nothing_leaves_a_full_disk_before_the_tier_has_it(fault: str, aut
         await all_there(writer)
 
 
-async def test_rot_does_not_move(autojump_clock: object) -> None:
+async def test_a_corrupt_segment_is_not_moved_to_the_tier(autojump_clock: object) -> None:
     disk, objects = memory(), Objects()
     async with open_store(disk, **tiered(objects)) as writer:
         await write(writer, 3)
@@ -240,7 +240,7 @@ async def test_a_store_is_refused_without_its_tier_and_by_an_older_version(
         disk.remove("identity")
 
 
-async def test_a_damaged_stub_is_damage_of_the_log_which_the_object_mends(autojump_clock: object) -> None:
+async def test_a_corrupt_stub_is_log_damage_that_is_repaired_from_the_object(autojump_clock: object) -> None:
     disk, writer = await filled(objects := Objects())
     disk.flip(FIRST + ".tier", 50)
     async with open_store(disk, **tiered(objects)) as damaged:
@@ -259,7 +259,7 @@ async def test_lost_marks_bring_nothing_back_to_the_disk(autojump_clock: object)
         await all_there(writer)
 
 
-async def test_a_file_that_is_cut_comes_back_and_one_that_is_touched_stays(autojump_clock: object) -> None:
+async def test_truncating_a_tiered_file_restores_it_and_aborts_a_concurrent_move(autojump_clock: object) -> None:
     disk, writer = await filled(objects := Objects())
     files = tier_of(writer)
     await (await files.open(FIRST)).truncate(20_000)

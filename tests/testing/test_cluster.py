@@ -23,7 +23,7 @@ def received(mq: blocking.Client, count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_what_was_acknowledged_survives_a_killed_leader(mq_cluster: ClusterThread, power: bool) -> None:
+def test_acknowledged_messages_survive_a_killed_leader(mq_cluster: ClusterThread, power: bool) -> None:
     with blocking.connect(mq_cluster.namesrv, default_timeout=60) as mq:
         mq.send("orders", b"before")
         killed = mq_cluster.kill("leader", power=power)
@@ -36,7 +36,7 @@ def test_what_was_acknowledged_survives_a_killed_leader(mq_cluster: ClusterThrea
 
 
 @pytest.mark.parametrize("from_clients", [False, True])
-def test_a_leader_that_is_cut_off_is_replaced(mq_cluster: ClusterThread, from_clients: bool) -> None:
+def test_a_partitioned_leader_is_replaced(mq_cluster: ClusterThread, from_clients: bool) -> None:
     with blocking.connect(mq_cluster.namesrv, default_timeout=60) as mq:
         mq.send("orders", b"before")
         alone = mq_cluster.partition("leader", from_clients=from_clients)

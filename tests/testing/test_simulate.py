@@ -19,7 +19,7 @@ def orders() -> list[Message]:
 
 
 @simulate(seeds=5)
-async def test_a_handler_that_remembers_what_it_did_passes(sim: Simulation) -> None:
+async def test_an_idempotent_handler_passes(sim: Simulation) -> None:
     billed: dict[str, int] = {}
     calls = 0
 
@@ -34,7 +34,7 @@ async def test_a_handler_that_remembers_what_it_did_passes(sim: Simulation) -> N
     assert calls > len(ORDERS), "each seed repeats something"
 
 
-def test_one_that_only_adds_up_is_found_by_the_first_seed() -> None:
+def test_a_non_idempotent_handler_is_caught_by_the_first_seed() -> None:
     @simulate(seeds=200)
     async def adds_up(sim: Simulation) -> None:
         total = 0
@@ -87,7 +87,7 @@ async def test_handlers_on_asyncio_with_a_database(sim: Simulation) -> None:
         assert dict(db.execute("SELECT * FROM bills")) == dict(ORDERS)
 
 
-def test_what_a_handler_always_raises_comes_out() -> None:
+def test_a_handlers_persistent_exception_propagates() -> None:
     @simulate(seeds=2)
     async def fails(sim: Simulation) -> None:
         def bill(order: Received) -> None:
@@ -99,7 +99,7 @@ def test_what_a_handler_always_raises_comes_out() -> None:
         fails()
 
 
-def test_one_that_gives_up_on_purpose_is_done() -> None:
+def test_a_handler_that_raises_dead_letter_counts_as_done() -> None:
     @simulate(seeds=2)
     async def refuses(sim: Simulation) -> None:
         async def bill(order: Received) -> None:

@@ -13,7 +13,7 @@ LINES = [line.encode() for line in TEXT.split("\n")]
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("size", [1, 7, 1000])
-def test_a_stream_is_cut_into_the_same_lines(encoding: str, end: str, size: int) -> None:
+def test_a_stream_is_split_into_the_same_lines(encoding: str, end: str, size: int) -> None:
     data = TEXT.replace("\n", end).encode(encoding)
     assert [line.encode() for line in lines(decode(data))] == LINES
     reader = LineReader()
@@ -30,7 +30,7 @@ def test_bytes_of_an_unknown_encoding_come_out_as_they_are() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "gb18030"])
-def test_a_mark_is_no_letter_of_the_first_line_when_the_encoding_is_named(encoding: str) -> None:
+def test_a_byte_order_mark_is_stripped_when_the_encoding_is_named(encoding: str) -> None:
     reader = LineReader(encoding)
     assert reader.feed("\ufeffone\ntwo".encode(encoding)) + reader.end() == [b"one", b"two"]
 
@@ -51,7 +51,7 @@ def test_lines_before_bytes_of_another_encoding_are_read(size: int) -> None:
     assert found == ["один".encode(), "два".encode()]
 
 
-def test_utf_16_without_a_mark_is_told_by_its_zeros() -> None:
+def test_utf_16_without_a_byte_order_mark_is_detected_by_its_zeros() -> None:
     reader = LineReader()
     assert reader.feed("one\ntwo\n".encode("utf-16-le")) + reader.end() == [b"one", b"two"]
     assert decode("a=1\n".encode("utf-16-be")) == "a=1\n"

@@ -53,7 +53,7 @@ def test_times(text: str, time: datetime) -> None:
         "9999999999999d",
     ],
 )
-def test_a_time_that_would_be_a_guess_is_refused_with_an_example(text: str) -> None:
+def test_an_ambiguous_time_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(InvalidValue, match=r"2031-05-01T12:00|such as 30s"):
         moment(text, NOW)
 
@@ -100,7 +100,7 @@ def test_values(parser: Parser, text: str, value: object) -> None:
         (values.boolean(), "", "true or false"),
     ],
 )
-def test_what_would_be_a_guess_is_refused_with_what_to_write(parser: Parser, text: str, advice: str) -> None:
+def test_an_ambiguous_value_is_refused_with_advice(parser: Parser, text: str, advice: str) -> None:
     with pytest.raises(ConfigError) as refused:
         parser.parse("key", text)
     assert str(refused.value).startswith(f"key = {text!r}: expected ")

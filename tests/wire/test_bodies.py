@@ -100,7 +100,7 @@ def test_tables_keyed_by_a_queue() -> None:
         TopicStatsTable.from_json(b'{"offsetTable":{"not a queue":{"maxOffset":5}}}')
 
 
-def test_a_heartbeat_of_ours_survives() -> None:
+def test_a_trimq_heartbeat_round_trips() -> None:
     data = HeartbeatData(
         clientID="c",
         producerDataSet=[ProducerData(groupName="p")],
@@ -112,7 +112,7 @@ def test_a_heartbeat_of_ours_survives() -> None:
     assert b'"codeSet":[2598919,2598920]' in data.to_json()
 
 
-def test_sets_and_codes_of_a_heartbeat_are_computed_not_believed() -> None:
+def test_sets_and_codes_of_a_heartbeat_are_computed_not_trusted() -> None:
     raw = (
         b'{"clientID":"1234-10.0.0.5@DEFAULT","consumerDataSet":[{"consumeFromWhere":"5","consumeType":2,'
         b'"groupName":"g","messageModel":"0","subscriptionDataSet":[{"codeSet":["x",{}],"tagsSet":null,'

@@ -49,7 +49,7 @@ def decoded(frame: bytes) -> Command:
 
 @PROPERTY
 @given(commands)
-def test_what_is_encoded_decodes_to_the_same(command: Command) -> None:
+def test_commands_round_trip(command: Command) -> None:
     assert decoded(encode(command)) == command
 
 
@@ -145,7 +145,7 @@ def test_deep_nesting_is_understood_or_refused(depth: int) -> None:
             assert command.ext == ext
 
 
-def test_what_real_clients_send_is_understood() -> None:
+def test_frames_of_real_clients_are_decoded() -> None:
     # C++: numbers, a newline at the end, empty credentials. ali-ons: booleans. Java: languages by ordinal too.
     command = json_command(
         b'{"code":310,"extFields":{"AccessKey":"","e":3,"k":false,"m":true,"x":null,"y":1.0,"z":{"q":[1]}},'
@@ -176,7 +176,7 @@ def test_an_empty_value_is_a_missing_one_in_binary_form() -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 42))
-def test_a_binary_header_cut_short_anywhere_is_refused(cut: int) -> None:
+def test_a_binary_header_truncated_anywhere_is_refused(cut: int) -> None:
     header = header_binary.encode_header(105, 7, 0, 479, 3, "re", {"topic": "T1", "x": "y"})
     short = header[: len(header) - cut] if cut < len(header) else b""
     with pytest.raises(ProtocolError):

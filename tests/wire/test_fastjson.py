@@ -106,7 +106,7 @@ def test_references_in_a_circle_or_to_nowhere_stay(path: str) -> None:
     ],
     ids=range(26),
 )
-def test_what_nobody_writes_is_refused(data: bytes) -> None:
+def test_unsupported_syntax_is_refused(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         parse(data)
 

@@ -70,7 +70,7 @@ def test_a_frame_without_a_second_word_is_refused(length: int) -> None:
         FrameDecoder().feed(pack(">I", length) + b"xyz")
 
 
-def test_a_frame_in_many_small_pieces_is_looked_at_only_when_it_may_be_complete() -> None:
+def test_a_frame_in_many_small_chunks_is_parsed_only_when_it_may_be_complete() -> None:
     decoder = FrameDecoder()
     whole = framed(bytes(range(256)) * 40)
     for i in range(len(whole) - 1):

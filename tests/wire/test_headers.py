@@ -43,7 +43,7 @@ def values_for(header: type[Header]) -> st.SearchStrategy[Header]:
 
 
 @pytest.mark.parametrize("header", HEADERS, ids=NAMES)
-def test_every_header_survives_the_way_through_text(header: type[Header]) -> None:
+def test_every_header_round_trips_through_text(header: type[Header]) -> None:
     @FEW
     @given(values_for(header))
     def check(value: Header) -> None:
@@ -118,7 +118,7 @@ def test_both_spellings_of_a_send_are_one_class() -> None:
     assert SendHeaderV2.from_ext(header.to_ext()) == header
 
 
-def test_a_plain_send_carries_none_of_our_fields() -> None:
+def test_a_plain_send_carries_no_trimq_fields() -> None:
     ours = {"pid", "pe", "ps", "pf", "again", "fwd", "fwdFrom"}
     assert not ours & SendHeader.from_ext(SHORT).to_ext().keys()
     assert "dup" not in send.SendResponse(msg_id="x").to_ext()

@@ -89,7 +89,7 @@ send_values = st.fixed_dictionaries(
 
 @PROPERTY
 @given(send_values, st.sampled_from([10, 310, 320, 11]), st.integers(0, 3), st.binary(max_size=20))
-def test_a_json_send_takes_the_short_way_to_the_same_result(
+def test_the_fast_path_for_a_json_send_gives_the_same_result(
     ext: dict[str, object], code: int, flag: int, body: bytes
 ) -> None:
     full: dict[str, object] = {"a": "pg", "b": "T", "c": "TBW102", "d": 4} | ext
@@ -104,7 +104,7 @@ def test_a_json_send_takes_the_short_way_to_the_same_result(
     st.permutations(list(SEND)),
     st.sampled_from([10, 310, 320, 15]),
 )
-def test_a_binary_send_takes_the_short_way_to_the_same_result(
+def test_the_fast_path_for_a_binary_send_gives_the_same_result(
     changes: dict[str, str], order: list[str], code: int
 ) -> None:
     ext = SEND | changes
@@ -119,7 +119,7 @@ def test_a_binary_send_takes_the_short_way_to_the_same_result(
 
 @PROPERTY
 @given(st.data())
-def test_a_binary_send_with_a_byte_changed_agrees_with_the_long_way(data: st.DataObject) -> None:
+def test_a_binary_send_with_a_byte_changed_agrees_with_the_slow_path(data: st.DataObject) -> None:
     frame = bytearray(frame_of(310, SEND, SerializeType.ROCKETMQ, body=b"body"))
     decode_send(bytes(frame))
     for _ in range(data.draw(st.integers(1, 3))):
@@ -158,7 +158,7 @@ def test_the_cache_of_binary_runs_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 120, 3))
-def test_a_known_binary_send_cut_short_is_refused(cut: int) -> None:
+def test_a_truncated_cached_binary_send_is_refused(cut: int) -> None:
     frame = frame_of(310, SEND, SerializeType.ROCKETMQ)
     assert decode_send(frame) == decode_send(frame)
     header = frame[4:-cut]
@@ -169,7 +169,7 @@ def test_a_known_binary_send_cut_short_is_refused(cut: int) -> None:
     assert outcome(lambda: decode_send(short)) == outcome(lambda: long_way(short, SendHeader, requests.SEND_CODES))
 
 
-def test_headers_from_the_cache_do_not_share_what_varies() -> None:
+def test_cached_headers_do_not_share_variable_fields() -> None:
     first = decode_send(frame_of(310, SEND, SerializeType.ROCKETMQ)).header
     second = decode_send(frame_of(310, SEND | {"g": "5", "i": "x"}, SerializeType.ROCKETMQ)).header
     assert (first.born_timestamp, second.born_timestamp) == (1700000000000, 5)
@@ -183,7 +183,7 @@ def test_a_value_that_looks_like_the_mark_of_the_born_time_is_only_a_value() -> 
         assert (request.header.topic, request.header.born_timestamp) == ("T\0\x01g\0\0\0\x011", 1700000000000)
 
 
-def test_a_pair_behind_that_repeats_one_before_wins_as_everywhere() -> None:
+def test_the_last_duplicate_field_wins() -> None:
     header = header_binary.encode_header(310, 1, 0, 479, 0, "", SEND)
     again = header_binary.encode_pairs({"b": "Other"})
     head = header[:17] + pack(">i", len(header) - 21 + len(again)) + header[21:] + again

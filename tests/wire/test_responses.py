@@ -17,7 +17,7 @@ def decoded(frame: bytes) -> Command:
 
 
 @pytest.mark.parametrize("serialize", [0, 1, 2])
-def test_an_answer_to_a_send(serialize: int) -> None:
+def test_a_send_response(serialize: int) -> None:
     frame = encode_send_response(5, serialize, "7F00000100002A9F00000000000003E8", 3, 42)
     response = decoded(frame)
     assert (response.code, response.opaque, response.flag, response.serialize) == (0, 5, 1, serialize)
@@ -31,7 +31,7 @@ def test_an_answer_to_a_send(serialize: int) -> None:
 
 
 @pytest.mark.parametrize("serialize", [0, 1])
-def test_an_answer_to_a_send_with_everything(serialize: int) -> None:
+def test_a_send_response_with_all_fields(serialize: int) -> None:
     frame = encode_send_response(
         -1, serialize, "A,B", 0, -1, code=11, transaction_id='t"1', region='r"x', trace_on=False, dup=True
     )
@@ -43,7 +43,7 @@ def test_an_answer_to_a_send_with_everything(serialize: int) -> None:
 
 
 @pytest.mark.parametrize("serialize", [0, 1, 2])
-def test_the_head_of_a_pull_answer_and_its_records(serialize: int) -> None:
+def test_the_head_of_a_pull_response_and_its_records(serialize: int) -> None:
     head = encode_pull_head(8, serialize, 0, 15, 10, 100, 7, suggest=1, remark="FOUND")
     response = decoded(head + b"records")
     assert (response.body, response.remark, response.opaque) == (b"records", "FOUND", 8)

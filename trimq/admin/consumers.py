@@ -440,7 +440,7 @@ class GroupAdmin(AdminBase):
         copies = {name: await get_policy(self._instance, name, group) for name in await self._every_group()}
         found = {policy for policy in copies.values() if policy is not None}
         if not found:
-            raise NoRoute(f"consumer group {group!r} does not exist", advice="a group is created by its first consumer")
+            raise NoRoute(f"consumer group {group} does not exist", advice="a group is created by its first consumer")
         if len(found) > 1:
             raise BadRequest(f"the retry policy of {group} differs between replica groups", advice="set it again")
         return found.pop()

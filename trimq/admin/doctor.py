@@ -119,7 +119,7 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     groups = await in_parallel(brokers, partial(statuses, session))
     found += [finding for group in groups for finding in of_group(group)]
     found += await _of_hosts(session, groups, clock)
-    leaders = {group.name: group.addresses[0] for group in groups if group.leader is not None or group.foreign}
+    leaders = {group.name: group.addresses[0] for group in groups if group.leader is not None or group.is_apache}
     if leaders:
         found += await _checked("consumer groups", _of_consumer_groups(session, clock, leaders))
         found += await _checked("dead letters", _of_dead_letters(session, clock, leaders))
@@ -245,7 +245,7 @@ async def _of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str,
 def of_group(group: GroupReport) -> Iterator[Finding]:
     """Yield the findings for a replica group."""
     command = f"trimq broker show {group.name}"
-    if group.foreign:
+    if group.is_apache:
         seen = "Apache RocketMQ brokers do not report the state of their replicas"
         yield Finding(f"{group.name} could not be checked", seen, f"trimq admin haStatus -b {group.name}", "unknown")
         return

@@ -114,7 +114,7 @@ class GroupReport:
     """The error for each address whose status could not be read."""
 
     @property
-    def foreign(self) -> bool:
+    def is_apache(self) -> bool:
         """Whether these are Apache RocketMQ brokers, which do not support the status request."""
         return self.replicas is None and any(map(is_unsupported, self.errors.values()))
 

@@ -66,7 +66,7 @@ class Destination:
     _renamed: dict[tuple[str, str], str] = field(default_factory=dict)
 
     async def plan(self, brokers: Mapping[str, BrokerLayout]) -> None:
-        """Compute the mapping.
+        """Pair each source broker with a destination broker, and compute the topics and groups that it needs.
 
         Raises `BadRequest` if a source broker has no counterpart, and `NoRoute` if a destination broker is down.
         """

@@ -458,7 +458,7 @@ class Accumulator:
             self._next = request.first
         return freed
 
-    def repeat(self, request: SealedBatch) -> list[Slot]:
+    def retry(self, request: SealedBatch) -> list[Slot]:
         """Retry a single request of an unsequenced accumulator. Return the unsealed messages, as `restart` does."""
         assert not self.sequenced, "a sequenced accumulator must restart as a whole"
         self._cursor = 0

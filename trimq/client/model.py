@@ -120,6 +120,11 @@ class Queue:
     id: int
     """The queue's number within the replica group, starting from 0."""
 
+    @property
+    def replica_group(self) -> str:
+        """The same as `group`, under a name that cannot be mistaken for a consumer group."""
+        return self.group
+
     def __str__(self) -> str:
         return f"{self.topic}@{self.group}:{self.id}"
 

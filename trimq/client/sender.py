@@ -522,7 +522,7 @@ class Sender:
         if self.accumulator.sequenced:
             self._restart()
         else:
-            self._put_back(self.accumulator.repeat(request))
+            self._put_back(self.accumulator.retry(request))
         if response.code == ResponseCode.OUT_OF_SEQUENCE and request.attempts < ERROR_ATTEMPTS_MAX:
             return  # an earlier loss broke the order, and the restart has repaired it
         leader = self._view.leader

@@ -16,12 +16,17 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 
 
 def shown_body(body: bytes, limit: int) -> Row:
-    """Return the start of a body as text, or in hexadecimal if it is `binary`. The key `cut` marks truncation."""
-    cut = len(body) > limit
+    """Return the start of a body as text, or in hexadecimal if it is `binary`. The key `truncated` marks truncation."""
+    truncated = len(body) > limit
     try:  # the limit may fall within a character
-        text = codecs.getincrementaldecoder("utf-8")().decode(body[:limit], final=not cut)
+        text = codecs.getincrementaldecoder("utf-8")().decode(body[:limit], final=not truncated)
     except UnicodeDecodeError:
         text = None
     if text is None or _CONTROL.search(text):
-        return {"body": body[: limit // 16].hex(" "), "binary": True, "cut": len(body) > limit // 16, "size": len(body)}
-    return {"body": text, "binary": False, "cut": cut, "size": len(body)}
+        return {
+            "body": body[: limit // 16].hex(" "),
+            "binary": True,
+            "truncated": len(body) > limit // 16,
+            "size": len(body),
+        }
+    return {"body": text, "binary": False, "truncated": truncated, "size": len(body)}

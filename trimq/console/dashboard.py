@@ -75,7 +75,7 @@ class Dashboard:
         ]
         self.actions = {it.__name__: it for it in previews} | {it.__name__: self._change(it) for it in changes}
         self.feeds = feeds = Feeds(self.kinds, nursery)
-        sampler.looks = lambda: "cluster" if "cluster" in feeds.watched else "else" if feeds.watched else ""
+        sampler.viewing = lambda: "cluster" if "cluster" in feeds.watched else "else" if feeds.watched else ""
         traffic.watched = lambda: bool(feeds.watched)
         nursery.start_soon(sampler.run)
         nursery.start_soon(traffic.run)

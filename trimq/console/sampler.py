@@ -84,7 +84,7 @@ class Sampler:
     """Polls the replicas of one cluster while `run` is running. `snapshot` returns the latest state."""
 
     def __init__(self, client: Client) -> None:
-        self.looks: Callable[[], str] = lambda: ""
+        self.viewing: Callable[[], str] = lambda: ""
         """Returns "cluster" while a browser shows the timelines, "else" for any other page, and "" for none."""
         self.news = Notifier()
         """Notified when a replica's role or reachability changes."""
@@ -106,8 +106,8 @@ class Sampler:
 
     async def _rest(self, hurried: trio.Event) -> None:
         await trio.sleep(SOON_S)
-        looks = self.looks()
-        with trio.move_on_after(QUICK_S - SOON_S if looks == "cluster" else CALM_S if looks else IDLE_S):
+        viewing = self.viewing()
+        with trio.move_on_after(QUICK_S - SOON_S if viewing == "cluster" else CALM_S if viewing else IDLE_S):
             await hurried.wait()
 
     def _electing(self, group: str) -> bool:
@@ -157,7 +157,7 @@ class Sampler:
                 if now >= stats_or_empty and replica.alive and not nursery.child_tasks:
                     stats_or_empty = now + (FIGURES_S if replica.is_trimq else RATES_S)
                     nursery.start_soon(self._read_figures, replica)
-                if replica.status is not None and self.looks() and self._electing(replica.group):
+                if replica.status is not None and self.viewing() and self._electing(replica.group):
                     await trio.sleep(SOON_S)
                 else:
                     await self._rest(hurried)
@@ -191,7 +191,7 @@ class Sampler:
         now = trio.current_time()
         groups = [self._group(group, now) for _, group in sorted(self._groups.items())]
         _name_nodes([replica for group in groups for replica in group["replicas"]])
-        return {"trouble": self._error, "groups": groups}
+        return {"unreachable": self._error, "groups": groups}
 
     def _group(self, group: ClusterGroup, now: float) -> Row:
         replicas = [each for each in self._replicas.values() if each.group == group.name]
@@ -207,7 +207,7 @@ class Sampler:
         return {
             "name": group.name,
             "cluster": group.cluster,
-            "ours": is_trimq,
+            "trimq": is_trimq,
             "hidden": is_trimq and not reported and any(each.alive for each in replicas),
             "strategy": newest.strategy if newest is not None else "",
             "term": newest.term if newest is not None else 0,

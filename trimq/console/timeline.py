@@ -36,11 +36,11 @@ class RoleSample:
 
     @property
     def kind(self) -> str:
-        """One of: leads, elected (leader, but not ready), asks (candidate), follows, waits (no leader), gone (down)."""
+        """One of: leads, elected (leader, but not ready), campaigns, follows, waits (no leader), gone (down)."""
         if self.role == "leader":
             return "leads" if self.ready else "elected"
         if self.role == "candidate":
-            return "asks"
+            return "campaigns"
         if self.role == GONE:
             return GONE
         return "follows" if self.leader else "waits"
@@ -140,7 +140,7 @@ def spans(timeline: Timeline, others: Sequence[Timeline], start: float, now: flo
                 each.at
                 for other in others
                 for each in other.changes
-                if each.kind in ("asks", "waits") and each.at > end
+                if each.kind in ("campaigns", "waits") and each.at > end
             ]
             end = min([*missed, end + 1.0]) if change.kind == "leads" and missed else end
         if found and found[-1].kind == change.kind and found[-1].term == change.term:

@@ -22,7 +22,7 @@ from trimq.env import Network, NonBlockingStream, Stream, StreamHandler, TaskSta
 from trimq.errors import BadRequest
 from trimq.logs import ThrottledLog
 
-__all__ = ["ServerTls", "TlsNetwork", "TlsStream", "client_context", "open_tls", "tls_of"]
+__all__ = ["CertificateError", "ServerTls", "TlsNetwork", "TlsStream", "client_context", "open_tls", "tls_of"]
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +30,10 @@ HANDSHAKE_S: Final = 10.0
 READ_BYTES: Final = 512 * 1024
 RECORD_BYTES: Final = 16 * 1024
 """One TLS read returns at most this much, and zeroes its whole buffer first, so a larger one is wasted."""
+
+
+class CertificateError(ValueError):
+    """A server's certificate or key cannot be loaded."""
 
 
 class TlsStream:
@@ -172,7 +176,7 @@ def tls_of(wanted: bool | str | ssl.SSLContext | None, environment: Mapping[str,
 
 @dataclass(slots=True)
 class ServerTls:
-    """A server's TLS settings. `load` raises `OSError` or `ValueError` if the files are unusable."""
+    """A server's TLS settings. `load` raises `OSError` or `CertificateError` if the files are unusable."""
 
     certificate: str
     """The PEM file with the server's certificate, followed by any intermediates."""
@@ -199,9 +203,9 @@ class ServerTls:
         try:
             context.load_cert_chain(self.certificate, self.key, self.password or "")
         except ssl.SSLError as error:
-            raise ValueError(
-                f"cannot load certificate {self.certificate} with key {self.key} (they must be matching PEM "
-                f"files): {error.reason}"
+            raise CertificateError(
+                f"cannot load certificate {self.certificate} with key {self.key}: they must be matching PEM files"
+                + (f" ({error.reason})" if error.reason else "")
             ) from None
         if self.http2:
             context.set_alpn_protocols(["h2"])

@@ -490,8 +490,8 @@ class Simulation:
         """Partition `node` from the other nodes and, by default, from the clients, until `heal` is called."""
         others = [other.ip for other in self.nodes if other is not node]
         for other in (*others, CLIENT_IP) if from_clients else others:
-            self.net.cut(node.ip, other)
-            self.net.cut(other, node.ip)
+            self.net.partition(node.ip, other)
+            self.net.partition(other, node.ip)
 
     async def heal(self) -> None:
         """Clear all network and disk faults, resume paused nodes and restart killed ones."""

@@ -247,9 +247,11 @@ class SimNetwork:
     def is_muted(self, host: str) -> bool:
         return host in self._writes_left and self._writes_left[host][1].is_set()
 
-    def cut(self, source: str, target: str) -> None:
+    def partition(self, source: str, target: str) -> None:
         """Partition the link from `source` to `target`. The opposite direction is not affected."""
         self._partitions.add((source, target))
+
+    cut = partition  # earlier name
 
     def heal_links(self, pairs: Iterable[tuple[str, str]]) -> None:
         """Clear the partitions, extra latency and bandwidth limits of these (source, target) links."""

@@ -53,9 +53,9 @@ POLL_INTERVAL_S = 0.01
 class InjectedFaults:
     """The faults currently injected into one node. The default is none."""
 
-    cut_to: tuple[int, ...] = ()
+    blocked_to: tuple[int, ...] = ()
     """Peer ports to which sending is blocked."""
-    cut_from: tuple[int, ...] = ()
+    blocked_from: tuple[int, ...] = ()
     """Peer ports from which receiving is blocked."""
     disk_full: bool = False
     """Creating or extending a file fails with ENOSPC. Allocated space can still be written."""
@@ -122,7 +122,7 @@ class FaultState:
 
     async def until_reachable(self, port: int, *, sending: bool, receiving: bool) -> None:
         """Wait until the link to the peer port is open in the given directions."""
-        while (sending and port in self.now.cut_to) or (receiving and port in self.now.cut_from):
+        while (sending and port in self.now.blocked_to) or (receiving and port in self.now.blocked_from):
             await self._changed.wait()
 
     async def watch(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -87,7 +87,7 @@ class Namespaces:
             return []
         return ["nsenter", f"--net=/proc/{self._holders[process]}/ns/net", "--"]
 
-    async def cut(self, partitions: Iterable[tuple[str, str]]) -> None:
+    async def partition(self, partitions: Iterable[tuple[str, str]]) -> None:
         """Block exactly these links and heal all others. Takes a few milliseconds, and is atomic under cancellation."""
         await trio.to_thread.run_sync(self._partition, frozenset(partitions))
 

@@ -18,9 +18,9 @@ import trio
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.lite.members import LiteMembers, Member
 from broker.features.long_poll import HeldRequests
-from broker.features.pop.choosing import Part, expanded_size
 from broker.features.pop.responses import TYPES, PopResponses
 from broker.features.pop.revive import PopRevive
+from broker.features.pop.selector import Part, expanded_size
 from broker.features.pop.waits import PopWait
 from broker.filter.selection import ALL
 from broker.log.requests import Refused, Response

@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.auth.rights import CONSUME, see_progress
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.checks import COUNT_MAX, check_wait, topic_of
-from broker.features.pop.choosing import PopSelector
+from broker.features.pop.selector import PopSelector
 from broker.features.pop.waits import PopWait, PopWaits
 from broker.filter.selection import ALL
 from broker.server.request import Request
@@ -25,9 +25,9 @@ __all__ = ["PopQueries"]
 class PopQueries(Feature):
     """Serves the read-only pop requests of one replica."""
 
-    def __init__(self, replica: ReplicaContext, choosing: PopSelector, waits: PopWaits) -> None:
+    def __init__(self, replica: ReplicaContext, selector: PopSelector, waits: PopWaits) -> None:
         super().__init__(replica)
-        self._choosing = choosing
+        self._selector = selector
         self._waits = waits
 
     @route(RequestCode.PEEK_MESSAGE, pool="query", right=CONSUME)
@@ -53,8 +53,8 @@ class PopQueries(Feature):
         parts: list[bytes | memoryview] = []
         rest, left = 0, wait.count
         gid = self._admission.ensure_group(wait.group).gid
-        for _, queue in list(self._choosing.queues(wait)):
-            start = self._choosing.start(wait, gid, queue)
+        for _, queue in list(self._selector.queues(wait)):
+            start = self._selector.start(wait, gid, queue)
             rest += queue.count_from(start)
             if left and start < queue.bounds()[1]:
                 found = await queue.fetch(wait, ALL, start, left, self._config.hot_bytes, counted=False)

@@ -1,7 +1,7 @@
 """Pop and notification requests.
 
 A pop gives a consumer the next messages from all of a topic's queues and from its retry topic, and makes them invisible
-for a time. The messages are selected in the leader's view (`choosing.py`) and leased in the log (op 32, or 35 if
+for a time. The messages are selected in the leader's view (`selector.py`) and leased in the log (op 32, or 35 if
 ordered) in one step, without an `await`. The response is sent when the lease is committed. No two consumers therefore
 hold the same message at once, and a handle stays valid under the next leader (docs/decisions/0004). A pop that finds
 nothing is held (`waits.py`) until messages become available.
@@ -18,9 +18,9 @@ import trio
 from broker.auth.rights import CONSUME
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.checks import check_amount, check_wait
-from broker.features.pop.choosing import Gathered, NotInMemory, Part, PopSelector, wanted_of
 from broker.features.pop.responses import TYPES, PopResponses
 from broker.features.pop.revive import PopRevive
+from broker.features.pop.selector import Gathered, NotInMemory, Part, PopSelector, wanted_of
 from broker.features.pop.waits import PopWait, PopWaits, PopWaking
 from broker.features.pull import check_type, parse_failed
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection
@@ -70,7 +70,7 @@ class PopProcessor(Feature):
         super().__init__(replica)
         self.waits = PopWaits(total_max=self._config.held_pulls_max)
         self.waking = PopWaking(self.waits, self._admission, self._attempt)
-        self.choosing = PopSelector(replica, revive, self.waking.full)
+        self.selector = PopSelector(replica, revive, self.waking.full)
         self._revive = revive
         self._responses = PopResponses(self._config.broker_name, self._clock)
         self._filters = FilterCache()
@@ -196,7 +196,7 @@ class PopProcessor(Feature):
             if wait.active and self._admission.view.tables.groups.by_id.get(wait.gid) is None:
                 raise Refused(ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
             self._adopt_retries(wait)
-            got = self.choosing.gather(wait)
+            got = self.selector.gather(wait)
             wait.unacknowledged = got.unacknowledged
             if wait.query_only:
                 return self._deliver(wait, got, may_hold=may_hold)
@@ -284,7 +284,7 @@ class PopProcessor(Feature):
             responses.append(Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame))
         self._admission.put_ops(ops, responses=responses)
         for part in got.parts:
-            self.choosing.taken(wait, part)
+            self.selector.taken(wait, part)
             if self._admission.fenced:
                 self._admission.leader_term.leading.commits.saw_pop(part.gid, part.key)
             if part.offsets:
@@ -326,7 +326,7 @@ class PopProcessor(Feature):
 
         async def work() -> None:
             wanted, size = wanted_of(wait, part), self._config.cold_bytes
-            count = self.choosing.allowance(part, wait.count)
+            count = self.selector.allowance(part, wait.count)
             try:
                 found = await part.queue.fetch(wait, wanted, part.start, count, size, counted=False)
             except (OSError, StoreError) as error:
@@ -336,12 +336,12 @@ class PopProcessor(Feature):
                 self._respond(wait, refusal.code, refusal.remark)
                 return
             finally:
-                self.choosing.reading.discard(place)
+                self.selector.reading.discard(place)
             self._fetched(wait, part, found)
             self.waking.run_soon(wait.pair)
 
         if self._offer(wait, work, remote=part.queue.is_remote(part.start)):
-            self.choosing.reading.add(place)
+            self.selector.reading.add(place)
         return True
 
     def _offer(self, wait: PopWait, work: Work, *, remote: bool) -> bool:
@@ -353,9 +353,9 @@ class PopProcessor(Feature):
     def _fetched(self, wait: PopWait, part: Part, found: Found) -> None:
         try:
             queue = None if wait.reply.closed else self._queues.find(part.key)
-            fresh = None if queue is None else self.choosing.part(wait, part.flag, part.gid, queue)
+            fresh = None if queue is None else self.selector.part(wait, part.flag, part.gid, queue)
             if fresh is not None and fresh.start == part.start and found.next_offset > part.start:
-                self.choosing.fill(wait, fresh, found)
+                self.selector.fill(wait, fresh, found)
                 got = Gathered([fresh], fresh.queue.count_from(fresh.next), None)
                 self._take(wait, got)  # even without messages, or the next read would start at the same offset
                 if got.count:
@@ -380,7 +380,7 @@ class PopProcessor(Feature):
         """End the held pops when this replica loses leadership, so that their clients retry at the new leader."""
         if self._admission.admitting:
             return
-        self.choosing.forget()
+        self.selector.forget()
         for wait in self.waits.take_all():
             self._respond(wait, ResponseCode.POLLING_TIMEOUT, "the leader changed", leader_ext(event.leader))
 

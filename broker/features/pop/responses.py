@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from broker.features.pop.choosing import Part
+from broker.features.pop.selector import Part
 from broker.features.pop.waits import PopWait
 from broker.metadata.ops import queue_of
 from trimq.env import Clock

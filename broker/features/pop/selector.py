@@ -246,8 +246,8 @@ class PopSelector(Feature):
         pop, key = self._admission.view.tables.pop, queue.key
         batch = pop.batch(gid, key)
         if batch is not None and self._revive.is_blocked(gid, key):
-            repeats = wait.ordered and wait.attempt and wait.attempt == batch.attempt
-            if not repeats:
+            is_retry = wait.ordered and wait.attempt and wait.attempt == batch.attempt
+            if not is_retry:
                 return None
         start = self.start(wait, gid, queue)
         return Part(flag, gid, queue, start, start, batch=batch if wait.ordered else None)

@@ -34,7 +34,7 @@ Pair = tuple[str, str]
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class PopWait(HeldRequest):
-    """A pop, or with `query_only` a notification request."""
+    """A long-polling pop request, or a notification request if `query_only` is set."""
 
     queue: int
     """The queue number, or -1 for any."""

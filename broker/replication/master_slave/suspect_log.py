@@ -5,7 +5,7 @@ are known to have survived only if the machine has not rebooted. Otherwise the l
 leader has committed an entry of its own term here. That leader had every acknowledged entry (or an operator accepted
 the loss), and this log matches its log up to that entry.
 
-A log that has diverged from the group's history stays marked as such (`parted`) across restarts, for as long as it
+A log that has diverged from the group's history stays marked as such across restarts, for as long as it
 contains the conflicting entry, that is, until it is replaced.
 
 **Operator override** (`trust_log`), for when no leader can be elected to resolve the doubt. A suspect replica does not
@@ -70,17 +70,17 @@ class Trust:
         self._boot_id = boot_id
         self._rules = rules
         self._one_at_a_time = trio.Lock()
-        self._parted_at: StoredEntryId | None = None
+        self._diverged_at: StoredEntryId | None = None
 
     async def validate(self, commit_log: CommitLog) -> None:
         """Determine the belief at startup, from the last shutdown and the belief recorded before it."""
         last = await last_incarnation(self._fs, self._boot_id)
         lost_nothing = commit_log.result is LogCondition.NORMAL or last.same_boot
         belief = last.belief if lost_nothing else LogTrust.DOUBTED
-        self._parted_at = last.diverged_at
+        self._diverged_at = last.diverged_at
         if last.diverged_at is not None:
             held = commit_log.entry_id(last.diverged_at.index) == last.diverged_at
-            belief = LogTrust.PARTED if held else LogTrust.DOUBTED
+            belief = LogTrust.DIVERGED if held else LogTrust.DOUBTED
         self._rules.belief = LogTrust.WHOLE if commit_log.result is LogCondition.UNFORMED else belief
         if not last.same_boot or last.belief is not self._rules.belief:
             await self._note(self._rules.belief)
@@ -96,14 +96,14 @@ class Trust:
         return self._rules.belief is LogTrust.WHOLE
 
     @property
-    def parted(self) -> bool:
+    def has_diverged(self) -> bool:
         """Whether the log has diverged from the group's history."""
-        return self._rules.belief is LogTrust.PARTED
+        return self._rules.belief is LogTrust.DIVERGED
 
     def part(self, at: StoredEntryId) -> Callable[[], Awaitable[None]]:
         """Mark the log as diverged at the committed entry `at`. Return a function that persists this."""
-        self._rules.belief, self._parted_at = LogTrust.PARTED, at
-        return partial(self._note, LogTrust.PARTED)
+        self._rules.belief, self._diverged_at = LogTrust.DIVERGED, at
+        return partial(self._note, LogTrust.DIVERGED)
 
     def prove(self) -> Callable[[], Awaitable[None]]:
         """Clear the doubt once a leader has committed an entry of its term here. Return a function that saves this."""
@@ -112,7 +112,7 @@ class Trust:
 
     async def _note(self, belief: LogTrust) -> None:
         async with self._one_at_a_time:
-            diverged_at = self._parted_at if belief is LogTrust.PARTED else None
+            diverged_at = self._diverged_at if belief is LogTrust.DIVERGED else None
             await record_incarnation(self._fs, self._boot_id, belief, diverged_at)
 
 
@@ -131,7 +131,7 @@ async def trust_log(group: RaftGroup, kept: Trust, replace_log: Callable[[], Non
         loss = may_be_lost(core)
         if not accept_loss and core.health is Health.SUSPECT:
             raise RaftRefused(f"{loss}. To accept the loss, pass --accept-loss")
-        core.trust_by_order(now_ms)
+        core.force_trust(now_ms)
         return loss
 
     if group.core is None:
@@ -139,7 +139,7 @@ async def trust_log(group: RaftGroup, kept: Trust, replace_log: Callable[[], Non
             f"{group.node_id} is waiting for {group.waiting_for}: only a peer can restore it (or replace it with "
             "an empty replica)"
         )
-    if kept.parted:
+    if kept.has_diverged:
         loss = given_up(group.core)
         if not accept_loss:
             raise TrustRefused(f"{loss}. To discard them and install the group's log, pass --accept-loss")
@@ -155,7 +155,7 @@ async def trust_log(group: RaftGroup, kept: Trust, replace_log: Callable[[], Non
 
 def given_up(core: RaftCore) -> str:
     """Describe, for an operator, the data that a diverged replica discards."""
-    reason = f" ({core.parted})" if core.parted else ""
+    reason = f" ({core.divergence})" if core.divergence else ""
     return (
         f"{core.id} has committed entries up to {core.last.index} (term {core.last.term}) that conflict with its "
         f"group's log{reason}: messages that only {core.id} has are discarded"

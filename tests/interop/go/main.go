@@ -1,4 +1,4 @@
-// A program for Apache's Go client, as tests/interop/foreign.py asks for it:
+// A program for Apache's Go client, as tests/interop/drivers.py asks for it:
 //
 //	driver send NAMESRV TOPIC COUNT                  each message once, eight at a time; what failed is told
 //	driver push NAMESRV TOPIC GROUP COUNT SECONDS    push consumer until COUNT distinct bodies or SECONDS

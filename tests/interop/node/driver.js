@@ -1,5 +1,5 @@
 'use strict';
-// A test driver for ali-ons, with the interface that tests/interop/foreign.py expects:
+// A test driver for ali-ons, with the interface that tests/interop/drivers.py expects:
 //
 //     driver.js send NAMESRV TOPIC COUNT                  send each message once, eight at a time, and report failures
 //     driver.js push NAMESRV TOPIC GROUP COUNT SECONDS    push consumer until COUNT distinct bodies or SECONDS

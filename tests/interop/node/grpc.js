@@ -1,5 +1,5 @@
 'use strict';
-// A test driver for RocketMQ 5's Node.js gRPC client, with the interface that tests/interop/foreign.py expects.
+// A test driver for RocketMQ 5's Node.js gRPC client, with the interface that tests/interop/drivers.py expects.
 
 const { existsSync } = require('node:fs');
 const { ConsumeResult, Producer, PushConsumer, SimpleConsumer } = require('rocketmq-client-nodejs');

@@ -119,7 +119,7 @@ class Checker:
             assert core.membership is not None
             self._durable_majority(own, core.membership.voter_ids, disks)
 
-    def parted(self, node: str, why: str) -> None:
+    def on_divergence(self, node: str, why: str) -> None:
         """Check a replica's report of divergence, which is only valid if committed entries were discarded."""
         self._require(node in self.diverged, "S4", f"{node} parts from the group: {why}")
 

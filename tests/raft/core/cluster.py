@@ -169,8 +169,8 @@ class Cluster:
 
     def carry_out(self, replica: Replica, ready: Ready) -> None:
         core, checker = replica.core, self.checker
-        if ready.parted:
-            checker.parted(replica.id, ready.parted)
+        if ready.divergence:
+            checker.on_divergence(replica.id, ready.divergence)
         if ready.role is not None:
             replica.roles.append(ready.role)
             if ready.role.role == Role.LEADER:

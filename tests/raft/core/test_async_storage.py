@@ -104,7 +104,7 @@ def test_an_acknowledgement_of_known_entries_waits_for_their_write() -> None:
     assert acks(b.cluster) == [(1, 2), (1, 2)]
 
 
-def test_commit_as_match_is_not_acknowledged_before_it_is_durable_here() -> None:
+def test_a_match_at_the_commit_index_is_not_acknowledged_before_it_is_durable() -> None:
     b = follower()
     log = seal_terms([1, 1, 1])
     append(b, 1, log, 0, commit=3)
@@ -116,7 +116,7 @@ def test_commit_as_match_is_not_acknowledged_before_it_is_durable_here() -> None
     assert acks(b.cluster) == [(1, 3), (1, 3)]
 
 
-def test_a_truncation_is_queued_behind_the_writes_before_it() -> None:
+def test_a_truncation_is_queued_after_earlier_writes() -> None:
     b = follower()
     old, new = seal_terms([1, 1, 1]), seal_terms([1, 2])
     append(b, 1, old, 0)
@@ -130,7 +130,7 @@ def test_a_truncation_is_queued_behind_the_writes_before_it() -> None:
     assert [e.term for e in b.disk.entries] == [1, 2]
 
 
-def test_a_truncation_lowers_durable_at_once_with_the_term_it_stands_for() -> None:
+def test_a_truncation_lowers_the_durable_index_at_once() -> None:
     b = follower(seal_terms([1, 1, 1]))
     assert b.core.durable == 3
     append(b, 2, seal_terms([1, 2, 2, 2]), 1, sender="c")
@@ -139,7 +139,7 @@ def test_a_truncation_lowers_durable_at_once_with_the_term_it_stands_for() -> No
     assert b.disk.last.index == 3, "the disk still shows the old tail, and nobody looks"
 
 
-def test_aba_a_finished_write_does_not_make_durable_what_a_queued_truncation_will_cut() -> None:
+def test_aba_a_finished_write_is_not_durable_if_a_queued_truncation_removes_it() -> None:
     # Entry 2 of term 1 is being written; term 2 replaces it; then a leader whose entry 2 is the old one returns.
     b = follower(seal_terms([1]))
     first, second = seal_terms([1, 1]), seal_terms([1, 2])
@@ -183,7 +183,7 @@ def test_the_hard_state_of_a_turn_reaches_the_disk_before_its_entries() -> None:
     assert (b.disk.hard.term, len(b.disk.entries)) == (7, 0)
 
 
-def test_a_place_in_the_queue_needs_no_sync_but_is_reported_in_its_turn() -> None:
+def test_an_empty_write_needs_no_sync_but_is_reported_in_order() -> None:
     b = follower()
     log = seal_terms([1])
     append(b, 1, log, 0)
@@ -205,7 +205,7 @@ def test_reporting_a_write_that_the_log_does_not_show_stops_the_replica() -> Non
 
 
 @pytest.mark.parametrize("role", ["follower", "candidate", "leader"])
-def test_after_a_failed_write_nothing_of_it_is_ever_promised(role: str) -> None:
+def test_nothing_of_a_failed_write_is_acknowledged(role: str) -> None:
     cluster = Cluster("abc")
     a = cluster["a"]
     if role == "leader":
@@ -236,7 +236,7 @@ def test_after_a_failed_write_nothing_of_it_is_ever_promised(role: str) -> None:
 # -- the two underlying state machines ----------------------------------------------------------------------------
 
 
-def test_the_write_queue_caps_what_is_reached_at_the_lowest_queued_truncation() -> None:
+def test_the_write_queue_caps_the_durable_index_at_the_lowest_queued_truncation() -> None:
     queue = WriteQueue()
     log = seal_terms([1, 1, 1, 1])
     queue.entries(log, None)
@@ -273,7 +273,7 @@ def test_a_truncation_that_opens_a_turn_shares_its_batch_with_the_hard_state() -
     assert len(queue.take()) == 1
 
 
-def test_the_log_answers_terms_across_the_border_of_what_is_durable() -> None:
+def test_term_lookup_spans_durable_and_unstable_entries() -> None:
     disk = Disk(seal_terms([1, 1, 3, 3]))
     log = RaftLog(disk)
     log.append(seal_terms([1, 1, 3, 3, 3, 5, 5])[4:])
@@ -288,7 +288,7 @@ def test_the_log_answers_terms_across_the_border_of_what_is_durable() -> None:
     assert log.entry_id(3) is None
 
 
-def test_a_run_of_entries_is_cut_by_bytes_but_never_empty() -> None:
+def test_a_run_of_entries_is_limited_by_bytes_but_never_empty() -> None:
     disk = Disk(seal_terms([1] * 50))
     log = RaftLog(disk)
 

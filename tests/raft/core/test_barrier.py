@@ -8,7 +8,7 @@ from raft.core import AppendRequest, Heartbeat, HeartbeatReply, NotLeader, ReadG
 from tests.raft.core.cluster import Cluster
 
 
-def test_a_barrier_is_granted_with_the_commit_index_after_a_quorum_has_answered() -> None:
+def test_a_barrier_is_granted_with_the_commit_index_after_a_quorum_has_responded() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -31,7 +31,7 @@ def test_waiters_share_one_round() -> None:
     assert cluster.count(Heartbeat, since) == 4, "one round for the first, one for all who came while it was under way"
 
 
-def test_a_waiter_that_comes_later_is_not_served_by_a_round_of_before() -> None:
+def test_a_later_waiter_is_not_served_by_an_earlier_round() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.barrier(1)
@@ -78,7 +78,7 @@ def test_a_new_leader_holds_barriers_until_its_no_op_is_committed() -> None:
     assert a.reads == [ReadGrant(1, 1)]
 
 
-def test_lost_beats_delay_a_barrier_by_one_interval_only() -> None:
+def test_lost_heartbeats_delay_a_barrier_by_one_interval_only() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     cluster.settle()

@@ -57,7 +57,7 @@ def test_a_group_of_two_needs_both() -> None:
     assert leader.core.commit == 2
 
 
-def test_a_followers_commit_stops_at_what_this_leader_has_verified() -> None:
+def test_a_followers_commit_stops_at_the_index_this_leader_has_verified() -> None:
     log = seal_terms([1, 1, 1])
     cluster = Cluster("ab", logs={"b": log})
     cluster["b"].step(AppendRequest(2, "a", "b", EntryId.of(log[0]), EntryId.of(log[0]), 3, 0))
@@ -66,7 +66,7 @@ def test_a_followers_commit_stops_at_what_this_leader_has_verified() -> None:
     assert cluster["b"].core.commit == 1
 
 
-def test_what_an_earlier_leader_verified_does_not_count_for_the_next_one() -> None:
+def test_entries_verified_by_an_earlier_leader_do_not_count_for_the_next_one() -> None:
     log = seal_terms([1, 1, 1])
     cluster = Cluster("ab", logs={"b": log})
     cluster["b"].step(AppendRequest(2, "a", "b", EntryId.of(log[2]), EntryId.of(log[2]), 0, 0))
@@ -74,7 +74,7 @@ def test_what_an_earlier_leader_verified_does_not_count_for_the_next_one() -> No
     assert cluster["b"].core.commit == 0
 
 
-def test_the_commit_hint_in_beats_is_capped_at_the_followers_match() -> None:
+def test_the_commit_hint_in_heartbeats_is_capped_at_the_followers_match() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     cluster.lose()
@@ -87,7 +87,7 @@ def test_the_commit_hint_in_beats_is_capped_at_the_followers_match() -> None:
     assert beats == {"b": 3, "c": 1}
 
 
-def test_an_idle_follower_learns_the_commit_index_with_the_next_beat() -> None:
+def test_an_idle_follower_learns_the_commit_index_with_the_next_heartbeat() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -111,7 +111,7 @@ def test_commit_after_a_restart_begins_at_what_recovery_knows() -> None:
     assert core.ready().committed is None, "what was committed before is not new"
 
 
-def test_a_recovered_commit_behind_the_log_stops_the_start() -> None:
+def test_a_recovered_commit_index_past_the_log_end_fails_startup() -> None:
     with pytest.raises(InvariantBroken, match="S10"):
         RaftCore(
             RaftConfig(node_id="a"),
@@ -142,7 +142,7 @@ def test_truncation_below_commit_stops_the_replica() -> None:
     assert core.last == EntryId.of(log[1])
 
 
-def test_a_leader_never_cuts_its_own_log() -> None:
+def test_a_leader_never_truncates_its_own_log() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     with pytest.raises(InvariantBroken, match="S5"):
@@ -177,5 +177,5 @@ def test_every_committed_range_is_reported_once_and_in_order() -> None:
     assert cluster.checker.commits == {"a": 21, "b": 21, "c": 21}
 
 
-def test_zero_stands_before_the_first_entry() -> None:
+def test_index_zero_has_the_zero_entry_id() -> None:
     assert Cluster("abc")["a"].core.entry_id(0) == ZERO

@@ -156,7 +156,7 @@ def test_a_vote_needs_a_log_at_least_as_new(own: list[int], candidate: list[int]
     assert invoke(cluster["a"], 5, candidate).granted is granted
 
 
-def test_a_repeated_request_of_the_same_candidate_is_granted_again_and_nobody_elses() -> None:
+def test_a_retried_vote_request_is_granted_again_only_to_the_same_candidate() -> None:
     cluster = Cluster("abc")
     assert invoke(cluster["a"], 1, [], nonce=1).granted
     assert invoke(cluster["a"], 1, [], nonce=1).granted
@@ -191,7 +191,7 @@ def test_a_grant_of_an_earlier_round_is_ignored() -> None:
     assert replica.has(Role.LEADER)
 
 
-def test_a_grant_does_not_reach_a_later_life_of_the_candidate() -> None:
+def test_a_grant_does_not_reach_a_later_incarnation_of_the_candidate() -> None:
     cluster = Cluster("abc")
     replica = cluster["a"]
     replica.core._campaign(pre=False)
@@ -222,7 +222,7 @@ def test_no_request_and_no_own_vote_counts_before_the_candidates_vote_is_durable
     assert len(requests) == 2
 
 
-def test_a_candidate_advertises_only_what_is_durable() -> None:
+def test_a_candidate_advertises_only_durable_entries() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.held.add("b")
@@ -320,7 +320,7 @@ def test_an_unformed_replica_takes_entries_but_never_votes_nor_campaigns() -> No
     assert [m.round for m in sent if isinstance(m, HeartbeatReply)] == [1]
 
 
-def test_every_life_has_a_number_that_is_durable_before_it_promises_anything() -> None:
+def test_the_incarnation_number_is_durable_before_any_reply() -> None:
     cluster = Cluster("abc")
     assert [r.disk.hard.starts for r in cluster.replicas.values()] == [1, 1, 1]
     cluster["a"].crash()

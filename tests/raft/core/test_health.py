@@ -59,7 +59,7 @@ def test_a_leader_whose_disk_failed_stops_leading_in_that_turn_and_names_a_succe
     assert successor.core.term == 2
 
 
-def test_an_impaired_replica_says_nothing_but_knows_who_leads() -> None:
+def test_an_impaired_replica_sends_nothing_but_tracks_the_leader() -> None:
     cluster, leader = running()
     fault(cluster["b"], StorageFault.FAILED)
     since = len(cluster.trace)
@@ -70,7 +70,7 @@ def test_an_impaired_replica_says_nothing_but_knows_who_leads() -> None:
     assert leader.core.commit == leader.core.last.index
 
 
-def test_a_vote_stays_home_when_the_disk_fails_in_the_turn_that_released_it() -> None:
+def test_a_vote_is_not_sent_when_the_disk_fails_in_the_turn_that_released_it() -> None:
     cluster, _ = running()
     core, now_ms = cluster["b"].core, cluster["b"].now_ms
     core.step(VoteRequest(core.term + 1, "c", "b", core.last, 1, False, transfer=True), now_ms)
@@ -81,7 +81,7 @@ def test_a_vote_stays_home_when_the_disk_fails_in_the_turn_that_released_it() ->
     assert core.ready().send == []
 
 
-def test_a_full_leader_hands_over_and_a_full_follower_still_votes_and_answers_beats() -> None:
+def test_a_full_leader_hands_over_and_a_full_follower_still_votes_and_acks_heartbeats() -> None:
     cluster, leader = running()
     fault(leader, StorageFault.FULL)
     assert leader.has(Role.FOLLOWER)
@@ -138,7 +138,7 @@ def test_a_leader_with_a_slow_disk_hands_over_once_a_minute_at_most() -> None:
     assert third.id != "a"
 
 
-def test_a_slow_leader_leads_on_when_nobody_can_take_over() -> None:
+def test_a_slow_leader_stays_when_there_is_no_successor() -> None:
     cluster, leader = running()
     for node in "bc":
         fault(cluster[node], StorageFault.FULL)
@@ -160,7 +160,7 @@ def test_a_stalled_leader_steps_down_and_does_not_campaign_until_it_recovers() -
     assert leader.has(Role.PRE_CANDIDATE)
 
 
-def test_a_damaged_replica_takes_nothing_votes_for_nobody_and_never_campaigns() -> None:
+def test_a_damaged_replica_neither_appends_nor_votes_nor_campaigns() -> None:
     cluster, leader = running()
     b = cluster["b"]
     b.crash()
@@ -209,7 +209,7 @@ def test_suspicion_survives_restarts() -> None:
     assert cluster["b"].core.health == Health.SUSPECT
 
 
-def test_suspicion_ends_once_everything_it_can_have_acknowledged_is_back_and_that_is_durable() -> None:
+def test_suspicion_ends_once_all_possibly_acknowledged_entries_are_durable_again() -> None:
     cluster, leader = running()
     lose_tail(cluster["b"], 3)
     cluster.time(500)
@@ -230,7 +230,7 @@ def test_an_empty_log_under_an_old_identity_is_suspect_too_and_recovers() -> Non
     assert cluster["b"].core.last == leader.core.last
 
 
-def test_what_a_replica_acknowledged_before_it_lost_its_tail_is_ignored_by_the_leader_that_knows() -> None:
+def test_the_leader_ignores_acknowledgements_from_before_a_replica_lost_its_tail() -> None:
     cluster, leader = running()
     b = cluster["b"]
     leader.propose("x")
@@ -284,11 +284,11 @@ def suspect_follower_of_a_leader_that_dies(core_type: type[RaftCore]) -> None:
     assert cluster.checker.committed[6].term == 1
 
 
-def test_a_suspect_replica_that_got_back_a_part_helps_to_elect_nobody() -> None:
+def test_a_partly_recovered_suspect_replica_does_not_vote() -> None:
     suspect_follower_of_a_leader_that_dies(RaftCore)
 
 
-def test_trusting_it_too_early_would_lose_what_was_committed() -> None:
+def test_trusting_a_suspect_too_early_would_lose_committed_entries() -> None:
     with pytest.raises(Violation, match="S6"):
         suspect_follower_of_a_leader_that_dies(TrustsItselfTooEarly)
 
@@ -314,7 +314,7 @@ def test_a_suspect_that_fills_up_stays_suspect_when_space_is_back() -> None:
     assert cluster["b"].core.health == Health.SUSPECT
 
 
-def test_a_quorum_of_suspects_elects_nobody() -> None:
+def test_a_quorum_of_suspects_elects_no_leader() -> None:
     cluster, leader = running()
     leader.crash()
     for node in "bc":
@@ -330,7 +330,7 @@ def test_proposals_of_an_impaired_leader_are_refused() -> None:
         leader.propose("x")
 
 
-def test_steadiness_counts_only_while_healthy_and_caught_up() -> None:
+def test_steady_time_accrues_only_while_healthy_and_caught_up() -> None:
     cluster = Cluster("abc", membership=members("abc"))
     leader = cluster.elect("a")
     cluster.time(3_000)
@@ -344,7 +344,7 @@ def test_steadiness_counts_only_while_healthy_and_caught_up() -> None:
     assert steady["c"] >= 3_000
 
 
-def test_a_full_replica_gives_its_vote_before_the_entries_that_find_no_room() -> None:
+def test_a_replica_with_a_full_disk_votes_ahead_of_its_blocked_entries() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     cluster.time(200)

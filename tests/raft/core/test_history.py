@@ -42,7 +42,7 @@ def entry(b: Replica, index: int) -> EntryId:
     return found
 
 
-def test_a_request_below_commit_is_acknowledged_as_far_as_it_proves() -> None:
+def test_a_request_below_commit_is_acknowledged_up_to_the_verified_index() -> None:
     _, b = committed(*"vwxyz")
     entries = b.disk.read(2, 3)
     assert [reply.match for reply in invoke(b, entry(b, 1), entries)] == [3]
@@ -50,11 +50,11 @@ def test_a_request_below_commit_is_acknowledged_as_far_as_it_proves() -> None:
     assert [reply.match for reply in invoke(b, entry(b, 1), entries)] == [6], "this leader has proved it meanwhile"
 
 
-def test_another_entry_in_the_place_of_a_committed_one_ends_its_part() -> None:
+def test_a_conflict_with_a_committed_entry_marks_the_replica_as_diverged() -> None:
     cluster, b = committed(*"vwxyz")
     cluster.checker.diverged.add("b")
     assert invoke(b, entry(b, 3), [seal(entry(b, 3), 9, "other")]) == []
-    assert b.core.parted.startswith("entry 4 has term 1 here")
+    assert b.core.divergence.startswith("entry 4 has term 1 here")
     assert b.core.last.index == 6
     assert b.disk.hard.suspect, "also for a version that knows no more than that"
     sent = len(cluster.trace)
@@ -69,7 +69,7 @@ def test_another_entry_in_the_place_of_a_committed_one_ends_its_part() -> None:
     assert not any(isinstance(m, VoteRequest) for m in reported)
 
 
-def test_what_retention_removed_is_steered_past_and_does_not_count() -> None:
+def test_entries_removed_by_retention_are_skipped_and_not_counted_as_verified() -> None:
     _, b = committed(*"vwxyz")
     entries = b.disk.read(1, 2)
     b.disk.dropped = 4
@@ -79,7 +79,7 @@ def test_what_retention_removed_is_steered_past_and_does_not_count() -> None:
     assert (proved.match, proved.health) == (6, Health.OK)
 
 
-def test_an_order_to_trust_a_log_skips_terms_so_that_no_older_history_wins() -> None:
+def test_forced_trust_in_a_log_skips_terms_so_that_no_older_history_wins() -> None:
     cluster = Cluster("abc")
     cluster.elect("a").propose("x")
     cluster.settle()
@@ -87,7 +87,7 @@ def test_an_order_to_trust_a_log_skips_terms_so_that_no_older_history_wins() -> 
     term = b.core.term
     b.crash()
     b.start(Health.SUSPECT)
-    b.core.trust_by_order(b.now_ms)
+    b.core.force_trust(b.now_ms)
     b.turn()
     b.finish()
     assert b.disk.hard.term == term + TRUST_TERMS
@@ -99,7 +99,7 @@ def test_a_leader_that_contradicts_itself_is_followed_no_more() -> None:
     entries = b.disk.read(4, 6)
     other = seal(entry(b, 3), 1, "other")
     assert invoke(b, entry(b, 3), [other], term=1, leader="a") == []
-    assert not b.core.parted
+    assert not b.core.divergence
     assert b.core.health == Health.OK
     b.step(Heartbeat(1, "a", "b", 4, 1, b.core.starts))
     assert b.core.leader == ""

@@ -163,7 +163,7 @@ def test_a_learner_that_lags_behind_is_not_promoted() -> None:
         change(leader, "abcd")
 
 
-def test_a_group_of_two_needs_a_word() -> None:
+def test_a_group_of_two_needs_explicit_confirmation() -> None:
     cluster, leader = grown("abc", "abc")
     with pytest.raises(ChangeRefused, match="two"):
         change(leader, "ab")
@@ -276,7 +276,7 @@ def test_a_removed_leader_commits_its_removal_without_counting_itself_and_hands_
     assert leader.core.role == Role.LEARNER
 
 
-def test_a_removed_leader_takes_nothing_more_and_stays_until_what_it_took_is_committed() -> None:
+def test_a_removed_leader_refuses_proposals_and_stays_until_its_entries_commit() -> None:
     """No later leader would notify it, so the proposers of those entries would wait until their deadline."""
     cluster, leader = grown("abcd", "abcd")
     removal = leader.core.change_membership(members("bcd"), leader.now_ms)
@@ -296,7 +296,7 @@ def test_a_removed_leader_takes_nothing_more_and_stays_until_what_it_took_is_com
     assert successor.id == leader.core.successor
 
 
-def test_a_removed_leader_goes_after_one_election_timeout_whatever_is_open() -> None:
+def test_a_removed_leader_steps_down_after_one_election_timeout_at_most() -> None:
     cluster, leader = grown("abcd", "abcd")
     removal = leader.core.change_membership(members("bcd"), leader.now_ms)
     leader.turn()
@@ -331,7 +331,7 @@ def test_a_removed_leader_may_still_be_needed_until_its_removal_is_committed() -
     assert set(requested) == {"b", "c"}
 
 
-def test_a_removed_replica_that_does_not_know_it_disturbs_nobody() -> None:
+def test_a_replica_unaware_of_its_removal_does_not_disrupt_the_group() -> None:
     cluster, leader = grown("abcd", "abcd")
     cluster.isolate("d")
     change(leader, "abc")
@@ -379,7 +379,7 @@ def test_an_unhealthy_learner_is_not_promoted() -> None:
         change(leader, "abcd")
 
 
-def test_two_uncommitted_changes_cannot_be_cut_away() -> None:
+def test_two_uncommitted_changes_cannot_both_be_truncated() -> None:
     both = Memberships([(5, members("abc")), (7, members("abcd"))])
     with pytest.raises(InvariantBroken, match="S17"):
         both.truncated_after(4)
@@ -422,6 +422,6 @@ def test_without_voters_nothing_is_ever_decided() -> None:
 @pytest.mark.parametrize(
     ("values", "expected"), [([5], 5), ([5, 3], 3), ([5, 3, 1], 3), ([5, 4, 3, 1], 3), ([9, 7, 5, 3, 1], 5)]
 )
-def test_what_a_majority_has_reached(values: list[int], expected: int) -> None:
+def test_highest_index_reached_by_a_majority(values: list[int], expected: int) -> None:
     names = tuple("abcde"[: len(values)])
     assert agreed((names,), dict(zip(names, values, strict=True))) == expected

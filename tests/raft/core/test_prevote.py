@@ -56,7 +56,7 @@ def test_a_pre_vote_needs_an_up_to_date_log() -> None:
     assert not [m for m in cluster.trace if isinstance(m, VoteRequest) and not m.pre and m.sender == "a"]
 
 
-def test_a_vote_is_refused_while_a_leader_was_heard_within_e_and_the_term_is_not_adopted() -> None:
+def test_a_vote_is_refused_and_its_term_ignored_within_e_of_leader_contact() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.time(200)
@@ -74,7 +74,7 @@ def test_the_leader_itself_is_sticky() -> None:
     assert cluster["a"].core.role == Role.LEADER
 
 
-def test_a_pre_vote_round_refused_only_for_stickiness_is_repeated_after_half_a_beat_interval() -> None:
+def test_a_pre_vote_refused_only_for_stickiness_is_retried_after_half_a_heartbeat() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.time(200)
@@ -89,7 +89,7 @@ def test_a_pre_vote_round_refused_only_for_stickiness_is_repeated_after_half_a_b
     assert all(m.pre for m in requested)
 
 
-def test_a_stale_leader_learns_the_higher_term_from_the_answer_to_its_beat_and_to_its_append() -> None:
+def test_a_stale_leader_learns_the_higher_term_from_heartbeat_and_append_replies() -> None:
     for kind in (HeartbeatReply, AppendReply):
         cluster = Cluster("abc")
         cluster.elect("a")
@@ -119,7 +119,7 @@ def test_a_replica_stuck_at_a_higher_term_is_freed() -> None:
     assert leader.core.term > 9 or leader.id == "c"
 
 
-def test_a_leader_cut_from_its_quorum_steps_down_within_e_and_keeps_its_term() -> None:
+def test_a_leader_partitioned_from_its_quorum_steps_down_within_e_and_keeps_its_term() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.time(200)
@@ -212,7 +212,7 @@ def test_a_one_way_link_to_the_leader_does_not_stop_the_others(towards: bool) ->
     assert leader.core.term <= 3
 
 
-def test_a_leader_that_hears_nobody_but_is_heard_by_all_gives_way() -> None:
+def test_a_leader_that_can_send_but_not_receive_is_replaced() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.cut("b", "a", one_way=True)
@@ -237,7 +237,7 @@ def test_a_link_down_hint_brings_a_new_leader_in_a_fraction_of_the_timeout() -> 
         assert cluster["b"].now_ms - start <= 260
 
 
-def test_who_has_much_to_apply_lets_the_other_one_lead_but_not_with_an_older_log() -> None:
+def test_a_replica_with_an_apply_backlog_yields_the_election_unless_its_log_is_newer() -> None:
     for seed in range(20):
         cluster = Cluster("abc", seed=seed)
         cluster.elect("a")
@@ -262,7 +262,7 @@ def test_who_has_much_to_apply_lets_the_other_one_lead_but_not_with_an_older_log
         assert cluster.leader() is cluster["b"], "it has what the other one lacks"
 
 
-def test_a_pre_vote_refused_by_stickiness_is_repeated_soon_although_a_dead_voter_leaves_it_open() -> None:
+def test_a_pre_vote_refused_by_stickiness_is_retried_soon_despite_a_dead_voter() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.time(300)
@@ -309,7 +309,7 @@ def test_a_late_tick_counts_as_two_at_most_so_a_stalled_follower_does_not_depose
     assert terms(cluster) == [1, 1, 1]
 
 
-def test_beats_and_their_answers_do_not_wait_for_a_disk() -> None:
+def test_heartbeats_and_their_replies_do_not_wait_for_a_disk() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.held.update("abc")
@@ -320,7 +320,7 @@ def test_beats_and_their_answers_do_not_wait_for_a_disk() -> None:
     assert terms(cluster) == [1, 1, 1]
 
 
-def test_an_idle_group_sends_beats_only() -> None:
+def test_an_idle_group_sends_heartbeats_only() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.time(1_000)

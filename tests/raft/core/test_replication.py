@@ -88,7 +88,7 @@ def test_the_window_is_bounded_in_bytes_and_one_larger_entry_goes_alone() -> Non
     assert cluster["b"].core.last == leader.core.last
 
 
-def test_a_full_window_that_is_lost_entirely_is_reopened_by_a_beat() -> None:
+def test_a_full_window_that_is_lost_entirely_is_reopened_by_a_heartbeat() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -102,7 +102,7 @@ def test_a_full_window_that_is_lost_entirely_is_reopened_by_a_beat() -> None:
     assert [r.core.last.index for r in cluster.replicas.values()] == [4, 4, 4]
 
 
-def test_lost_acknowledgements_are_found_by_a_beat_without_sending_the_entries_again() -> None:
+def test_a_heartbeat_recovers_lost_acknowledgements_without_resending_entries() -> None:
     cluster = Cluster("ab")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -125,7 +125,7 @@ def test_a_single_lost_request_is_found_without_further_traffic() -> None:
     assert cluster["c"].core.last.index == 2
 
 
-def test_a_slow_answer_does_not_multiply_requests() -> None:
+def test_a_slow_reply_does_not_multiply_requests() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     cluster.held.add("c")
@@ -137,7 +137,7 @@ def test_a_slow_answer_does_not_multiply_requests() -> None:
     assert len(to_c) <= 11, "one empty request a beat at most"
 
 
-def test_doubled_and_reordered_requests_do_no_harm() -> None:
+def test_duplicated_and_reordered_requests_do_no_harm() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -152,7 +152,7 @@ def test_doubled_and_reordered_requests_do_no_harm() -> None:
     assert cluster["b"].core.commit == 3
 
 
-def test_a_delayed_append_below_commit_is_answered_with_commit_and_touches_nothing() -> None:
+def test_a_delayed_append_below_commit_returns_commit_and_changes_nothing() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -168,7 +168,7 @@ def test_a_delayed_append_below_commit_is_answered_with_commit_and_touches_nothi
     assert cluster["b"].core.last == before
 
 
-def test_a_prev_that_retention_has_deleted_is_no_reason_to_delete() -> None:
+def test_a_prev_entry_deleted_by_retention_causes_no_truncation() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose(*"vwxyz")
@@ -188,7 +188,7 @@ def test_an_empty_append_never_truncates_a_longer_follower() -> None:
     assert (reply.match, cluster["b"].core.last.index) == (1, 3)
 
 
-def test_an_acknowledgement_names_what_the_request_verified_not_the_followers_own_end() -> None:
+def test_an_acknowledgement_has_the_verified_index_not_the_followers_log_end() -> None:
     log = seal_terms([1, 1, 1])
     cluster = Cluster("ab", logs={"b": log})
     assert respond(cluster["b"], request(log, 0, 2, term=1)).match == 2
@@ -206,7 +206,7 @@ def test_a_batch_that_is_partly_known_appends_only_the_rest() -> None:
     assert batch.truncate_to is None
 
 
-def test_only_the_first_differing_term_is_where_a_follower_is_cut() -> None:
+def test_a_follower_is_truncated_only_at_the_first_differing_term() -> None:
     own = seal_terms([1, 1, 2, 2, 2])
     leaders = seal_terms([1, 1, 2, 3, 3])
     cluster = Cluster("ab", logs={"b": own})
@@ -247,13 +247,13 @@ def test_a_rejection_by_hint_skips_the_leaders_own_newer_terms_too() -> None:
     assert [(m.rejected, m.hint_index, m.hint_term) for m in rejected] == [(5, 3, 2)]
 
 
-def test_equal_terms_but_another_header_crc_end_the_replicas_part_and_nothing_is_cut() -> None:
+def test_equal_terms_with_different_header_crcs_mean_divergence_and_no_truncation() -> None:
     log = seal_terms([1, 1, 1])
     other = [seal(ZERO, 1, "rotten")]
     cluster = Cluster("ab", logs={"b": log})
     cluster.checker.diverged.add("b")
     cluster["b"].step(request(other, 1, 1, term=2))
-    assert "entry 1 has term 1 here" in cluster["b"].core.parted
+    assert "entry 1 has term 1 here" in cluster["b"].core.divergence
     assert cluster["b"].core.health == Health.DAMAGED
     assert cluster["b"].core.last.index == 3
 
@@ -282,7 +282,7 @@ def test_an_append_of_an_older_term_is_rejected_with_the_own_term() -> None:
     assert (reply.term, reply.rejected) == (4, 0)
 
 
-def test_a_peer_that_needs_deleted_entries_is_installed_and_then_fed_from_its_new_end() -> None:
+def test_a_peer_that_needs_deleted_entries_is_installed_and_replicates_from_its_new_end() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     cluster.isolate("c")
@@ -307,7 +307,7 @@ def test_a_peer_that_needs_deleted_entries_is_installed_and_then_fed_from_its_ne
     assert cluster["c"].core.last == leader.core.last
 
 
-def test_a_peer_that_was_installed_is_asked_where_it_stands_and_not_installed_again() -> None:
+def test_an_installed_peer_is_probed_and_not_installed_again() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     cluster.isolate("c")
@@ -344,7 +344,7 @@ def test_an_install_is_refused_once_the_log_holds_its_end() -> None:
     assert not cluster["b"].core.may_install(end)
 
 
-def test_an_acknowledgement_beyond_the_leaders_log_counts_for_nothing_and_does_not_stop_the_leader() -> None:
+def test_an_acknowledgement_past_the_leaders_log_is_ignored() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     before = peer(leader, "b").match
@@ -355,7 +355,7 @@ def test_an_acknowledgement_beyond_the_leaders_log_counts_for_nothing_and_does_n
     assert leader.core.commit == leader.core.last.index
 
 
-def test_messages_of_strangers_and_of_older_terms_are_ignored() -> None:
+def test_messages_of_non_members_and_of_older_terms_are_ignored() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     before = leader.core.status()
@@ -379,7 +379,7 @@ def test_a_lost_link_brings_the_peer_back_to_probing_and_its_return_resumes_at_o
     assert cluster["b"].core.last.index == 3
 
 
-def test_a_restarted_follower_is_probed_from_what_it_had_acknowledged() -> None:
+def test_a_restarted_follower_is_probed_from_its_acknowledged_index() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -394,7 +394,7 @@ def test_a_restarted_follower_is_probed_from_what_it_had_acknowledged() -> None:
     assert peer(leader, "b").losses == 0
 
 
-def test_a_follower_whose_disk_lied_is_fed_again_at_the_pace_of_beats_and_noted() -> None:
+def test_a_follower_that_lost_synced_entries_is_refilled_at_heartbeat_pace_and_counted() -> None:
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose(*"xyz")
@@ -410,7 +410,7 @@ def test_a_follower_whose_disk_lied_is_fed_again_at_the_pace_of_beats_and_noted(
     assert cluster.count(AppendRequest, since) < 10
 
 
-def test_a_follower_answers_everything_of_one_turn_with_one_write_and_one_acknowledgement() -> None:
+def test_a_follower_handles_one_turn_with_one_write_and_one_acknowledgement() -> None:
     cluster = Cluster("ab")
     leader = cluster.elect("a")
     leader.propose("x")
@@ -426,7 +426,7 @@ def test_a_follower_answers_everything_of_one_turn_with_one_write_and_one_acknow
     assert [m.match for m in batch.release if isinstance(m, AppendReply)] == [4]
 
 
-def test_a_learner_is_fed_but_never_counted() -> None:
+def test_a_learner_is_replicated_to_but_never_counted() -> None:
     cluster = Cluster("abcd", membership=members("abc", "d"))
     leader = cluster.elect("a")
     cluster.isolate("b")

@@ -92,7 +92,7 @@ def test_a_second_transfer_to_another_target_is_refused_and_to_the_same_one_is_t
         transfer(leader, "c")
 
 
-def test_an_order_to_campaign_that_is_lost_is_repeated_with_the_beats() -> None:
+def test_a_lost_campaign_request_is_resent_with_heartbeats() -> None:
     cluster, leader = ready()
     transfer(leader, "b")
     cluster.lose(lambda m: isinstance(m, CampaignNow))
@@ -126,7 +126,7 @@ def test_a_step_down_during_a_transfer_clears_it_for_the_next_term_of_leadership
     ("target", "why"),
     [("a", "already the leader"), ("z", "not a member"), ("d", "learner"), ("c", "has not responded")],
 )
-def test_a_transfer_to_who_cannot_take_over_is_refused(target: str, why: str) -> None:
+def test_a_transfer_to_an_ineligible_target_is_refused(target: str, why: str) -> None:
     cluster, leader = ready("abc", "d")
     cluster.isolate("c")
     cluster.time(500)
@@ -159,7 +159,7 @@ def test_only_a_leader_transfers() -> None:
         transfer(cluster["b"], "c")
 
 
-def test_without_a_target_the_one_that_holds_most_is_chosen_then_the_preferred_one() -> None:
+def test_without_a_target_the_most_up_to_date_and_then_the_preferred_replica_is_chosen() -> None:
     cluster = Cluster("abcd", membership=members("abcd", ranks={"b": 2, "c": 1, "d": 0}))
     leader = cluster.elect("a")
     cluster.time(200)
@@ -180,7 +180,7 @@ def test_a_transfer_under_continuous_load_succeeds() -> None:
     assert cluster["c"].core.last.index == 12
 
 
-def test_an_order_to_campaign_of_an_older_term_or_of_a_stranger_is_ignored() -> None:
+def test_a_campaign_request_of_an_older_term_or_a_non_member_is_ignored() -> None:
     cluster, _ = ready()
     b = cluster["b"]
     b.step(CampaignNow(0, "a", "b"))

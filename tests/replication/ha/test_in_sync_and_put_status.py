@@ -19,7 +19,7 @@ def update(found: InSyncTracker, now: float, *slaves: SlaveView) -> tuple[str, .
     return found.members
 
 
-def test_a_slave_enters_with_what_consumers_have_seen_and_leaves_when_it_lags() -> None:
+def test_a_slave_joins_the_in_sync_set_when_caught_up_and_leaves_when_it_lags() -> None:
     found = InSyncTracker("n0", [], 0.0)
     assert update(found, 0.1, slave(match=99)) == ("n0",)
     assert update(found, 0.2, slave(match=100)) == ("n0", "n1")
@@ -27,7 +27,7 @@ def test_a_slave_enters_with_what_consumers_have_seen_and_leaves_when_it_lags() 
     assert update(found, 0.4, slave(match=90, lag_bytes=1001)) == ("n0",)
 
 
-def test_a_broken_link_has_a_moment_to_come_back() -> None:
+def test_a_broken_link_has_a_grace_period() -> None:
     found = InSyncTracker("n0", [slave()], 0.0)
     assert update(found, 0.4, slave(connected=False)) == ("n0", "n1")
     assert update(found, 0.45, slave()) == ("n0", "n1")
@@ -35,7 +35,7 @@ def test_a_broken_link_has_a_moment_to_come_back() -> None:
     assert update(found, 1.0, slave(connected=False)) == ("n0",)
 
 
-def test_silence_bad_health_and_removal_end_it() -> None:
+def test_an_unresponsive_unhealthy_or_removed_slave_leaves_the_in_sync_set() -> None:
     for gone in ((slave(silent_s=3.0),), (slave(healthy=False),), ()):
         found = InSyncTracker("n0", [slave()], 0.0)
         assert update(found, 0.1, *gone) == ("n0",)
@@ -60,17 +60,17 @@ def reported(
     return outcome.shortfall if outcome.result is EntryFate.SHORT else outcome.result
 
 
-def test_an_entry_is_answered_when_it_is_acknowledged() -> None:
+def test_an_entry_gets_its_response_when_it_is_acknowledged() -> None:
     assert reported(Entry(), 4, 5, 0.1) is None
     assert reported(Entry(), 5, 5, 0.2) is EntryFate.OK
 
 
-def test_without_a_slave_an_entry_is_answered_when_it_is_held_here() -> None:
+def test_without_a_slave_an_entry_gets_its_response_once_stored_locally() -> None:
     assert reported(Entry(short=True), 0, 4, 0.1) is None
     assert reported(Entry(short=True), 0, 5, 0.2) is Shortfall.SLAVE_NOT_AVAILABLE
 
 
-def test_a_slave_that_comes_in_time_makes_a_short_entry_whole() -> None:
+def test_a_slave_that_returns_in_time_makes_an_under_replicated_entry_ok() -> None:
     assert reported(Entry(short=True), 5, 5, 0.1) is EntryFate.OK
 
 
@@ -82,5 +82,5 @@ def test_timeouts_are_of_the_slave_or_of_the_disk() -> None:
     assert reported(Entry(), 0, 4, 5.0, **timeouts) is Shortfall.FLUSH_DISK_TIMEOUT
 
 
-def test_an_entry_of_an_earlier_mastership_has_an_unknown_fate() -> None:
+def test_an_entry_of_an_earlier_master_term_has_an_unknown_outcome() -> None:
     assert reported(Entry(), 5, 5, 0.1, term=512) is EntryFate.UNKNOWN

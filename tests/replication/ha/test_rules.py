@@ -83,19 +83,21 @@ REACHED = {"n0": 20, "n1": 18, "n2": 15}
         ("raft", (), 18, 10),
     ],
 )
-def test_what_counts(strategy: str, in_sync: tuple[str, ...], committed: int, acknowledged: int) -> None:
+def test_committed_and_acknowledged_indexes_by_strategy(
+    strategy: str, in_sync: tuple[str, ...], committed: int, acknowledged: int
+) -> None:
     view, made = View(membership(strategy)), rules(*in_sync)
     assert made.committed(view.core, REACHED) == committed
     assert made.acknowledged(view.core, REACHED) == acknowledged
 
 
-def test_the_own_end_bounds_every_acknowledgement() -> None:
+def test_the_masters_own_log_end_bounds_every_acknowledgement() -> None:
     reached = {"n0": 5, "n1": 18, "n2": 18}
     assert rules(*IDS).acknowledged(View(membership("sync")).core, reached) == 5
 
 
 @pytest.mark.parametrize(("old", "new"), list(itertools.permutations(("async", "sync", "raft"), 2)))
-def test_from_append_to_commit_of_a_move_both_rules_hold(old: str, new: str) -> None:
+def test_both_strategies_apply_until_a_strategy_change_commits(old: str, new: str) -> None:
     made = rules(*IDS)
     view = View(membership(new), before=membership(old), index=17)
     for reached in ({"n0": 20, "n1": 18, "n2": 15}, {"n0": 20, "n1": 0, "n2": 0}, {"n0": 12, "n1": 20, "n2": 20}):
@@ -106,7 +108,7 @@ def test_from_append_to_commit_of_a_move_both_rules_hold(old: str, new: str) -> 
     assert made.strategies(view.core) == (new,)
 
 
-def test_every_set_of_grants_that_is_enough_has_what_was_acknowledged() -> None:
+def test_every_election_quorum_intersects_every_acknowledgement_quorum() -> None:
     for count in range(1, 4):
         for required in range(1, count + 1):
             group = membership("sync", count=count, required=required)
@@ -120,7 +122,7 @@ def vote(view: View, made: GroupRules, votes: Mapping[str, bool], *, over: bool 
     return made.tally(view.core, votes, over=over)
 
 
-def test_a_promotion_waits_for_whoever_can_answer_and_ends_with_a_refusal() -> None:
+def test_a_promotion_waits_for_reachable_replicas_and_fails_on_a_refusal() -> None:
     view = View(membership("sync"), id="n1", role=Role.CANDIDATE, campaign=Campaign.ORDERED)
     made = rules()
     assert vote(view, made, {"n1": True, "n2": True}) is VoteResult.PENDING
@@ -132,7 +134,7 @@ def test_a_promotion_waits_for_whoever_can_answer_and_ends_with_a_refusal() -> N
     )
 
 
-def test_only_an_order_does_without_the_word_of_whoever_cannot_answer() -> None:
+def test_only_an_operators_promotion_skips_unreachable_replicas() -> None:
     made, votes = rules(), {"n1": True, "n2": True}
     for silent in ({"gone": {"n0"}}, {"unresponsive": frozenset({"n0"})}):
         view = View(membership("sync"), id="n1", role=Role.CANDIDATE, **silent)
@@ -156,7 +158,7 @@ def test_a_hand_over_needs_the_master_only() -> None:
     assert vote(view, rules(), {"n1": True, "n0": True}) is VoteResult.WON
 
 
-def test_a_returning_master_goes_on_alone_where_it_has_all_it_acknowledged() -> None:
+def test_a_returning_master_resumes_alone_if_it_has_all_acknowledged_entries() -> None:
     alone = {"n0": True}
     resuming = View(membership("async"), role=Role.CANDIDATE)
     assert vote(resuming, rules(), alone, over=True) is VoteResult.WON
@@ -171,7 +173,7 @@ def test_a_returning_master_goes_on_alone_where_it_has_all_it_acknowledged() -> 
     assert vote(single, rules(belief=LogTrust.DOUBTED), alone) is VoteResult.WON, "nobody has more"
 
 
-def test_a_slave_gives_up_what_only_the_masters_own_epoch_has() -> None:
+def test_a_slave_yields_its_tail_only_from_the_masters_own_epoch() -> None:
     """It yields only what the returning master was writing when killed, and only if that log is trusted."""
     back = View(membership("sync"), role=Role.CANDIDATE, term=512, vote="n0")
     assert rules().resumes(back.core)
@@ -214,7 +216,7 @@ def test_on_the_way_to_raft_a_slave_campaigns_once_the_entry_is_on_its_disk() ->
     assert rules().elects(view.core)
 
 
-def test_epochs_are_never_opened_twice_and_an_order_stays_ahead_of_restarts() -> None:
+def test_epochs_are_unique_and_an_operators_promotion_outranks_restarts() -> None:
     epochs = [next_epoch(256 + old, rank) for old in (0, 1, 2) for rank in range(3)]
     assert sorted(set(epochs)) == [512, 513, 514]
     ordered = next_epoch(256, 1, steps=4096)

@@ -30,7 +30,7 @@ async def started(fs: MemoryFileSystem, boot: str, result: LogCondition) -> tupl
     return trust, rules
 
 
-async def test_a_process_that_dies_costs_nothing_a_machine_may() -> None:
+async def test_the_log_stays_trusted_after_a_process_crash_but_not_a_machine_crash() -> None:
     fs = memory_fs("trust")
     assert (await started(fs, "1", LogCondition.UNFORMED))[0].whole
     assert (await started(fs, "1", LogCondition.CRASH))[0].whole
@@ -39,7 +39,7 @@ async def test_a_process_that_dies_costs_nothing_a_machine_may() -> None:
     assert (await started(fs, "", LogCondition.CRASH))[1].belief is LogTrust.DOUBTED, "nobody knows"
 
 
-async def test_doubt_stays_until_a_leader_ends_it() -> None:
+async def test_a_log_stays_doubted_until_a_leader_verifies_it() -> None:
     fs = memory_fs("trust")
     await started(fs, "1", LogCondition.UNFORMED)
     await started(fs, "2", LogCondition.CRASH)
@@ -51,7 +51,7 @@ async def test_doubt_stays_until_a_leader_ends_it() -> None:
     assert (await started(fs, "2", LogCondition.CRASH))[0].whole
 
 
-async def test_an_operators_word_is_remembered_as_one() -> None:
+async def test_an_operators_trust_override_is_persisted() -> None:
     fs = memory_fs("trust")
     trust, rules = await started(fs, "1", LogCondition.UNFORMED)
     await trust.accept()

@@ -24,7 +24,7 @@ def test_settings_reach_every_broker_and_those_in_common_the_name_server(tmp_pat
     assert cluster.websocket_address == f"ws://127.0.0.1:{cluster.layout.namesrv + 4}"
 
 
-def test_nobody_else_reaches_a_local_cluster(tmp_path: Path) -> None:
+def test_a_local_cluster_is_not_reachable_from_other_hosts(tmp_path: Path) -> None:
     cluster = LocalCluster.create(tmp_path, base_port=0)
     files = sorted((tmp_path / "conf").iterdir())
     assert len(files) == 1 + len(cluster.nodes) * len(cluster.groups)

@@ -24,7 +24,7 @@ def status(cluster: LocalCluster) -> tuple[int, str, str]:
     return done.returncode, json.loads(done.stdout)["groups"]["broker-a"]["state"], done.stderr.strip()
 
 
-def test_status_tells_healthy_unknown_and_unhealthy_apart(tmp_path: Path) -> None:
+def test_status_distinguishes_healthy_unknown_and_unhealthy(tmp_path: Path) -> None:
     with local_cluster(tmp_path, groups=1) as cluster:
         assert status(cluster) == (0, "healthy", "")
         added = CliRunner().invoke(main, ["account", "add", "root", "--admin", "-n", cluster.namesrv_address])

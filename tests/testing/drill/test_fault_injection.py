@@ -42,22 +42,22 @@ async def become(world: FaultState, path: Path, faults: InjectedFaults) -> None:
         await world.until_it_is(faults)
 
 
-def test_trouble_travels_through_its_file(tmp_path: Path) -> None:
+def test_injected_faults_round_trip_through_their_file(tmp_path: Path) -> None:
     path = tmp_path / "there" / "n0.json"
     assert read_faults(path) == InjectedFaults()
-    faults = InjectedFaults(cut_to=(9, 10), disk_full=True, stall_ms=5, stall_number=2)
+    faults = InjectedFaults(blocked_to=(9, 10), disk_full=True, stall_ms=5, stall_number=2)
     write_faults(path, faults)
     assert read_faults(path) == faults
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"cut_off": [1]}'])
-def test_what_is_no_trouble_is_refused(text: str) -> None:
+def test_invalid_faults_are_refused(text: str) -> None:
     with pytest.raises(ValueError):
         InjectedFaults.from_json(text)
 
 
 @pytest.mark.trio
-async def test_a_full_disk_takes_what_has_room_already(tmp_path: Path) -> None:
+async def test_a_full_disk_accepts_writes_to_allocated_space(tmp_path: Path) -> None:
     path = tmp_path / "trouble.json"
     async with open_world(path) as world, open_file_system(tmp_path / "store") as real:
         files = FaultyFiles(real, tmp_path / "store", world)
@@ -80,7 +80,7 @@ async def test_a_full_disk_takes_what_has_room_already(tmp_path: Path) -> None:
 
 
 @pytest.mark.trio
-async def test_a_sync_that_fails_says_so_and_one_that_hangs_waits(tmp_path: Path) -> None:
+async def test_a_failing_sync_raises_and_a_stalled_one_waits(tmp_path: Path) -> None:
     path = tmp_path / "trouble.json"
     async with open_world(path) as world, open_file_system(tmp_path / "store") as real:
         file = await FaultyFiles(real, tmp_path / "store", world).open("log", create=True)
@@ -107,7 +107,7 @@ async def test_a_sync_that_fails_says_so_and_one_that_hangs_waits(tmp_path: Path
 
 
 @pytest.mark.trio
-async def test_a_cut_way_delivers_late_and_only_that_way(tmp_path: Path) -> None:
+async def test_a_one_way_partition_delays_only_that_direction(tmp_path: Path) -> None:
     path = tmp_path / "trouble.json"
     accepted: list[Stream] = []
     arrived = trio.Event()
@@ -125,7 +125,7 @@ async def test_a_cut_way_delivers_late_and_only_that_way(tmp_path: Path) -> None
         await arrived.wait()
         assert await accepted[0].receive_some(99) == b"before"
 
-        await become(world, path, InjectedFaults(cut_from=(port,)))
+        await become(world, path, InjectedFaults(blocked_from=(port,)))
         await accepted[0].send_all(b"held")
         await stream.send_all(b"passes")
         assert await accepted[0].receive_some(99) == b"passes"
@@ -161,7 +161,7 @@ async def test_the_wall_clock_jumps_both_ways(tmp_path: Path) -> None:
             assert abs(clock.wall_ms() - now - offset) < 60_000
 
 
-def test_every_partition_leaves_a_majority_that_hears_each_other() -> None:
+def test_every_partition_leaves_a_connected_majority() -> None:
     nodes = ("n0", "n1", "n2")
     for pattern in PATTERNS:
         cuts = _partitions(pattern, "n0", ["n1", "n2"])

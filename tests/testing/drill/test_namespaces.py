@@ -15,7 +15,7 @@ NODES = node_names(3)
 NOTHING: frozenset[tuple[str, str]] = frozenset()
 
 
-def test_a_direction_is_cut_where_it_begins_and_only_there() -> None:
+def test_a_direction_is_blocked_only_at_its_source() -> None:
     assert changes(NOTHING, frozenset({("n0", "n2")}), NODES) == {
         "n0": ["neighbour replace 10.0.0.3 lladdr 02:00:00:00:00:ff dev e0 nud permanent"]
     }
@@ -25,7 +25,7 @@ def test_a_direction_is_cut_where_it_begins_and_only_there() -> None:
 
 
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_what_is_cut_already_is_left_alone_and_what_is_mended_too(pattern: str) -> None:
+def test_an_unchanged_partition_needs_no_commands_and_healing_mirrors_blocking(pattern: str) -> None:
     cuts = _partitions(pattern, "n1", ["n0", "n2"])
     assert changes(cuts, cuts, NODES) == {}
     cutting, repair = changes(NOTHING, cuts, NODES), changes(cuts, NOTHING, NODES)
@@ -33,7 +33,7 @@ def test_what_is_cut_already_is_left_alone_and_what_is_mended_too(pattern: str) 
     assert sum(map(len, cutting.values())) == sum(map(len, repair.values())) == len(cuts)
 
 
-def test_one_pattern_leads_to_another_without_mending_what_both_cut() -> None:
+def test_switching_patterns_does_not_heal_links_that_both_block() -> None:
     before, wanted = frozenset({("n0", "n1"), ("n0", "n2")}), frozenset({("n0", "n1"), ("n1", "n0")})
     reported = changes(before, wanted, NODES)
     assert {node: len(lines) for node, lines in reported.items()} == {"n0": 1, "n1": 1}
@@ -79,6 +79,6 @@ def test_a_tool_that_is_not_there_is_named_with_its_package(tmp_path: Path) -> N
         check_tools(str(tmp_path))
 
 
-def test_the_gates_in_the_brokers_are_for_the_other_partition() -> None:
+def test_only_the_non_kernel_partition_is_injected_in_the_brokers() -> None:
     assert Fault.PARTITION.is_injected
     assert not Fault.KERNEL_PARTITION.is_injected

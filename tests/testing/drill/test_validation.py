@@ -32,7 +32,7 @@ def test_an_acknowledged_message_missing_on_one_node_is_lost() -> None:
     assert validate(history).lost == 1
 
 
-def test_an_acknowledged_queue_that_nobody_could_read_is_lost() -> None:
+def test_an_acknowledged_queue_that_no_node_could_read_is_lost() -> None:
     history = history_of(0)
     value = Value(1, 7)
     history.begin(value, OTHER)
@@ -62,7 +62,7 @@ def test_sequence_and_offset_order_that_differ_are_reordered() -> None:
     assert validate(history_of(0, 2, 1)).reordered == 1
 
 
-def test_a_value_nobody_sent_is_a_phantom_and_so_is_a_refused_one() -> None:
+def test_a_value_that_was_never_sent_or_was_refused_is_a_phantom() -> None:
     history = history_of(0)
     refused = Value(3, 0)
     history.begin(refused, QUEUE)
@@ -78,13 +78,13 @@ def test_two_nodes_that_differ_at_one_offset_disagree() -> None:
     assert validate(history).disagree == 1
 
 
-def test_a_told_offset_that_falls_is_counted() -> None:
+def test_a_reported_offset_that_decreases_is_counted() -> None:
     history = history_of(0)
     history.reported_offsets["g", QUEUE] = [1, 5, 5, 4, 6]
     assert validate(history).offsets_back == 1
 
 
-def test_bodies_prove_themselves() -> None:
+def test_bodies_are_self_validating() -> None:
     body = make_body(Value(4, 12))
     assert len(body) == 1024
     assert read_body(body) == Value(4, 12)
@@ -103,7 +103,7 @@ def test_exit_status_names_violation_before_invalidity() -> None:
     assert DrillResult(rounds=2, rounds_hit=1, lost=1).exit_status == 1
 
 
-def test_the_loss_window_counts_to_the_blow_that_lost_the_message() -> None:
+def test_the_loss_window_ends_at_the_fault_that_lost_the_message() -> None:
     history, value, late = DrillHistory(), Value(1, 0), Value(1, 1)
     history.faults_at = [10.0, 14.0]
     history.acked_at = {value: 9.8, late: 10.02}

@@ -202,8 +202,7 @@ delete_expired = _upkeep(
 clean_queues = _upkeep(
     "cleanExpiredCQ",
     "queues",
-    "Delete expired queue files on Apache RocketMQ brokers. On trimq brokers, drop expired mapping items of "
-    "logical queues.",
+    "Drop the expired mapping items of logical queues, or on Apache RocketMQ brokers delete expired queue files.",
 )
 clean_topics = _upkeep(
     "cleanUnusedTopic",
@@ -312,7 +311,7 @@ def _rows(broker: BrokerData, view: GroupReport) -> list[ClusterRow]:
         for node, replica in sorted((view.replicas or {}).items())
     ]
     for address, broker_id in sorted(ids.items()):
-        apache = view.foreign and isinstance(view.errors.get(address), BrokerError)
+        apache = view.is_apache and isinstance(view.errors.get(address), BrokerError)
         rows.append(
             ClusterRow(broker.cluster, broker.brokerName, broker_id, address, role=None if apache else "unknown")
         )

@@ -151,8 +151,8 @@ async def list_groups(admin: Admin, group: str | None, as_json: bool) -> None:
     else:
         _print_rows(rows)
     require_observed(views)
-    if foreign := [view.name for view in views if view.foreign]:
-        fail(f"the state of {', '.join(foreign)} is unknown: Apache RocketMQ brokers do not report it, use clusterList")
+    if apache := [view.name for view in views if view.is_apache]:
+        fail(f"the state of {', '.join(apache)} is unknown: Apache RocketMQ brokers do not report it, use clusterList")
 
 
 def _print_rows(rows: list[ReplicaRow]) -> None:

@@ -81,8 +81,8 @@ def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
             if replica.detail:
                 echo(f"warning: {report.name} {node}: {replica.detail}", err=True)
     require_observed(reports)
-    if foreign := [report.name for report in reports if report.foreign]:
-        fail(f"the state of {', '.join(foreign)} is unknown: for Apache RocketMQ brokers, use trimq admin clusterList")
+    if apache := [report.name for report in reports if report.is_apache]:
+        fail(f"the state of {', '.join(apache)} is unknown: for Apache RocketMQ brokers, use trimq admin clusterList")
 
 
 @command.command("list")

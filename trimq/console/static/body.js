@@ -6,9 +6,9 @@ import { t } from './words.js';
 const TOKEN = /"(?:[^"\\]|\\.)*(?:"|\\?$)|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s"{}[\],:]+/g;
 
 // A truncated body cannot be validated, so its start has to look like JSON.
-function isJson({ body, binary, cut }) {
+function isJson({ body, binary, truncated }) {
   if (binary || !/^\s*[[{]/.test(body)) return false;
-  if (cut) return /^\s*(\[\s*)*(\{\s*"|\[\s*["\d])/.test(body);
+  if (truncated) return /^\s*(\[\s*)*(\{\s*"|\[\s*["\d])/.test(body);
   try {
     JSON.parse(body);
     return true;
@@ -31,7 +31,7 @@ function formatted(body) {
   });
 }
 
-export const bodyView = (message) => h('pre.text', { tabindex: 0, role: 'group', 'aria-label': t('Body') }, isJson(message) ? formatted(message.body) : message.body || t('empty'), message.cut ? '…' : null);
+export const bodyView = (message) => h('pre.text', { tabindex: 0, role: 'group', 'aria-label': t('Body') }, isJson(message) ? formatted(message.body) : message.body || t('empty'), message.truncated ? '…' : null);
 
 const expanded = new Set();
 

@@ -56,7 +56,7 @@ export default {
     const replicas = data.groups.flatMap((each) => each.replicas);
     const { topics, groups, health, traffic } = beside;
     return [
-      h('div.card.verdict', { 'data-level': level },
+      h('div.card.overall', { 'data-level': level },
         h('div', {}, h('h1', { class: level }, summary), h('p', {}, detail), notes),
         h('p', {},
           health?.findings.length ? link(address('health'), chip('warn', findingCount(health))) : null,

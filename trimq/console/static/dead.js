@@ -16,7 +16,7 @@ const reasonText = (each) => cause(each) || t('no reason recorded');
 
 // Redrive the selected `letters`. Without any, redrive all open dead letters, or those with one `reason`.
 function redrive(group, { letters = [], open = letters.length, reason }) {
-  const editable = letters.length === 1 && !letters[0].binary && !letters[0].cut ? letters[0] : null;
+  const editable = letters.length === 1 && !letters[0].binary && !letters[0].truncated ? letters[0] : null;
   openDialog({
     title: t('Redrive {letters}', { letters: count(open, 'dead letter') }),
     button: t('Redrive'),

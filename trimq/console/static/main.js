@@ -145,7 +145,7 @@ function content() {
   if (line.state === 'login') return login();
   if (line.state === 'lost' && !shown.data)
     return [h('h1', {}, t('The console is not responding')), h('p', {}, t('It has stopped, or it does not allow {origin}; in that case start it with --origin {origin}. This page retries every second.', { origin: location.origin }))];
-  const foreign = common.pulse?.groups.length > 0 && common.pulse.groups.every((each) => !each.ours);
+  const apache = common.pulse?.groups.length > 0 && common.pulse.groups.every((each) => !each.trimq);
   const stale = Boolean(shown.error) || line.state === 'lost' || overdue();
   frame.partial = Object.keys(shown.data?.silent ?? {}).length > 0;
   return [
@@ -153,7 +153,7 @@ function content() {
     shown.error ? note('bad', shown.error) : null,
     age(),
     shown.data?.unable ? null : Object.entries(shown.data?.silent ?? {}).map(([name, reason]) => note('warn', t('Data from {name} is missing: {reason}', { name, reason }))),
-    shown.data ? page().view(shown.data, at, { ...common, ...beside, health: checked(), foreign, stale }) : shown.error ? null : h('p.soft.patience', {}, t('Loading…')),
+    shown.data ? page().view(shown.data, at, { ...common, ...beside, health: checked(), apache, stale }) : shown.error ? null : h('p.soft.patience', {}, t('Loading…')),
   ];
 }
 

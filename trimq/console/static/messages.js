@@ -110,7 +110,7 @@ function one(data) {
       data.offset ? linkButton(neighbour(-1), `‹ ${t('Previous')}`) : null,
       linkButton(neighbour(1), `${t('Next')} ›`),
       data.tracks.length ? button(t('Redeliver'), () => redeliver(data)) : null,
-      button(t('Send a copy'), () => sendDialog(data.of.startsWith('%') ? '' : data.of, data), { disabled: data.binary || data.cut })),
+      button(t('Send a copy'), () => sendDialog(data.of.startsWith('%') ? '' : data.of, data), { disabled: data.binary || data.truncated })),
     cause(data) ? note('bad', cause(data)) : null,
     facts(
       [t('Time'), moment(data.at, { fine: true })],
@@ -123,7 +123,7 @@ function one(data) {
       [t('Producer'), data.host]),
     bodyView(data),
     data.binary ? note('plain', t('Binary data, shown in hexadecimal.')) : null,
-    data.cut ? note('plain', t('Only the beginning of the body is shown.')) : null,
+    data.truncated ? note('plain', t('Only the beginning of the body is shown.')) : null,
     derived ? null : section(t('Consumers'), null,
       data.tracks.length
         ? table(t('Consumers'), [[t('Consumer group'), (each) => groupLink(each.group), { class: 'name' }], [t('State'), track, { class: 'wrap' }]], data.tracks)

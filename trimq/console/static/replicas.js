@@ -9,7 +9,7 @@ import { percent, size, span, t } from './words.js';
 const KINDS = {
   leads: () => t('leader'),
   elected: () => t('elected'),
-  asks: () => t('candidate'),
+  campaigns: () => t('candidate'),
   follows: () => t('follower'),
   waits: () => t('no leader'),
   gone: () => t('down'),
@@ -69,18 +69,18 @@ function replicaGroup(group) {
   return h('section.card.group', { key: group.name },
     h('header', {},
       h('h3', {}, group.name),
-      h('span.soft', {}, group.ours ? t('{strategy}, term {n}', { strategy: group.strategy, n: group.term }) : t('not a trimq broker')),
-      !group.ours ? unable(t('Transfer leadership'), t('needs trimq brokers')) : replicated ? button(t('Transfer leadership'), () => transfer(group), { 'aria-label': t('Transfer leadership of {group}', { group: group.name }) }) : null),
+      h('span.soft', {}, group.trimq ? t('{strategy}, term {n}', { strategy: group.strategy, n: group.term }) : t('not a trimq broker')),
+      !group.trimq ? unable(t('Transfer leadership'), t('needs trimq brokers')) : replicated ? button(t('Transfer leadership'), () => transfer(group), { 'aria-label': t('Transfer leadership of {group}', { group: group.name }) }) : null),
     h('div.replicas', { role: 'table', 'aria-label': t('Replicas of {group}', { group: group.name }) },
       h('div.head', { role: 'row' },
         h('span', { role: 'columnheader' }, t('Node')),
-        h('span.scale', { role: 'columnheader' }, group.ours ? [h('span', {}, t('{span} ago', { span: span(all) })), h('span', {}, t('now'))] : t('Address')),
+        h('span.scale', { role: 'columnheader' }, group.trimq ? [h('span', {}, t('{span} ago', { span: span(all) })), h('span', {}, t('now'))] : t('Address')),
         h('span.right', { role: 'columnheader' }, t('Log lag')),
         h('span.right', { role: 'columnheader' }, t('Disk'))),
       group.replicas.map((one) =>
         h('div.replica', { role: 'row', key: one.address },
-          h('span.who', { role: 'cell' }, h('b', { title: one.address }, link(address('nodes', one.name), one.node || (group.ours ? one.address : t('ID {n}', { n: one.id })))), ' ', role(one)),
-          h('span', { role: 'cell' }, group.ours ? lane(one.lane, all, (from, to) => [all - from, all - to]) : h('span.soft', {}, one.address)),
+          h('span.who', { role: 'cell' }, h('b', { title: one.address }, link(address('nodes', one.name), one.node || (group.trimq ? one.address : t('ID {n}', { n: one.id })))), ' ', role(one)),
+          h('span', { role: 'cell' }, group.trimq ? lane(one.lane, all, (from, to) => [all - from, all - to]) : h('span.soft', {}, one.address)),
           h('span.right', { role: 'cell' }, optional(one.behind, size)),
           h('span.right', { role: 'cell' }, diskUsage(one.disk))))),
     group.election && replicated ? election(group, group.election) : null);
@@ -88,7 +88,7 @@ function replicaGroup(group) {
 
 export const replicaGroups = (groups) => [
   h('div.groups', { key: 'replicas' }, groups.map(replicaGroup)),
-  groups.some((each) => each.ours && each.replicas.length > 1)
+  groups.some((each) => each.trimq && each.replicas.length > 1)
     ? h('ul.legend', { 'aria-label': t('Legend') }, Object.entries(KINDS).map(([kind, name]) => h('li', {}, h('span.lane', {}, h('i', { class: kind, style: { left: '0', width: '100%' } })), name())))
     : null,
 ];

@@ -13,7 +13,7 @@ const REFERENCE = await (await fetch('settings.json')).json();
 
 const explanation = (key) => (Object.hasOwn(REFERENCE, key) ? REFERENCE[key][language] : '');
 
-function edit(key, value, foreign) {
+function edit(key, value, apache) {
   const { values } = REFERENCE[key];
   openDialog({
     title: t('Edit {name}', { name: key }),
@@ -21,9 +21,9 @@ function edit(key, value, foreign) {
     body: () => [
       h('p', {}, explanation(key)),
       /^(true|false)$/.test(value)
-        ? field(t('Value'), select('value', [['true'], ['false'], ...(foreign ? [] : [['', t('as in the configuration files')]])], value))
-        : field(t('Value'), input('value', { value, required: foreign }), [values, foreign ? null : ['. ', t('Leave empty to use the configuration files again.')]]),
-      note('plain', foreign ? t('Applies to the master of each replica group.') : t('Applies to all replicas immediately, and survives restarts.')),
+        ? field(t('Value'), select('value', [['true'], ['false'], ...(apache ? [] : [['', t('as in the configuration files')]])], value))
+        : field(t('Value'), input('value', { value, required: apache }), [values, apache ? null : ['. ', t('Leave empty to use the configuration files again.')]]),
+      note('plain', apache ? t('Applies to the master of each replica group.') : t('Applies to all replicas immediately, and survives restarts.')),
     ],
     command: (now) => (now.state.value ?? value) && shell('broker set {key} {value}', { key, value: now.state.value ?? value }),
     input: (form, now) => {
@@ -90,7 +90,7 @@ export default {
   title: () => t('Settings'),
   feed: (at) => ['settings', { figures: at.name }],
   command: (at) => (at.name ? shell('broker stats') : shell('broker config')),
-  view(data, at, { foreign, pulse }) {
+  view(data, at, { apache, pulse }) {
     const { q = '', differ, node } = at.all;
     const own = node && pulse ? addressesOf(pulse, node) : null;
     const shown = (_, i) => !own || own.includes(data.replicas[i].split(' ')[1]);
@@ -101,7 +101,7 @@ export default {
       .filter((row) => [row.key, row.about, ...row.values].some((text) => text?.toLowerCase().includes(q.toLowerCase())) && !(differ && row.same));
     const live = at.name ? [] : rows.filter((each) => REFERENCE[each.key]?.live);
     const fixed = rows.filter((each) => !live.includes(each));
-    const editButton = ({ key, same, values }) => button(t('Edit'), () => edit(key, same ? values[0] : '', foreign), { 'aria-label': t('Edit {name}', { name: key }) });
+    const editButton = ({ key, same, values }) => button(t('Edit'), () => edit(key, same ? values[0] : '', apache), { 'aria-label': t('Edit {name}', { name: key }) });
     return [
       node
         ? heading(link(address('nodes', node), node), at.name ? t('Statistics') : t('Configuration'), linkButton(address('settings', at.name), t('All nodes')))

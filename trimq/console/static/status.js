@@ -5,14 +5,14 @@ import { count, finding, number, span, t } from './words.js';
 
 function replicaProblems(data) {
   const found = [];
-  if (data.trouble) found.push(['bad', t('No name server is responding'), data.trouble]);
+  if (data.unreachable) found.push(['bad', t('No name server is responding'), data.unreachable]);
   else if (!data.groups.length) found.push(['bad', t('No broker is registered'), t('Start brokers with this name server in namesrvAddr.')]);
   const hidden = data.groups.filter((each) => each.hidden);
   if (hidden.length) found.push(['warn', t('The state of {groups} is unknown', { groups: hidden.map((each) => each.name).join(', ') }), hidden[0].replicas.find((each) => each.alive && each.detail)?.detail]);
-  for (const group of data.groups.filter((each) => !each.ours))
+  for (const group of data.groups.filter((each) => !each.trimq))
     for (const each of group.replicas) if (!each.alive) found.push(['bad', t('{names} is down', { names: `${group.name} (${each.address})` }), each.detail]);
   const outages = new Map(); // one entry for all replica groups with the same nodes down
-  for (const group of data.groups.filter((each) => each.ours && !each.hidden)) {
+  for (const group of data.groups.filter((each) => each.trimq && !each.hidden)) {
     const voters = group.replicas.filter((each) => !each.learner);
     const down = voters.filter((each) => !each.alive);
     const names = down.map((each) => each.node || each.address).join(', ');
@@ -32,11 +32,11 @@ function replicaProblems(data) {
 }
 
 function redundancy(data) {
-  const ours = data.groups.filter((each) => each.ours);
-  if (!ours.length) return t('These are not trimq brokers, so they report no replicas or elections.');
-  const least = Math.min(...ours.map((group) => group.replicas.filter((each) => !each.learner).length));
+  const native = data.groups.filter((each) => each.trimq);
+  if (!native.length) return t('These are not trimq brokers, so they report no replicas or elections.');
+  const least = Math.min(...trimq.map((group) => group.replicas.filter((each) => !each.learner).length));
   if (least < 3) return least === 1 ? t('Messages are not replicated: suitable for development.') : t('Each message has two copies.');
-  if (ours.some((each) => each.strategy !== 'raft')) return t('If a master fails, an operator has to promote a slave.');
+  if (native.some((each) => each.strategy !== 'raft')) return t('If a master fails, an operator has to promote a slave.');
   const spare = Math.ceil(least / 2) - 1;
   return spare === 1 ? t('Each replica group tolerates one failure.') : t('Each replica group tolerates {n} failures.', { n: number(spare) });
 }

@@ -112,12 +112,12 @@ export default {
     if (name === 'schedules') return all.topic ? shell('schedule list {topic}', all) : shell('schedule list');
     return all.topic ? shell('message delayed {topic}', all) : shell('message delayed');
   },
-  view: (data, at, { foreign }) => [
+  view: (data, at, { apache }) => [
     heading(null, at.all.topic ? t('Scheduled for {topic}', at.all) : t('Scheduled'),
       at.all.topic ? linkButton(address('waiting', at.name), t('All topics')) : null,
-      button(t('Create schedule'), () => createSchedule(at.all.topic ?? ''), { disabled: foreign }),
+      button(t('Create schedule'), () => createSchedule(at.all.topic ?? ''), { disabled: apache }),
       button(t('Send a message'), () => sendDialog(at.all.topic ?? ''), { class: 'main' })),
     tabs(at, ['', t('Delayed messages')], ['schedules', t('Schedules')], ['transactions', t('Open transactions')]),
-    data.unable ? placeholder(foreign ? t('RocketMQ brokers cannot list these.') : data.unable) : VIEWS[kindOf(at)](data, at),
+    data.unable ? placeholder(apache ? t('RocketMQ brokers cannot list these.') : data.unable) : VIEWS[kindOf(at)](data, at),
   ],
 };

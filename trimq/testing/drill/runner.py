@@ -92,7 +92,7 @@ class Drill:
     rate: int
     topic: str
     rng: random.Random
-    say: Callable[[str], None]
+    progress: Callable[[str], None]
     """Called with one line of progress per round."""
     websocket: bool = False
     """Whether producers and consumers connect through the WebSocket gateways."""
@@ -191,7 +191,7 @@ class Drill:
         stall_ms = prober.longest_s * 1000
         self.stalls_ms.append(stall_ms)
         what = " ".join(part for part in (self.fault.value, injection.detail and f"({injection.detail})") if part)
-        self.say(
+        self.progress(
             f"round {number + 1}/{self.rounds}: {what} at {', '.join(injection.nodes)}, leader of {group}: recovered "
             f"in {took_ms:.0f} ms, longest stall {stall_ms:.0f} ms"
         )
@@ -340,13 +340,13 @@ async def _partition(cluster: LocalCluster, partitions: Iterable[tuple[str, str]
     """Block exactly these links and heal all others, using network namespaces if available, else the brokers."""
     partitions = frozenset(partitions)
     if cluster.namespaces:
-        await cluster.namespaces.cut(partitions)
+        await cluster.namespaces.partition(partitions)
         return
     port = {node: cluster.layout.peer(i) for i, node in enumerate(cluster.nodes)}
     for node in cluster.nodes:
         to = tuple(sorted(port[there] for here, there in partitions if here == node))
         back = tuple(sorted(port[there] for there, here in partitions if here == node))
-        cluster.faults(node, InjectedFaults(cut_to=to, cut_from=back))
+        cluster.faults(node, InjectedFaults(blocked_to=to, blocked_from=back))
 
 
 async def _flap(cluster: LocalCluster, injection: Injection, until: float) -> None:
@@ -385,7 +385,7 @@ def run_drill(
                 topic=f"drill-{SystemClock().wall_ms()}",
                 rng=random.Random(f"{seed}/drill"),
                 websocket=websocket,
-                say=lambda line: click.echo(line, err=as_json),
+                progress=lambda line: click.echo(line, err=as_json),
             )
             # The history is a large, growing heap without cycles. Frequent garbage collections would stall the probes.
             gc.freeze()

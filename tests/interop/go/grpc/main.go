@@ -1,4 +1,4 @@
-// RocketMQ 5's own Go client, which speaks gRPC, as tests/interop/foreign.py asks for it.
+// RocketMQ 5's own Go client, which speaks gRPC, as tests/interop/drivers.py asks for it.
 package main
 
 import (

@@ -15,7 +15,7 @@ import org.apache.rocketmq.client.apis.message.MessageView;
 import org.apache.rocketmq.client.apis.producer.Producer;
 import org.apache.rocketmq.client.apis.producer.TransactionResolution;
 
-/** RocketMQ 5's Java client as tests/interop/foreign.py asks for it. */
+/** RocketMQ 5's Java client as tests/interop/drivers.py asks for it. */
 public class Grpc {
   static final ClientServiceProvider CLIENTS = ClientServiceProvider.loadService();
 

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- RocketMQ 5's own Java client, which speaks gRPC, as one jar. tests/interop/foreign.py copies it and runs Grpc.java. -->
+<!-- RocketMQ 5's own Java client, which speaks gRPC, as one jar. tests/interop/drivers.py copies it and runs Grpc.java. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>trimq.interop</groupId>

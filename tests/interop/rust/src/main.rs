@@ -1,4 +1,4 @@
-//! RocketMQ 5's own Rust client as tests/interop/foreign.py asks for it. It has no push consumer.
+//! RocketMQ 5's own Rust client as tests/interop/drivers.py asks for it. It has no push consumer.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
