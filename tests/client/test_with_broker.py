@@ -133,15 +133,12 @@ def test_a_retry_after_three_hours_waits_in_the_longest_delay_level(backend: str
         topic = fresh("t")
         async with trimq.connect(namesrv) as mq, mq.subscribe(topic, group=fresh("g")) as consumer:
             await mq.send(topic, b"later")
-            await mq.send(topic, b"next")
-            seen = set()
-            async for message in consumer:
-                async with message:
-                    seen.add(message.body)
-                    if message.body == b"later":
-                        raise trimq.Retry(after=timedelta(hours=3))
-                if len(seen) == 2:
-                    break
+            async with await anext(consumer):
+                failed_at = anyio.current_time()
+                raise trimq.Retry(after=timedelta(hours=3))
+            async with await anext(consumer) as message:
+                assert (message.body, message.attempt) == (b"later", 2)
+                assert anyio.current_time() - failed_at > 0.89, "this broker's longest level is 900 ms"
 
     run(backend, body)
 

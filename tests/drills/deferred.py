@@ -3,7 +3,7 @@
     python -m tests.drills.deferred delays --levels 10000 --timed 1000 --kills 10
     python -m tests.drills.deferred transactions --count 5000 --kills 10
 
-Each prints one line of JSON, and exits with status 1 on a violation. `test_later.py` runs short versions of both.
+Each prints one line of JSON, and exits with status 1 on a violation. `test_deferred.py` runs short versions of both.
 """
 
 from __future__ import annotations
