@@ -39,7 +39,7 @@ ANSWERS = {
     "how do I add a node?": "operations",
     "is there backpressure?": "client",
     "are duplicates deduplicated?": "guarantees",
-    "how fast is failover?": "performance",
+    "how fast is failover?": "guarantees",
 }
 """Each question, and the page that answers it."""
 
