@@ -382,11 +382,12 @@ _WORDS: Final[Mapping[tuple[str, ...], tuple[str, str]]] = {
 
 
 def _explain(account: Account, need: Need, name: str, address: str) -> str:
+    remedy = f"to allow it, run as an admin: trimq account grant {account.name}"
     if need.kind == CLUSTER:
-        return f"{account.name} may not see the state of the cluster: trimq account grant {account.name} --look"
+        return f"{account.name} may not see the state of the cluster; {remedy} --look"
     word, option = _WORDS.get((need.kind, *need.actions), (f"see {need.kind.lower()}", "--look"))
     more = "" if option == "--look" else f" {name}"
-    return f"{account.name} may not {word} {name} from {address}: trimq account grant {account.name} {option}{more}"
+    return f"{account.name} may not {word} {name} from {address}; {remedy} {option}{more}"
 
 
 async def scan_ahead(

@@ -29,7 +29,9 @@ async def site(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> As
 async def findings(site: Site, environment: Mapping[str, str | None] | None = None) -> list[str]:
     """Return only the findings about the catalog, since the site always has a group without consumers."""
     found = [each["what"] for each in json.loads((await site.run("doctor --json", environment)).stdout)]
-    return [what for what in found if not what.startswith(("g has no consumers", "anyone who can reach"))]
+    return [
+        what for what in found if not what.startswith(("consumer group g has no consumers", "anyone who can reach"))
+    ]
 
 
 async def run_all(site: Site, *lines: str) -> None:

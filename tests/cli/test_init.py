@@ -97,6 +97,7 @@ def test_secrets_are_private_unique_and_not_printed(written, tmp_path):
     for path in (directory, *directory.rglob("*")):
         assert path.suffix in (".pem", ".srl") or not path.stat().st_mode & 0o077, path
     assert list(directory.rglob("ca.key")) == [directory / "ca/ca.key"]
+    assert (directory / ".gitignore").read_text() == "*\n"
 
 
 def test_nothing_is_overwritten(written):

@@ -127,7 +127,7 @@ async def test_the_group_that_records_redrives_is_no_finding(monkeypatch, autoju
     async with open_site(monkeypatch, autojump_clock) as site:
         await steps(site, ("dlq redrive g --all", "stored"), ("send %DLQ%g failed-again", "stored"))
         findings = [each["what"] for each in json.loads((await site.run("doctor --json")).stdout)]
-        assert [each for each in findings if "consumer" in each] == ["g has no consumers"]
+        assert [each for each in findings if "consumer" in each] == ["consumer group g has no consumers"]
 
 
 async def test_brokers_and_accounts(monkeypatch, autojump_clock):

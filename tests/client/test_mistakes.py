@@ -97,6 +97,14 @@ async def test_one_client_twice_in_a_group(sim: Simulation, warned: Warned, capl
 
 
 @simulated
+async def test_a_queue_count_of_the_wrong_type_is_refused(sim: Simulation, warned: Warned) -> None:
+    async with sim.client() as mq:
+        with pytest.raises(BadRequest, match=r"queues must be an integer .*, got '4'"):
+            await mq.admin.create_topic("orders", queues="4")
+    assert not warned()
+
+
+@simulated
 async def test_a_wrong_handler_fails_with_advice(sim: Simulation, warned: Warned) -> None:
     async def handler(_: trimq.Received) -> None:
         raise trimq.Retry(after=5)  # type: ignore[arg-type]

@@ -464,7 +464,7 @@ def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
                 yield Finding(f"{group.group} receives only some of its messages", warning, command)
         if group.behind and not group.consumers:
             waiting = f"its backlog is {plural(group.behind, 'message')}"
-            yield Finding(f"{group.group} has no consumers", waiting, f"start a consumer; {command}")
+            yield Finding(f"consumer group {group.group} has no consumers", waiting, f"start a consumer; {command}")
 
 
 async def _of_listeners(session: Session, addresses: Sequence[str], leader: str) -> list[Finding]:

@@ -490,8 +490,8 @@ def _no_topic(name: str) -> NoRoute:
 
 
 def _checked_queues(count: int) -> int:
-    if not 0 < count <= QUEUES_MAX:
-        raise BadRequest(f"queues must be between 1 and {QUEUES_MAX}, got {count}")
+    if not isinstance(count, int) or not 0 < count <= QUEUES_MAX:
+        raise BadRequest(f"queues must be an integer between 1 and {QUEUES_MAX}, got {count!r}")
     return count
 
 

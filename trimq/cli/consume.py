@@ -70,7 +70,7 @@ def command(
     if "*" in topic and not group:
         fail(f"{topic} is a pattern, which requires --group", 2)
     if group and no_follow:
-        fail("--no-follow cannot be combined with --group", 2)
+        fail("--no-follow cannot be combined with --group: use --seconds or --count to stop", 2)
     if group and (key or until):
         fail("--key and --until cannot be combined with --group", 2)
     tag = _tags(tag)

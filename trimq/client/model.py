@@ -575,7 +575,7 @@ class Received(Message):
             elif isinstance(error, Exception):
                 report_failure(error, self.id)
                 log.warning(
-                    "handler failed, the message will be retried",
+                    "handler failed, the message will be retried or dead-lettered",
                     extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},
                     exc_info=error,
                 )

@@ -76,6 +76,7 @@ def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
                 "ca.pem": authority,
             },
         )
+        _write(work, {".gitignore": "*\n"})  # the directory holds secrets, and may be inside a checkout
         _write(work, {"admin.env": _admin_env(cluster, directory.resolve() / "ca" / "ca.pem")})
         for entry in list(work.iterdir()):
             entry.rename(directory / entry.name)
