@@ -45,7 +45,7 @@ async def test_fewer_read_queues_are_refused_while_they_would_hide_unread_messag
             assert (await user.send("T", b"x", queue=number % 8)).code == ResponseCode.SUCCESS
         refused = await put(user, 4, 4)
         assert refused.code == ResponseCode.INVALID_PARAMETER
-        assert "unread messages (19 not read" in refused.remark, "queues 4 to 6 hold five each, queue 7 four"
+        assert "unread messages (19 not consumed" in refused.remark, "queues 4 to 6 hold five each, queue 7 four"
         assert "-r 8 -w 4" in refused.remark, "what to do first"
         assert await queues(user) == (8, 8)
 
@@ -53,7 +53,7 @@ async def test_fewer_read_queues_are_refused_while_they_would_hide_unread_messag
         many = await user.request(
             Code.UPDATE_AND_CREATE_TOPIC_LIST, {}, json.dumps({"topicConfigList": [listed]}).encode()
         )
-        assert (many.code, "unread messages (19 not read" in many.remark) == (ResponseCode.INVALID_PARAMETER, True)
+        assert (many.code, "unread messages (19 not consumed" in many.remark) == (ResponseCode.INVALID_PARAMETER, True)
         assert await queues(user) == (8, 8)
 
         assert (await put(user, 8, 4)).code == ResponseCode.SUCCESS, "the first step of the advice"
@@ -89,7 +89,7 @@ async def test_fewer_read_queues_are_taken_when_every_consumer_group_has_read_th
         await read_up_to(user, 1, 3)
         await read_up_to(user, 1, 1, "h")
         refused = await put(user, 1, 1)
-        assert "unread messages (2 not read" in refused.remark
+        assert "unread messages (2 not consumed" in refused.remark
         assert "not consumed by h)" in refused.remark, "who has not read them"
         await read_up_to(user, 1, 3, "h")
         assert (await put(user, 1, 1)).code == ResponseCode.SUCCESS
@@ -99,7 +99,7 @@ async def test_unreadable_write_queues_are_refused(autojump_clock: MockClock) ->
     async with open_local() as (_, user, _world):
         refused = await put(user, 8, 16)
         assert refused.code == ResponseCode.INVALID_PARAMETER
-        assert "queues 8 to 15" in refused.remark
+        assert "from 16 to 8" in refused.remark
         assert "-r 16 -w 16" in refused.remark
         assert (await put(user, 8, 16, force="true")).code == ResponseCode.SUCCESS
         assert (await put(user, 8, 16)).code == ResponseCode.SUCCESS, "nothing of it changes"

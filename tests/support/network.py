@@ -123,7 +123,7 @@ class MemoryNetwork:
         """Return a host whose streams support `send_now`."""
         return HostNet(self, name, PromptStream)
 
-    def cut(self, host: str, others: Iterable[str]) -> None:
+    def partition(self, host: str, others: Iterable[str]) -> None:
         """Partition `host` from each of `others`, in both directions."""
         for other in others:
             self.cuts |= {(host, other), (other, host)}
