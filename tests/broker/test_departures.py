@@ -92,7 +92,7 @@ async def test_an_unregister_that_the_old_leader_missed_reaches_the_next_leader(
         others = cluster.followers()
         async with member(cluster, "c1", old, *others), member(cluster, "c2", old, *others) as users:
             await trio.sleep(3)
-            cluster.world.network.cut(node_ip(old.number), [node_ip(node.number) for node in others])
+            cluster.world.network.partition(node_ip(old.number), [node_ip(node.number) for node in others])
             for user in users[1:]:
                 await leave(user, "c2")
             await until(lambda: any(node.replica().ready for node in others))

@@ -71,7 +71,7 @@ async def test_an_unresponsive_slave_causes_a_slave_timeout(autojump_clock: Mock
         open_master_slave(Strategy.SYNC, slaves=1, slave_timeout_s=1.0) as cluster,
         open_user(cluster.world, cluster.nodes[0].replica().address) as user,
     ):
-        cluster.world.network.cut("10.0.0.2", ["10.0.0.1"])
+        cluster.world.network.partition("10.0.0.2", ["10.0.0.1"])
         response = await user.send("T", b"waits")
         assert response.code == ResponseCode.FLUSH_SLAVE_TIMEOUT
 
@@ -177,7 +177,7 @@ async def test_an_old_master_rejoins_after_its_tail_is_truncated(autojump_clock:
         await until(lambda: cluster.leader() is slave)
         async with open_user(cluster.world, slave.replica().address) as user:
             assert (await user.send("T", b"new")).ext["queueOffset"] == "1"
-        cluster.world.network.cut("10.0.0.1", ["10.0.0.2"])
+        cluster.world.network.partition("10.0.0.1", ["10.0.0.2"])
         await old.start()
         async with open_user(cluster.world, old.replica().address) as user:
             early = await user.pull("T", 0, 0)

@@ -99,7 +99,7 @@ async def test_unreadable_write_queues_are_refused(autojump_clock: MockClock) ->
     async with open_local() as (_, user, _world):
         refused = await put(user, 8, 16)
         assert refused.code == ResponseCode.INVALID_PARAMETER
-        assert "from 16 to 8" in refused.remark
+        assert "queues 8 to 15" in refused.remark
         assert "-r 16 -w 16" in refused.remark
         assert (await put(user, 8, 16, force="true")).code == ResponseCode.SUCCESS
         assert (await put(user, 8, 16)).code == ResponseCode.SUCCESS, "nothing of it changes"

@@ -129,7 +129,7 @@ async def _load(cluster: Cluster) -> list[bytes]:
     for number in range(FOLLOWED):
         await send(number)
         await trio.sleep(0.02)
-    cluster.world.network.cut("10.0.0.2", ["10.0.0.1"])
+    cluster.world.network.partition("10.0.0.2", ["10.0.0.1"])
     async with trio.open_nursery() as nursery:
         for number in range(FOLLOWED, FOLLOWED + CUT_OFF):
             nursery.start_soon(send, number)

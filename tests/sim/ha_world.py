@@ -104,7 +104,7 @@ class Run:
         elif choice == "cut" and up:
             number = self.rng.choice(up).number
             others = [node_ip(node.number) for node in cluster.nodes if node.number != number]
-            cluster.world.network.cut(node_ip(number), others)
+            cluster.world.network.partition(node_ip(number), others)
         elif choice == "heal":
             cluster.world.network.heal()
         elif choice == "start" and down:
@@ -129,7 +129,7 @@ class Run:
         if master is None:
             return
         others = [node for node in cluster.nodes if node is not master]
-        cluster.world.network.cut(node_ip(master.number), [node_ip(node.number) for node in others])
+        cluster.world.network.partition(node_ip(master.number), [node_ip(node.number) for node in others])
         await trio.sleep(self.rng.uniform(0.2, 1.5))
         await master.kill(keep=self.rng.choice((0.0, 1.0)))
         cluster.world.network.heal()
@@ -149,7 +149,9 @@ class Run:
             return
         self.rng.shuffle(slaves)
         lags = slaves[0]
-        cluster.world.network.cut(node_ip(lags.number), [node_ip(n.number) for n in cluster.nodes if n is not lags])
+        cluster.world.network.partition(
+            node_ip(lags.number), [node_ip(n.number) for n in cluster.nodes if n is not lags]
+        )
         await trio.sleep(self.rng.uniform(0.3, 1.5))
         await master.kill(keep=self.rng.choice((0.0, 1.0)))
         cluster.world.network.heal()
