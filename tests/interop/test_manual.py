@@ -179,7 +179,7 @@ def test_a_cluster_gets_tls_and_accounts(machine: Machine) -> None:
 def test_a_topic_is_limited_and_purged(machine: Machine) -> None:
     machine.standalone()
     limit, purge = RETENTION.lines
-    machine.run("trimq send clicks lamp", limit, f"{purge} --yes")  # there is no terminal to confirm on
+    machine.run("trimq send clicks lamp", f"{limit} --yes", f"{purge} --yes")  # there is no terminal to confirm on
     assert "lamp" not in machine.run("trimq consume clicks --no-follow")
 
 

@@ -1,8 +1,8 @@
 """An in-memory network for tests, with named hosts and connections that can be partitioned, reset or refused.
 
-`partition` drops packets silently: sent bytes are held and connecting hangs until `heal`. `reset` breaks every connection of
-a host. As with sockets, a send blocks while the receiver's buffer is full. There is no latency and no randomness;
-`trimq.sim` has a network with both.
+`partition` drops packets silently: sent bytes are held and connecting hangs until `heal`. `reset` breaks every
+connection of a host. As with sockets, a send blocks while the receiver's buffer is full. There is no latency and no
+randomness; `trimq.sim` has a network with both.
 """
 
 from __future__ import annotations
