@@ -34,7 +34,7 @@ function replicaProblems(data) {
 function redundancy(data) {
   const native = data.groups.filter((each) => each.trimq);
   if (!native.length) return t('These are not trimq brokers, so they report no replicas or elections.');
-  const least = Math.min(...trimq.map((group) => group.replicas.filter((each) => !each.learner).length));
+  const least = Math.min(...native.map((group) => group.replicas.filter((each) => !each.learner).length));
   if (least < 3) return least === 1 ? t('Messages are not replicated: suitable for development.') : t('Each message has two copies.');
   if (native.some((each) => each.strategy !== 'raft')) return t('If a master fails, an operator has to promote a slave.');
   const spare = Math.ceil(least / 2) - 1;
