@@ -489,7 +489,7 @@ def _no_topic(name: str) -> NoRoute:
     return NoRoute(f"topic {name} does not exist", advice="check the name")
 
 
-def _checked_queues(count: int) -> int:
+def _checked_queues(count: object) -> int:
     if not isinstance(count, int) or not 0 < count <= QUEUES_MAX:
         raise BadRequest(f"queues must be an integer between 1 and {QUEUES_MAX}, got {count!r}")
     return count
