@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import os
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -205,7 +205,7 @@ def write_chunk(file: BinaryIO, chunk: Chunk) -> None:
     file.write(b"".join((head, _CRC.pack(zlib.crc32(packed, zlib.crc32(head))), packed)))
 
 
-def read_chunks(path: Path, *, ordered: bool = False) -> Iterator[Chunk]:
+def read_chunks(path: Path, *, ordered: bool = False) -> Generator[Chunk, None, None]:
     """Yield the chunks of a file, if it exists. Raises `BadInput` at the first corrupt chunk.
 
     `ordered` also validates the offsets of the records, which ascend in a queue's file but not among delayed messages.

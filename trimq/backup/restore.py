@@ -16,7 +16,7 @@ import logging
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -383,20 +383,20 @@ async def _restore_queue(
     _, before = await reader.bounds(target)
     copy = QueueCopier(producer, target, compacted=brokers[span.broker].is_compacted(span.topic))
     count = 0
-    chunks = read_chunks(queue_file(folder, span))
-    while (chunk := await anyio.to_thread.run_sync(next, chunks, None)) is not None:
-        records = await anyio.to_thread.run_sync(unpack_records, chunk.records)
-        for offset in moved_to:
-            moved_to[offset] += bisect_left(records, offset, key=lambda record: record.queue_offset)
-        there = min(max(0, before - count), len(records))
-        if there > 0:
-            await _compare(reader, target, count + there - 1, records[there - 1])
-        if there < len(records):
-            places = await copy.put(records[there:])
-            if places != list(range(count + there, count + len(records))):
-                raise _unrelated_messages(target)
-        count += len(records)
-        moved(len(records))
+    with closing(read_chunks(queue_file(folder, span))) as chunks:
+        while (chunk := await anyio.to_thread.run_sync(next, chunks, None)) is not None:
+            records = await anyio.to_thread.run_sync(unpack_records, chunk.records)
+            for offset in moved_to:
+                moved_to[offset] += bisect_left(records, offset, key=lambda record: record.queue_offset)
+            there = min(max(0, before - count), len(records))
+            if there > 0:
+                await _compare(reader, target, count + there - 1, records[there - 1])
+            if there < len(records):
+                places = await copy.put(records[there:])
+                if places != list(range(count + there, count + len(records))):
+                    raise _unrelated_messages(target)
+            count += len(records)
+            moved(len(records))
     beyond = await ids_from(reader, target, count, scheduled=False) if before > count else {}
     if any((target, each) not in delayed for each in beyond):
         raise _unrelated_messages(target)
