@@ -2,7 +2,7 @@
 # Runs the checks and tests. Needs only Python 3.11+, and installs everything else.
 #
 #   tests/run.sh            everything except the third-party clients   (under 20 minutes)
-#   tests/run.sh --quick    format, lint, types, contracts, the quick tests   (under 3 minutes)
+#   tests/run.sh --quick    format, lint, types, contracts, the quick tests   (under 10 minutes)
 #   tests/run.sh --interop  the third-party clients, each installed from its package registry
 #   further arguments are passed to pytest: tests/run.sh --quick tests/store -k torn
 set -eu
