@@ -25,6 +25,7 @@ pytestmark = pytest.mark.trio
 NAMESRV, A, B = "10.0.0.9:9876", "10.0.0.1:10911", "10.0.0.2:10911"
 ROOT, APP = Credentials("root", "s3cret-root"), Credentials("app", "s3cret-app")
 TARGET = {"topic": {"name": "t"}, "group": {"name": "g"}}
+EXCLUSIVE = b'{"groupName": "g", "attributes": {"+lite.sub.model": "Exclusive"}}'
 ACCOUNTS = {"no accounts": {}, "accounts": {"first_account": ROOT}}
 ACCOUNTS["accounts and a cluster key"] = {"first_account": ROOT, "inner_account": ROOT}
 
@@ -70,6 +71,11 @@ class Site:
         """Store a message in this replica group, whichever its lite topic belongs to."""
         async with open_user(self.world, address, account=ROOT) as user:
             assert (await user.send("t", body, props=declared)).code == ResponseCode.SUCCESS
+
+    async def subscribed(self, address):
+        asked = {"parentTopic": "t", "group": "g", "clientId": "me@1"}
+        response = await self.request(address, RequestCode.GET_LITE_CLIENT_INFO, asked)
+        return LiteClientInfo.from_json(response.body).liteTopicSet
 
     async def received(self, address):
         """Return the bodies that a lite push consumer gets from one replica group."""
@@ -141,19 +147,62 @@ async def test_a_refusal_by_any_replica_group_is_reported(autojump_clock, endpoi
 
 
 @pytest.mark.parametrize(("endpoint", "down"), [(NAMESRV, A), (NAMESRV, B), (A, B)])
-async def test_a_replica_group_that_is_down_gets_the_changes_in_order_when_it_returns(autojump_clock, endpoint, down):
+async def test_a_replica_group_may_miss_only_what_a_complete_set_makes_up_for(autojump_clock, endpoint, down):
     async with two_groups(first_account=ROOT) as site:
-        for name in ("kept", "dropped"):
-            await site.send(down, name.encode(), __LITE_TOPIC=name)
+        up = B if down == A else A
+        for address in (A, B):
+            await site.send(address, b"chat", __LITE_TOPIC="chat")
         await site.stop(down)
         await trio.sleep(5)
         client = await site.client(endpoint)
-        assert (await sync(client, pb.PARTIAL_ADD, "kept", "dropped")).code == Code.OK
-        assert (await sync(client, pb.PARTIAL_REMOVE, "dropped")).code == Code.OK
+        assert (await sync(client, pb.COMPLETE_ADD, "old")).code == Code.OK
+        assert (await sync(client, pb.PARTIAL_ADD, "chat")).code == Code.OK
+        assert await site.received(up) == [b"chat"]
+        assert (await sync(client, pb.PARTIAL_REMOVE, "old")).code == Code.HA_NOT_AVAILABLE
         seek = await sync(client, pb.PARTIAL_ADD, "other", offset_option={"policy": pb.OffsetOption.MAX})
-        assert seek.code == Code.HA_NOT_AVAILABLE  # done later, it would skip newer messages
+        assert seek.code == Code.HA_NOT_AVAILABLE
+        await site.request(up, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, EXCLUSIVE)
+        assert (await sync(client, pb.PARTIAL_ADD, "taken")).code == Code.HA_NOT_AVAILABLE
         await site.start(down)
-        assert await site.received(down) == [b"kept"]
+        assert (await sync(client, pb.COMPLETE_ADD, "old", "chat")).code == Code.OK
+        assert await site.received(down) == [b"chat"]
+
+
+async def test_a_subscription_that_no_replica_group_has_fails(autojump_clock):
+    async with two_groups(holders=[B]) as site:
+        await site.stop(B)
+        assert (await sync(await site.client(A), pb.PARTIAL_ADD, "chat")).code == Code.HA_NOT_AVAILABLE
+
+
+async def test_a_change_outlasts_a_short_outage(autojump_clock):
+    async with two_groups() as site, trio.open_nursery() as nursery:
+        client = await site.client(A)
+        await sync(client, pb.PARTIAL_ADD, "kept", "dropped")
+        await site.stop(B)
+
+        async def restart():
+            await trio.sleep(0.5)
+            await site.start(B)
+
+        nursery.start_soon(restart)
+        assert (await sync(client, pb.PARTIAL_REMOVE, "dropped")).code == Code.OK
+        assert await site.subscribed(B) == ["kept"]
+
+
+@pytest.mark.parametrize("back_after_s", [0.05, 0.3, 0.6])
+async def test_a_missed_change_never_undoes_a_newer_one(autojump_clock, back_after_s):
+    async with two_groups() as site, trio.open_nursery() as nursery:
+        client = await site.client(NAMESRV)
+        await sync(client, pb.PARTIAL_ADD, "chat")
+        await site.stop(A)
+        await trio.sleep(5)
+        await sync(client, pb.PARTIAL_REMOVE, "chat")
+        await trio.sleep(back_after_s)
+        nursery.start_soon(site.start, A)
+        await trio.sleep(0.08)
+        assert (await sync(client, pb.PARTIAL_ADD, "chat")).code == Code.OK
+        await trio.sleep(6)
+        assert [await site.subscribed(address) for address in (A, B)] == [["chat"]] * 2
 
 
 @pytest.mark.parametrize("accounts", ACCOUNTS)
@@ -246,9 +295,7 @@ async def test_a_change_is_not_undone_by_a_complete_set_that_was_sent_before_it(
             assert (await sync(client, pb.PARTIAL_ADD, name)).code == Code.OK
             await client.ended(first)
             for address in (A, B):
-                asked = {"parentTopic": "t", "group": "g", "clientId": "me@1"}
-                response = await site.request(address, RequestCode.GET_LITE_CLIENT_INFO, asked)
-                assert LiteClientInfo.from_json(response.body).liteTopicSet == [name]
+                assert await site.subscribed(address) == [name]
 
 
 @pytest.mark.parametrize("endpoint", [NAMESRV, A])
