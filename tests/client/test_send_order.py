@@ -100,3 +100,31 @@ def test_a_refusal_after_a_lost_response_leaves_the_outcome_unknown(groups: int)
             assert (await stored_numbers(mq, "orders")).count(2) == 1
 
     run_simulation(scenario, seed=0, settings=SimSettings(nodes=1, beat_ms=500, election_ms=2_000, groups=groups))
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, beat_ms=500, election_ms=2_000))
+async def test_a_batch_that_is_rejected_after_a_lost_response_leaves_its_outcomes_unknown(sim: Simulation) -> None:
+    (node,) = sim.nodes
+    async with sim.client() as mq, sim.worker(1)[1] as shop, shop.producer() as producer:
+        await mq.admin.create_topic("orders", queues=1)
+        for body in ("-2", "-1"):
+            await producer.send(Message.of("orders", body))
+        async with trio.open_nursery() as warm_up:  # after a burst, the producer batches from the first message
+            for _ in range(3):
+                warm_up.start_soon(producer.send, Message.of("orders", "0"))
+
+        async def send(number: int) -> None:
+            with pytest.raises(SendUnknown, match="no response, then"):
+                await producer.send(Message.of("orders", str(number) * 2000))
+
+        sim.net.partition(node.ip, "10.0.3.1")  # only responses are lost
+        async with trio.open_nursery() as nursery:
+            for number in (1, 2, 3):
+                nursery.start_soon(send, number)
+            await trio.sleep(0.1)
+            await node.kill()
+            config = node.config
+            node.config = lambda group: replace(config(group), max_message_bytes=1024)
+            sim.net.reset("10.0.3.1", node.ip)
+            await sim.heal()
+        assert len(await stored_numbers(mq, "orders")) == 8

@@ -127,6 +127,8 @@ class Slot(Struct, eq=False):
     """Its position in the order in which the producer admitted messages."""
     again: bool = False
     """True if it was sent before, so that the broker must look up its id before storing it."""
+    doubtful: bool = False
+    """True if it was withdrawn from a request that may have been stored. No later rejection disproves that."""
     deadline: float = inf
     """The time at which the producer abandons it, on the event loop's clock."""
     began: float = 0.0
@@ -487,6 +489,7 @@ class Accumulator:
         if not rejected.certain:
             for slot in freed:
                 slot.again = slot.pinned = True
+                slot.doubtful |= rejected.doubtful or rejected.interrupted
         return freed
 
     def retry(self, request: SealedBatch) -> list[Slot]:

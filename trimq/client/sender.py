@@ -572,7 +572,7 @@ class Sender:
         Either is right only once every transmission was rejected, because an earlier one may have been stored.
         """
         accumulator = self.accumulator
-        if request.doubtful or (request.interrupted and request.in_flight > 1):
+        if request.doubtful or request.slots[0].doubtful or (request.interrupted and request.in_flight > 1):
             self._fail(request, lambda slot: self._unknown(slot, f"an attempt got no response, then {error.message}"))
         elif request.in_flight > 1:
             accumulator.refused(request, certain=True)
