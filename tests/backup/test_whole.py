@@ -136,6 +136,19 @@ def test_topics_whose_queues_changed_are_restored(old: str, new: str, fresh: Nam
             assert sum(queue.messages for queue in mq.admin.topic_queues(name)) == (shape[0] == 4)
 
 
+@pytest.mark.parametrize("hiding", [{"perm": 2}, {"read_queues": 1}], ids=str)
+def test_a_backup_names_the_topics_that_hide_messages(old: str, fresh: Names, tmp_path: Path, hiding: Any) -> None:
+    name, shape = fresh("t"), {"read_queues": 2, "write_queues": 2, "perm": 6}
+    backup = ("backup", tmp_path / "b", "-n", old, "-t", name)
+    with trimq.blocking.connect(old) as mq, mq.producer() as producer:
+        mq.admin.create_topic(name, queues=2)
+        producer.send(trimq.Message(topic=name, body=b"x"), queue=trimq.Queue(name, "old", 1))
+        mq.admin.put_topic(name, **shape | hiding, force=True)
+        assert f"cannot read all messages of {name}" in run(*backup, status=1).stderr
+        mq.admin.put_topic(name, **shape)
+    assert "1 message" in run(*backup).stdout
+
+
 def test_a_topic_without_write_queues_is_restored(new: str, tmp_path: Path) -> None:
     write_topic(tmp_path, topic(write=0), [numbered([0, 1])])
     for _ in range(2):

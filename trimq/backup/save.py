@@ -9,7 +9,7 @@ A compacted topic is saved past the snapshot, because a key's value at that time
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -38,7 +38,8 @@ from trimq.backup.archive import (
     write_chunk,
 )
 from trimq.backup.catalog import SavedCatalog, read_accounts, read_saved
-from trimq.backup.cluster import QueueSpan, belongs_to, describe, replica_groups, spans
+from trimq.backup.cluster import BrokerLayout, QueueSpan, belongs_to, describe, replica_groups, spans
+from trimq.client.routes import PERM_READ
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute
 from trimq.message.names import LOGICAL_GROUP
@@ -157,17 +158,33 @@ async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, ac
             name: await _save_delayed(each.read(reader, brokers[name].topics), folder, name)
             for name, each in waiting.items()
         }
+    queues = await spans(mq, brokers)
+    _check_readable(brokers, queues)
     return Manifest(
         begun=datetime.now(UTC).isoformat(timespec="seconds"),
         only=sorted(topics),
         brokers=brokers,
-        queues=await spans(mq, brokers),
+        queues=queues,
         waiting=sum(each.unread for each in waiting.values()),
         undecided=undecided,
         delayed=delayed,
         catalog=catalog,
         accounts=None if logins is None else len(logins),
     )
+
+
+def _check_readable(brokers: Mapping[str, BrokerLayout], queues: Sequence[QueueSpan]) -> None:
+    """Raise `BadRequest` if a topic's settings hide stored messages. A backup without them would look complete."""
+
+    def is_hidden(span: QueueSpan) -> bool:
+        config = brokers[span.broker].topics[span.topic]
+        return not config.perm & PERM_READ or span.queue >= config.readQueueNums
+
+    if hidden := sorted({span.topic for span in queues if span.count and is_hidden(span)}):
+        raise BadRequest(
+            f"cannot read all messages of {', '.join(hidden)}: write-only, or fewer read queues than write queues",
+            advice="change that with trimq admin updateTopic, or select the other topics with -t",
+        )
 
 
 async def _save_delayed(records: AsyncIterator[bytes], folder: Path, broker: str) -> int:
