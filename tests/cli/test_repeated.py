@@ -27,6 +27,7 @@ from trimq.admin.catalog import catalog_at
 from trimq.admin.session import Session
 from trimq.errors import Denied, Disconnected, NoRoute, TrimqError
 from trimq.standalone import open_standalone
+from trimq.wire.body.account import UserInfo
 from trimq.wire.codes import RequestCode, code_name
 from trimq.wire.command import Command
 
@@ -265,6 +266,36 @@ async def test_a_repeated_rotation_keeps_the_secret_in_use_and_a_further_one_war
             third = await admin.rotate_secret("shop")  # release 0.3 adds a new secret every time
             assert [await secrets_of(admin, "shop", broker) for broker in GROUPS] == [[third, second]] * 2
             assert "still in use" in caplog.text
+
+
+@pytest.mark.parametrize("stays_down", [False, True])
+async def test_a_rotation_whose_last_response_is_lost_keeps_the_secret_in_use(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, stays_down: bool
+) -> None:
+    outage, updates = Outage(monkeypatch), count(1)
+    request = Session.request
+
+    async def losing(session: Session, addr: str, code: int, *arguments: Any, **options: Any) -> Command:
+        response = await request(session, addr, code, *arguments, **options)
+        if code == RequestCode.AUTH_UPDATE_USER and next(updates) == len(GROUPS):
+            outage.writes_left, outage.began = 0, stays_down
+            raise Disconnected("the connection was lost")
+        return response
+
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        async with site.connect() as mq:
+            await account(mq.admin, "shop")
+            monkeypatch.setattr(Session, "request", losing)
+            result = await site.run("account rotate shop --json")
+            outage.after(None)
+            second = json.loads(result.stdout)["secret"]
+            assert (result.exit_code, "--secret" in result.stderr) == (stays_down, stays_down)
+            await site.succeed(f"account rotate shop --secret {second}")
+            for broker in GROUPS:
+                repeat = UserInfo(username="shop", password=second, rotate=True).to_json()
+                await mq.admin.session.request(broker, RequestCode.AUTH_UPDATE_USER, {"username": "shop"}, repeat)
+                assert await secrets_of(mq.admin, "shop", broker) == [second, "the-first-secret"]
 
 
 async def test_a_table_fails_when_its_account_is_deleted(

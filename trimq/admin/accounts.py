@@ -10,17 +10,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal
 
+import anyio
 from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
 from trimq.admin.catalog import catalog_at
-from trimq.admin.session import ChangeFailed, Changes, Outcome, Session
-from trimq.errors import BadRequest, BrokerError, TrimqError
+from trimq.admin.session import ELECTION_S, POLL_S, ChangeFailed, Changes, Outcome, Session
+from trimq.errors import BadRequest, BrokerError, ConnectFailed, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
 from trimq.wire.body.base import convert_body, decode_body
 from trimq.wire.body.catalog import ACCOUNT, AccountRecord, CatalogEntry, combine
-from trimq.wire.codes import RequestCode
+from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 
 __all__ = [
     "RIGHTS",
@@ -30,6 +31,7 @@ __all__ = [
     "AccountChange",
     "AuditEntry",
     "Rights",
+    "RotationUnconfirmed",
     "Rule",
     "Secret",
     "change_rights",
@@ -124,6 +126,15 @@ class AccountChange:
     action: Literal["create", "set admin", "grant", "revoke"]
     admin: bool = False
     rights: Sequence[tuple[str, str]] = ()
+
+
+class RotationUnconfirmed(ChangeFailed):
+    """Every replica group may have the new secret. Repeat with `secret`, since another would revoke the old one."""
+
+    def __init__(self, outcomes: Sequence[Outcome], secret: str) -> None:
+        super().__init__(outcomes)
+        self.secret = secret
+        self.advice = "the rotation may be complete: repeat it with this error's secret, never with a new one"
 
 
 class AccountAdmin(AdminBase):
@@ -259,6 +270,8 @@ class AccountAdmin(AdminBase):
 
         An account has at most two secrets, so a further call revokes the oldest. Repeating a call that reached only
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
+
+        Raises `RotationUnconfirmed` if the last replica group does not confirm the change.
         """
         targets = await self._selected(None, None)
         users = await _users(self.session, name, targets)
@@ -281,8 +294,24 @@ class AccountAdmin(AdminBase):
                 await self._update(UserInfo(username=name, password=ahead[target][1]), target)
             await self._update(UserInfo(username=name, password=chosen, rotate=True), target)
 
-        await self._in_turn(rotate, targets, stop_early=True, new_secret=True)
+        try:
+            await self._in_turn(rotate, targets, stop_early=True, new_secret=True)
+        except ChangeFailed as error:
+            last, *untried = (outcome.broker for outcome in error.outcomes if outcome.error is not None)
+            if untried or not _may_be_applied(error.cause):
+                raise
+            if not await self._has_added(last, name, chosen):
+                raise RotationUnconfirmed(error.outcomes, chosen) from error.cause
         return chosen
+
+    async def _has_added(self, group: str, name: str, secret: str) -> bool:
+        """Return whether a replica group is seen to have a new secret. Waits for an election."""
+        with anyio.move_on_after(ELECTION_S):
+            while True:
+                if records := await _records(self.session, name, {group: group}):
+                    return records[group].secrets[0][0] == secret
+                await anyio.sleep(POLL_S)
+        return False
 
     async def finish_rotation(self, name: str, *, force: bool = False) -> list[Outcome]:
         """Invalidate the older secret. Without `force`, brokers refuse if it was used within the last hour."""
@@ -436,6 +465,12 @@ class AccountAdmin(AdminBase):
         if errors:
             raise ChangeFailed(outcomes) from next(iter(errors.values()))
         return outcomes
+
+
+def _may_be_applied(error: TrimqError) -> bool:
+    if isinstance(error, BrokerError):
+        return error.code in (ResponseCode.OUTCOME_UNKNOWN, *STORED_CODES)
+    return isinstance(error, Disconnected) and not isinstance(error, ConnectFailed)
 
 
 def _uses_older_secret(user: UserInfo) -> bool:

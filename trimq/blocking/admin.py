@@ -798,6 +798,8 @@ class Admin:
 
         An account has at most two secrets, so a further call revokes the oldest. Repeating a call that reached only
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
+
+        Raises `RotationUnconfirmed` if the last replica group does not confirm the change.
         """
         return self._portal.call(partial(self._inner.rotate_secret, name, secret), timeout)
 

@@ -15,7 +15,16 @@ from typing import Any, TypeVar
 import click
 import trio
 
-from trimq.admin.accounts import RIGHTS, AccountChange, Rights, current_secret, new_secret, rights_of, rights_text
+from trimq.admin.accounts import (
+    RIGHTS,
+    AccountChange,
+    Rights,
+    RotationUnconfirmed,
+    current_secret,
+    new_secret,
+    rights_of,
+    rights_text,
+)
 from trimq.admin.api import Admin
 from trimq.admin.inner_account import REMEDY, find_stranded
 from trimq.admin.session import ChangeFailed
@@ -210,14 +219,17 @@ async def disable(admin: Admin, name: str, undo: bool, as_json: bool) -> None:
 @click.argument("name")
 @click.option("--finish", is_flag=True, help="Invalidate the old secret. Fails if it was used in the last hour.")
 @click.option("--force", is_flag=True, help="With --finish, invalidate it even if it is in use.")
+@click.option("--secret", help="Add this secret instead of a generated one. It will appear in your shell history.")
 @namesrv_option
 @json_option
 @with_admin
-async def rotate(admin: Admin, name: str, finish: bool, force: bool, as_json: bool) -> None:
+async def rotate(admin: Admin, name: str, finish: bool, force: bool, secret: str | None, as_json: bool) -> None:
     """Rotate an account's secret in two steps.
 
     The first run adds a new secret. The old one stays valid until you run the command again with --finish.
     """
+    if finish and secret is not None:
+        raise click.UsageError("--secret starts a rotation, so it cannot be used with --finish")
     if finish:
         await _everywhere(admin.finish_rotation(name, force=force))
         _report(
@@ -226,7 +238,17 @@ async def rotate(admin: Admin, name: str, finish: bool, force: bool, as_json: bo
             f"finished rotation: only the newest secret of {name} is valid",
         )
         return
-    secret = await _everywhere(admin.rotate_secret(name))
+
+    async def start() -> str:
+        try:
+            return await admin.rotate_secret(name, secret)
+        except RotationUnconfirmed as error:
+            _report(as_json, {"account": name, "secret": error.secret}, f"secret  {error.secret}    (not confirmed)")
+            raise TrimqError(
+                error.message, advice="run this command again with this --secret: a new one could revoke the one in use"
+            ) from None
+
+    secret = await _everywhere(start())
     _report(
         as_json,
         {"account": name, "secret": secret},

@@ -79,7 +79,10 @@ class RetryPolicy:
     max_attempts: int | None = GROUP_DEFAULT_ATTEMPTS
     delays: Sequence[float] | Exponential | None = None
     has_default_limit: bool = field(default=False, compare=False, repr=False)
-    """True if `max_attempts` was not set. It is a field so that `dataclasses.replace` keeps it."""
+    """True if `max_attempts` was not set. It is a field so that `dataclasses.replace` keeps it.
+
+    `replace` cannot tell a kept 17 from a new one, so pass False here to set exactly 17 that way.
+    """
 
     def __post_init__(self) -> None:
         is_unset = self.has_default_limit or isinstance(self.max_attempts, DefaultLimit)

@@ -95,7 +95,9 @@ class AccountAdmin(Feature):
         user = UserInfo.from_json(request.command.body)
         old = self._existing(request.ext.get("username") or user.username or "")
         new, words = old, list[str]()
-        if isinstance(user.password, str) and user.password:
+        if user.rotate is True and [user.password] == [each.text for each in old.secrets[:1]]:
+            words.append("secret unchanged")  # a repeated rotation must not revoke the older secret
+        elif isinstance(user.password, str) and user.password:
             secret = Secret(_valid(check_secret, user.password), self._clock.wall_ms())
             keep = old.secrets[:1] if user.rotate is True else ()
             new = replace(new, secrets=(secret, *keep))
@@ -111,7 +113,8 @@ class AccountAdmin(Feature):
             new = replace(new, disabled=user.userStatus == "disable")
             words.append("disabled" if new.disabled else "enabled")
         if not words:
-            raise _bad("nothing to change: set password, userType or userStatus")
+            why = f"{old.name} has only one secret" if user.finish is True else "set password, userType or userStatus"
+            raise _bad(f"nothing to change: {why}")
         await self.put(new, request, f"changed {old.name}: {', '.join(words)}")
         return request.success()
 
