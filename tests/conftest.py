@@ -14,6 +14,8 @@ settings.register_profile("fresh", deadline=None)
 settings.register_profile("seeded", deadline=None, derandomize=True)
 settings.load_profile("seeded")
 
+gc.set_threshold(20_000)  # by default, collections take a third of the time that it takes to import the tests
+
 TESTS = Path(__file__).parent
 pytest.register_assert_rewrite(*(".".join(path.relative_to(TESTS.parent).parts) for path in TESTS.rglob("helpers")))
 

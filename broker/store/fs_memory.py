@@ -17,7 +17,7 @@ Faults are injected by rules (`DiskFault`): the n-th call of a kind on a matchin
 cuts the power during a given call, `capacity` causes ENOSPC after a short write, `lying` makes syncs succeed without
 effect, and `flip` corrupts bits.
 
-`MemoryDisk` is a variant in which trailing zeros take no memory, for the brokers that users' tests start. A store
+`MemoryDisk` is a variant in which trailing zeros take no memory, for tests that start whole brokers. A store
 zero-fills its files 16 MiB or more ahead of its writes, and copying those zeros would dominate a broker's startup time.
 """
 
@@ -33,11 +33,14 @@ from typing import Final
 import trio
 
 from broker.store.fs import File, check_path
+from broker.store.log_files import CHUNK_BYTES
 
 __all__ = ["SECTOR_BYTES", "DiskFault", "MemoryDisk", "MemoryFileSystem", "PowerLost"]
 
 SECTOR_BYTES: Final = 512
 """The unit that a disk writes atomically."""
+
+_ZEROS: Final = bytes(CHUNK_BYTES)
 
 DURABLE_CALLS: Final = frozenset({"write", "sync", "truncate", "create", "rename", "unlink", "mkdir", "sync_dir"})
 """The calls that change the disk, and so the points at which a power loss makes a difference."""
@@ -280,22 +283,22 @@ class MemoryFileSystem:
     def flip(self, path: str, at: int, mask: int = 1) -> None:
         """Corrupt one byte by flipping the bits in `mask`, both in the cache and on the disk."""
         inode = self._names[path]
-        inode.now[at] ^= mask
-        if at < len(inode.synced):
-            inode.synced[at] ^= mask
+        for content in (inode.now, inode.synced) if at < len(inode.synced) else (inode.now,):
+            content[at : at + 1] = bytes([content[at : at + 1][0] ^ mask])
 
     def content(self, path: str) -> bytes:
         """Return a file's content as a reader sees it."""
-        return bytes(self._names[path].now)
+        return bytes(self._names[path].now[:])
 
     def replace(self, path: str, content: bytes) -> None:
         """Durably replace a file's content, for example with a stale copy or another node's file."""
         inode = self._names.get(path)
         if inode is None:
             inode = self._names[path] = self._durable_names[path] = self._inode()
-        inode.now[:] = content
-        inode.synced[:] = content
         inode.pending.clear()
+        for change in (_Truncate(0), _Write(0, content)):
+            _apply(inode.now, change)
+            _apply(inode.synced, change)
 
     def remove(self, path: str) -> None:
         """Durably remove a file."""
@@ -579,7 +582,7 @@ class _Content:
             self._data[:], self._size = new._data, new._size
             return
         start = where.start
-        if start < len(self._data) or new != bytes(len(new)):
+        if start < len(self._data) or not _ZEROS.startswith(new):
             self._data.extend(bytes(max(0, start - len(self._data))))
             self._data[start : start + len(new)] = new
         self._size = max(self._size, start + len(new))

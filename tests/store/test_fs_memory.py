@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from broker.store.fs_memory import SECTOR_BYTES, MemoryFileSystem, PowerLost
+from broker.store.fs_memory import SECTOR_BYTES, MemoryDisk, MemoryFileSystem, PowerLost
 
 
 @pytest.mark.trio
@@ -191,3 +191,30 @@ async def test_a_write_that_has_begun_survives_the_closing_of_its_file(
         await trio.sleep(0.5)
         await file.aclose()
     assert fs.content("a") == b"abc"
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.trio
+async def test_a_disk_that_stores_no_trailing_zeros_behaves_the_same(seed: int) -> None:
+    async def contents(fs: MemoryFileSystem) -> list[bytes]:
+        rng, seen = random.Random(seed), []
+        fs.replace("f", b"first")
+        for _ in range(200):
+            file, at = await fs.open("f"), rng.randrange(3000)
+            match rng.randrange(10):
+                case 0:
+                    await file.truncate(at)
+                case 1:
+                    fs.crash()
+                case 2:
+                    fs.evict()
+                case 3 if at < len(seen[-1] if seen else b""):
+                    fs.flip("f", at)
+                case 4:
+                    fs.replace("f", rng.randbytes(at % 7) + bytes(at))
+                case _:
+                    await file.write(at, [rng.choice((bytes, rng.randbytes))(rng.randrange(1500))], sync=at % 3 == 0)
+            seen.append(fs.content("f"))
+        return seen
+
+    assert await contents(MemoryDisk(random.Random(seed))) == await contents(MemoryFileSystem(random.Random(seed)))

@@ -17,7 +17,7 @@ import trio
 
 from broker.env import Env
 from broker.store.fs import FileSystem
-from broker.store.fs_memory import MemoryFileSystem
+from broker.store.fs_memory import MemoryDisk, MemoryFileSystem
 from tests.support.network import HostNet, MemoryNetwork
 
 START_MS = 1_700_000_000_000
@@ -57,7 +57,7 @@ class World:
 
     def disk(self, root: str) -> MemoryFileSystem:
         if root not in self.disks:
-            self.disks[root] = MemoryFileSystem(random.Random(f"{self.seed}/{root}"), latency_s=self.disk_latency_s)
+            self.disks[root] = MemoryDisk(random.Random(f"{self.seed}/{root}"), latency_s=self.disk_latency_s)
         return self.disks[root]
 
     @asynccontextmanager
