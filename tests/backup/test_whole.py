@@ -57,6 +57,17 @@ def test_a_repeated_restore_compares_every_message(new: str, tmp_path: Path) -> 
     assert "not from this backup" in run("restore", tmp_path / "right", "-n", new, status=1).stderr
 
 
+@pytest.mark.parametrize("live", [[7], [0, 1, 7]], ids=["other messages", "further messages"])
+def test_a_refused_restore_changes_nothing(new: str, tmp_path: Path, live: list[int]) -> None:
+    write_topic(tmp_path / "live", topic(perm=4), [numbered(live)])
+    write_topic(tmp_path / "b", topic(read=2, write=2), [numbered([0, 1]), numbered([2])])
+    run("restore", tmp_path / "live", "-n", new)
+    with trimq.blocking.connect(new) as mq:
+        before = mq.admin.topic_info("T").brokers
+        assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+        assert mq.admin.topic_info("T").brokers == before
+
+
 def test_a_restore_can_be_repeated_while_a_message_of_it_is_left(new: str, fresh: Names, tmp_path: Path) -> None:
     name = fresh("t")
     with trimq.blocking.connect(new) as mq:

@@ -15,8 +15,8 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -35,11 +35,13 @@ from trimq.backup.cluster import (
     QueueSpan,
     belongs_to,
     define,
+    describe,
     has_members,
     queue_count,
     replica_groups,
     restrict,
     set_offsets,
+    spans,
 )
 from trimq.backup.destination import Destination, pair
 from trimq.backup.save import check
@@ -276,12 +278,13 @@ async def restore(
         await _require_stopped(mq, wanted, pairs)
     queues = [span for span in manifest.queues if span.broker in wanted and belongs_to(span.topic, topics)]
     expired = sum(manifest.expired.get(str(span.place), 0) for span in queues)
-    for name, broker in destination.layouts.items():
-        await define(mq, name, broker)
-    await put_entries(mq, [*catalog.entries, *destination.subscriptions], destination.layouts, left_out)
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
+    await _refuse_unrelated(mq, folder, destination, queues, delayed)
+    for name, broker in destination.layouts.items():
+        await define(mq, name, broker)
+    await put_entries(mq, [*catalog.entries, *destination.subscriptions], destination.layouts, left_out)
     moved = begin(sum(span.count for span in queues) - expired + delayed.total())
     async with mq.pull() as reader, open_copy_producers(mq) as producers:
         waits = await _waiting_there(mq, reader, destination.layouts) if delayed else {}
@@ -323,6 +326,29 @@ async def restore(
         deleted_accounts=deleted,
         left_out=sorted(left_out),
     )
+
+
+async def _refuse_unrelated(
+    mq: trimq.Client, folder: Path, destination: Destination, queues: Sequence[QueueSpan], delayed: Container[Named]
+) -> None:
+    """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed."""
+    saved = {destination.queue(span.place): span for span in queues}
+    if not saved:
+        return
+    existing = await spans(mq, await describe(mq, {queue.topic for queue in saved}))
+    async with mq.pull() as reader:
+
+        async def verify(there: QueueSpan) -> None:
+            span, count = saved[there.place], 0
+            async with aclosing(_compared(reader, folder, span, there.place, (there.first, there.end))) as batches:
+                async for records, known in batches:
+                    if known < len(records):
+                        return
+                    count += known
+            await _delivered(reader, there.place, count, delayed)
+
+        used = [there for there in existing if there.end and there.place in saved]
+        await map_concurrently(verify, used, most=QUEUES_AT_ONCE)
 
 
 async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
@@ -424,32 +450,50 @@ async def _restore_queue(
     savepoint_ends = {name: ends[span.place] for name, ends in savepoints.items() if span.place in ends}
     moved_to = dict.fromkeys([*committed.values(), *savepoint_ends.values()], 0)  # source → destination offset
     oldest, before = await reader.bounds(target)
-    if 0 < min(before, span.count) <= oldest:
-        raise _unverifiable(target)
     copy = producers.copier(target, compacted=brokers[span.broker].is_compacted(span.topic))
     count = 0
-    with closing(read_chunks(queue_file(folder, span))) as chunks:
-        while (chunk := await anyio.to_thread.run_sync(next, chunks, None)) is not None:
-            records = await anyio.to_thread.run_sync(unpack_records, chunk.records)
+    async with aclosing(_compared(reader, folder, span, target, (oldest, before))) as batches:
+        async for records, there in batches:
             for offset in moved_to:
                 moved_to[offset] += bisect_left(records, offset, key=lambda record: record.queue_offset)
-            there = min(max(0, before - count), len(records))
-            deleted = max(0, oldest - count)
-            await _compare(reader, target, count + deleted, records[deleted:there])
             if there < len(records):
                 places = await copy.put(records[there:])
                 if places != list(range(count + there, count + len(records))):
                     raise _unrelated_messages(target)
             count += len(records)
             moved(len(records))
-    beyond = await ids_from(reader, target, count, scheduled=False) if before > count else {}
-    if any((target, each) not in delayed for each in beyond):
-        raise _unrelated_messages(target)
+    delivered = await _delivered(reader, target, count, delayed) if before > count else []
     offsets = {(group, target): moved_to[offset] for group, offset in committed.items()}
     ends = {name: moved_to[offset] for name, offset in savepoint_ends.items()}
-    return _Queue(
-        target, count, min(before, count), offsets, ends, [(target, each) for each in beyond for _ in beyond[each]]
-    )
+    return _Queue(target, count, min(before, count), offsets, ends, delivered)
+
+
+async def _compared(
+    reader: trimq.PullConsumer, folder: Path, span: QueueSpan, target: trimq.Queue, bounds: tuple[int, int]
+) -> AsyncGenerator[tuple[Sequence[Record], int], None]:
+    """Yield each batch of a saved queue, and how many of its records the target has within `bounds`."""
+    oldest, end = bounds
+    if 0 < min(end, span.count) <= oldest:
+        raise _unverifiable(target)
+    count = 0
+    with closing(read_chunks(queue_file(folder, span))) as chunks:
+        while (chunk := await anyio.to_thread.run_sync(next, chunks, None)) is not None:
+            records = await anyio.to_thread.run_sync(unpack_records, chunk.records)
+            there = min(max(0, end - count), len(records))
+            deleted = max(0, oldest - count)
+            await _compare(reader, target, count + deleted, records[deleted:there])
+            yield records, there
+            count += len(records)
+
+
+async def _delivered(
+    reader: trimq.PullConsumer, target: trimq.Queue, first: int, delayed: Container[Named]
+) -> list[Named]:
+    """Return the queue's messages from offset `first` on. Raises `BadRequest` unless they are restored delayed ones."""
+    beyond = await ids_from(reader, target, first, scheduled=False)
+    if any((target, each) not in delayed for each in beyond):
+        raise _unrelated_messages(target)
+    return [(target, each) for each in beyond for _ in beyond[each]]
 
 
 async def _compare(reader: trimq.PullConsumer, target: trimq.Queue, first: int, records: Sequence[Record]) -> None:
