@@ -210,7 +210,7 @@ async def test_destructive_commands_need_confirmation(monkeypatch, autojump_cloc
         for line in DESTRUCTIVE:
             result = await site.run(line, input="y\n")
             assert (result.exit_code, "without a terminal" in result.stderr) == (1, True), line
-        monkeypatch.setattr(output, "_interactive", lambda: True)
+        monkeypatch.setattr(output, "is_interactive", lambda: True)
         for line in DESTRUCTIVE:
             result = await site.run(line, input="\n")
             assert (result.exit_code, "on 10.0.8.1:9876? [y/N]" in result.output) == (1, True), line

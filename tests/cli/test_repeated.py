@@ -298,6 +298,46 @@ async def test_a_rotation_whose_last_response_is_lost_keeps_the_secret_in_use(
                 assert await secrets_of(mq.admin, "shop", broker) == [second, "the-first-secret"]
 
 
+async def test_a_rotation_that_is_interrupted_prints_its_secret_and_a_further_one_asks(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    rotate_secret = Admin.rotate_secret
+
+    async def interrupted(admin: Admin, name: str, secret: str) -> None:
+        await rotate_secret(admin, name, secret)
+        raise KeyboardInterrupt
+
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        with monkeypatch.context() as patch:
+            patch.setattr(Admin, "rotate_secret", interrupted)
+            result = await site.run("account rotate idle --json")
+        assert result.exit_code == 130
+        monkeypatch.setattr("trimq.cli.account.is_interactive", lambda: True)
+        assert "already has two secrets" in (await site.run("account rotate idle", input="n")).stderr
+        async with site.connect() as mq:
+            secrets = await secrets_of(mq.admin, "idle", GROUPS[0])
+        assert secrets == [json.loads(result.stdout)["secret"], "secret-of-idle"]
+
+
+async def test_a_creation_that_is_resent_recognizes_its_own_account(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    request = Session.request
+
+    async def twice(session: Session, addr: str, code: int, *arguments: Any, **options: Any) -> Command:
+        if code == RequestCode.AUTH_CREATE_USER:
+            await request(session, addr, code, *arguments, **options)
+        return await request(session, addr, code, *arguments, **options)
+
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        monkeypatch.setattr(Session, "request", twice)
+        secret = json.loads(await site.succeed("account create ops --admin --json"))["secret"]
+        async with site.connect() as mq:
+            assert [await secrets_of(mq.admin, "ops", broker) for broker in GROUPS] == [[secret]] * 2
+
+
 async def test_a_table_fails_when_its_account_is_deleted(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:

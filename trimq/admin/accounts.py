@@ -196,7 +196,11 @@ class AccountAdmin(AdminBase):
 
         async def create(target: str) -> None:
             if target not in created:
-                await self._create(target, name, chosen, admin=admin, log_in=log_in)
+                try:
+                    await self._create(target, name, chosen, admin=admin, log_in=log_in)
+                except BrokerError:  # a request that was resent after a timeout meets its own account
+                    if (holders and not resumes) or await self._newest_secret(target, name) != chosen:
+                        raise
             if rights:
                 await change_rights(self.session, target, name, rights)
 
@@ -271,6 +275,7 @@ class AccountAdmin(AdminBase):
         An account has at most two secrets, so a further call revokes the oldest. Repeating a call that reached only
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
 
+        A call that was cancelled may have completed, so pass `secret` if you cancel and repeat calls.
         Raises `RotationUnconfirmed` if the last replica group does not confirm the change.
         """
         targets = await self._selected(None, None)
@@ -308,10 +313,15 @@ class AccountAdmin(AdminBase):
         """Return whether a replica group is seen to have a new secret. Waits for an election."""
         with anyio.move_on_after(ELECTION_S):
             while True:
-                if records := await _records(self.session, name, {group: group}):
-                    return records[group].secrets[0][0] == secret
+                if newest := await self._newest_secret(group, name):
+                    return newest == secret
                 await anyio.sleep(POLL_S)
         return False
+
+    async def _newest_secret(self, target: str, name: str) -> str | None:
+        """Return an account's newest secret in one replica group, or None if it cannot be read."""
+        records = await _records(self.session, name, {target: target})
+        return records[target].secrets[0][0] if records else None
 
     async def finish_rotation(self, name: str, *, force: bool = False) -> list[Outcome]:
         """Invalidate the older secret. Without `force`, brokers refuse if it was used within the last hour."""

@@ -799,6 +799,7 @@ class Admin:
         An account has at most two secrets, so a further call revokes the oldest. Repeating a call that reached only
         some replica groups completes it, and returns the secret that they added. With `secret`, any repeat is safe.
 
+        A call that was cancelled may have completed, so pass `secret` if you cancel and repeat calls.
         Raises `RotationUnconfirmed` if the last replica group does not confirm the change.
         """
         return self._portal.call(partial(self._inner.rotate_secret, name, secret), timeout)

@@ -32,7 +32,16 @@ from trimq.admin.times import utc
 from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import with_admin
 from trimq.cli.nouns.common import call, confirm_on_cluster
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, yes_option
+from trimq.cli.output import (
+    echo,
+    fail,
+    is_interactive,
+    json_option,
+    namesrv_option,
+    print_json,
+    print_table,
+    yes_option,
+)
 from trimq.errors import TrimqError
 from trimq.plural import plural
 from trimq.typed_text import decode
@@ -222,8 +231,7 @@ async def disable(admin: Admin, name: str, undo: bool, as_json: bool) -> None:
 @click.option("--secret", help="Add this secret instead of a generated one. It will appear in your shell history.")
 @namesrv_option
 @json_option
-@with_admin
-async def rotate(admin: Admin, name: str, finish: bool, force: bool, secret: str | None, as_json: bool) -> None:
+def rotate(name: str, finish: bool, force: bool, secret: str | None, namesrv: str, as_json: bool) -> None:
     """Rotate an account's secret in two steps.
 
     The first run adds a new secret. The old one stays valid until you run the command again with --finish.
@@ -231,32 +239,45 @@ async def rotate(admin: Admin, name: str, finish: bool, force: bool, secret: str
     if finish and secret is not None:
         raise click.UsageError("--secret starts a rotation, so it cannot be used with --finish")
     if finish:
-        await _everywhere(admin.finish_rotation(name, force=force))
+        call(namesrv, lambda admin: _everywhere(admin.finish_rotation(name, force=force)))
         _report(
             as_json,
             {"account": name, "finished": True},
             f"finished rotation: only the newest secret of {name} is valid",
         )
         return
-
-    async def start() -> str:
-        try:
-            return await admin.rotate_secret(name, secret)
-        except RotationUnconfirmed as error:
-            _report(as_json, {"account": name, "secret": error.secret}, f"secret  {error.secret}    (not confirmed)")
-            raise TrimqError(
-                error.message, advice="run this command again with this --secret: a new one could revoke the one in use"
-            ) from None
-
-    secret = await _everywhere(start())
+    if secret is None and is_interactive() and call(namesrv, lambda admin: _has_two_secrets(admin, name)):
+        confirm_on_cluster(
+            f"Revoke the older secret of {name}",
+            f"{name} already has two secrets. Clients that use the older one would no longer be able to log in.",
+        )
+    chosen = secret or new_secret()
+    call(namesrv, lambda admin: _everywhere(_start_rotation(admin, name, chosen, as_json)))
     _report(
         as_json,
-        {"account": name, "secret": secret},
-        f"secret  {secret}    (shown only once)",
+        {"account": name, "secret": chosen},
+        f"secret  {chosen}    (shown only once)",
         f"Update the account's clients, then run: trimq account rotate {name} --finish",
     )
     if force:
         echo("warning: --force has no effect without --finish: the old secret is still valid", err=True)
+
+
+async def _has_two_secrets(admin: Admin, name: str) -> bool:
+    """Return whether a rotation has reached every replica group."""
+    copies = [await admin.account(name, broker=group) for group in await admin.session.leaders()]
+    return all(found is not None and len(found.secrets) > 1 for found in copies)
+
+
+async def _start_rotation(admin: Admin, name: str, secret: str, as_json: bool) -> str:
+    """Add a secret. Print it also if the outcome is unknown, since a repeat with another would revoke the old one."""
+    try:
+        return await admin.rotate_secret(name, secret)
+    except BaseException as error:
+        if isinstance(error, RotationUnconfirmed) or not isinstance(error, TrimqError):
+            _report(as_json, {"account": name, "secret": secret}, f"secret  {secret}    (not confirmed)")
+            echo("the secret may have been added: run this command again with it as --secret", err=True)
+        raise
 
 
 @account.command("delete")

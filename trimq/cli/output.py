@@ -34,6 +34,7 @@ __all__ = [
     "echo",
     "echo_wrapped",
     "fail",
+    "is_interactive",
     "json_option",
     "namesrv_option",
     "print_fields",
@@ -221,7 +222,7 @@ def confirm(question: str, *consequences: str) -> None:
     """
     if consequences:
         echo(*consequences, err=True)
-    if not _interactive():
+    if not is_interactive():
         fail("nothing was changed: cannot prompt for confirmation without a terminal, pass --yes to apply")
     try:
         confirmed = click.confirm(escape(question), err=True)
@@ -232,7 +233,7 @@ def confirm(question: str, *consequences: str) -> None:
         fail("nothing was changed")
 
 
-def _interactive() -> bool:
+def is_interactive() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
