@@ -104,6 +104,14 @@ def test_the_next_handler_reads_the_model_that_a_handler_returns(mq: BrokerThrea
     assert pass_on(mq.namesrv, lambda: model, type(model)) == model
 
 
+def test_a_list_of_models_in_a_union_is_read(mq: BrokerThread) -> None:
+    class Basket(pydantic.BaseModel):
+        lines: list[int] | list[Line]
+
+    basket = Basket(lines=[Line(unit_price=3)])
+    assert pass_on(mq.namesrv, lambda: basket, Basket) == basket
+
+
 class Cat(pydantic.BaseModel):
     kind: Literal["cat"] = "cat"
     name: str = pydantic.Field(serialization_alias="label")
@@ -234,6 +242,24 @@ def test_a_function_that_returns_asyncio_tasks_is_called_once(mq: BrokerThread, 
     assert calls == [b"lamp"]
 
 
+def test_a_function_that_returns_asyncio_tasks_from_a_branch_is_called_once() -> None:
+    calls = []
+
+    def conditional(message: object) -> object:
+        calls.append(message)
+        return asyncio.gather(asyncio.sleep(0)) if message else None
+
+    def early(message: object) -> object:
+        calls.append(message)
+        if message:
+            return asyncio.create_task(asyncio.sleep(0))
+        return None
+
+    for number, handler in enumerate((conditional, early), 1):
+        anyio.run(as_async(handler, 1), number)
+    assert calls == [1, 2]
+
+
 def test_a_blocking_function_stays_in_its_thread_whatever_names_it_uses() -> None:
     threads = []
     tracker = types.SimpleNamespace(create_task=lambda *_: threads.append(threading.current_thread()))
@@ -242,7 +268,7 @@ def test_a_blocking_function_stays_in_its_thread_whatever_names_it_uses() -> Non
         return tracker.create_task(asyncio.TimeoutError)
 
     def rarely_uses_the_loop(message: object) -> object:
-        return asyncio.gather() if message else tracker.create_task()
+        return asyncio.gather() if message else tracker.create_task(anyio.from_thread.run(anyio.sleep, 0))
 
     def passes_a_function(message: object) -> object:
         return tracker.create_task(asyncio.gather)
@@ -253,7 +279,7 @@ def test_a_blocking_function_stays_in_its_thread_whatever_names_it_uses() -> Non
     assert threading.main_thread() not in threads
 
 
-def test_a_function_that_fails_on_the_loop_too_is_tried_there_once() -> None:
+def test_a_function_that_fails_on_the_loop_too_is_tried_there_once(caplog: pytest.LogCaptureFixture) -> None:
     calls = []
 
     def handle(message: int) -> None:
@@ -268,6 +294,7 @@ def test_a_function_that_fails_on_the_loop_too_is_tried_there_once() -> None:
 
     anyio.run(main)
     assert calls == [0, 0, 1, 2]
+    assert caplog.text.count("is called again") == 1
 
 
 def test_an_error_of_its_own_does_not_keep_a_function_from_the_loop() -> None:

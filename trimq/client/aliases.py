@@ -103,7 +103,8 @@ def _closest_member(members: tuple[Any, ...], value: Raw) -> Any:
     """Return the member of a union that has most in common with the value."""
     decoded = msgspec.json.decode(value)
     if not isinstance(decoded, dict):
-        return next((member for member in members if get_args(_unwrapped(member)) and not _is_mapping(member)), Any)
+        lists = (member for member in members if get_args(_unwrapped(member)) and not _is_mapping(member))
+        return next(filter(has_write_only_keys, lists), Any)
 
     def likeness(member: Any) -> tuple[bool, int, bool, int]:
         fields = _fields(_unwrapped(member))

@@ -15,6 +15,7 @@ import anyio.to_thread
 
 from trimq.client.mistakes import needs_event_loop
 from trimq.errors import BadRequest
+from trimq.logs import library_log
 
 __all__ = [
     "as_async",
@@ -26,11 +27,13 @@ __all__ = [
     "report_recovery",
 ]
 
+log = library_log(__name__)
+
 A = TypeVar("A")
 R = TypeVar("R")
 
 _TASK_STARTERS = frozenset({"create_task", "ensure_future", "gather", "shield"})
-_LOOP_MAKERS = frozenset({"new_event_loop", "set_event_loop"})
+_THREAD_ONLY = frozenset({"from_thread", "new_event_loop", "set_event_loop"})
 
 failure_observers: list[Callable[[str, Exception | None], None]] = []
 """Observers for the pytest fixtures. Each is called on a client's event loop with a message id and the application
@@ -61,7 +64,7 @@ def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Cal
     if inspect.iscoroutinefunction(function):
         return cast(Callable[[A], Awaitable[R]], function)
     threads = anyio.CapacityLimiter(concurrency)
-    on_loop, may_move = is_async(function) or _only_starts_tasks(function), True
+    on_loop, may_move = is_async(function) or _returns_tasks(function), True
 
     async def begin(argument: A) -> object:
         nonlocal on_loop, may_move
@@ -73,6 +76,10 @@ def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Cal
             if not (may_move and needs_event_loop(error)):
                 raise
             _close_unstarted(error)
+            log.warning(
+                "a plain handler failed without the event loop, and is called again on it: write `async def`",
+                extra={"error": error},
+            )
             try:
                 result = function(argument)
             except RuntimeError as second:
@@ -98,22 +105,28 @@ async def call_in_thread(function: Callable[[], R], threads: anyio.CapacityLimit
     return result
 
 
-def _only_starts_tasks(function: Callable[..., object]) -> bool:
-    """Return whether the function has no branches, and ends by returning a call such as `asyncio.gather(...)`."""
+def _returns_tasks(function: Callable[..., object]) -> bool:
+    """Return whether the function's own code returns a call such as `asyncio.gather(...)`, which fails in a thread."""
     code = getattr(_innermost(function), "__code__", None)
-    if code is None or dis.findlabels(code.co_code) or not _LOOP_MAKERS.isdisjoint(code.co_names):
+    if code is None or not _THREAD_ONLY.isdisjoint(code.co_names):
         return False
     steps = list(dis.get_instructions(code))
-    last = [step for step in steps if step.opname.startswith("CALL")][-1:]
-    if not last or steps[-2:-1] != last or last[0].positions is None:
-        return False
-    call = last[0].positions  # a call begins where the name of its function does
-    return any(
-        (module.argval, name.argval in _TASK_STARTERS) == ("asyncio", True)
-        and module.positions is not None
-        and (module.positions.lineno, module.positions.col_offset) == (call.lineno, call.col_offset)
+    returns = {step.offset for step in steps if step.opname == "RETURN_VALUE"}
+    returned_calls = {
+        _start_of(step)
+        for step, following in pairwise(steps)
+        if step.opname.startswith("CALL")
+        and (following.argval if following.opname == "JUMP_FORWARD" else following.offset) in returns
+    }
+    return any(  # a call begins where the name of its function does
+        module.argval == "asyncio" and name.argval in _TASK_STARTERS and _start_of(module) in returned_calls - {None}
         for module, name in pairwise(steps)
     )
+
+
+def _start_of(step: dis.Instruction) -> tuple[int | None, int] | None:
+    at = step.positions
+    return None if at is None or at.col_offset is None else (at.lineno, at.col_offset)
 
 
 def _close_unstarted(error: BaseException) -> None:
