@@ -123,6 +123,24 @@ async def test_a_worker_continues_in_a_topic_that_was_recreated_with_fewer_queue
         assert await sim.until(lambda: worker.started == ["held", "next"], 60)
 
 
+@pytest.mark.parametrize("queues", [1, 2])
+@one_node
+async def test_acknowledging_a_message_of_a_recreated_topic_returns_false(sim: Simulation, caplog, queues: int) -> None:
+    async with sim.client() as mq:
+        worker = Worker(mq, "loop", None)
+        await worker.create_topic(queues=2)
+        await worker.send("old")
+        async with mq.pop("jobs", group="workers", start=Start.FIRST) as jobs:
+            job = await anext(jobs)
+            await mq.admin.delete_topic("jobs")
+            await worker.create_topic(queues)
+            async with mq.producer() as producer:
+                await producer.send(Message.of("jobs", "new"), queue=replace(job.queue, id=queues - 1))
+            new = await anext(jobs)
+            assert (await job.ack(), await new.ack()) == (False, True)
+    assert "too late" not in caplog.text
+
+
 @one_node
 async def test_an_explicit_acknowledgement_still_reports_the_outage(sim: Simulation) -> None:
     async with sim.client() as mq:

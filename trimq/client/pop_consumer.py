@@ -251,7 +251,9 @@ class PopLease:
         if self._all.api.was_deleted(self.group, self._stored_in):
             return
         log.warning(
-            "message was acknowledged too late and will be redelivered: increase `invisible`, or call extend()",
+            "message was acknowledged too late and will be redelivered: increase `invisible`, or call extend()"
+            if self._all.loop.now() >= self.expires
+            else "the broker no longer has the message's lease: its topic or consumer group was deleted or reset",
             extra={"topic": self.topic, "id": message.id, "group": self._all.group, "attempt": message.attempt},
         )
 

@@ -59,6 +59,7 @@ from trimq.wire.headers.pull import PullFlag, PullHeader, PullResponse
 from trimq.wire.headers.send import SendBackHeader
 from trimq.wire.headers.transaction import ListTimersHeader, ListTimersResponse, RecallHeader, make_handle
 from trimq.wire.pop import Popped, ack_request, hidden, hide_request, read_popped
+from trimq.wire.reasons import Reason, reason_of
 
 __all__ = ["ANONYMOUS", "BrokerApi", "GroupPosition", "PopApi", "Popped", "Pulled"]
 
@@ -684,7 +685,8 @@ class PopApi:
         return (group, topic) in self._deleted
 
     def _counted(self, response: Command, group: str, topic: str) -> bool:
-        if response.code in (ResponseCode.TOPIC_NOT_EXIST, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST):
+        deleted = (ResponseCode.TOPIC_NOT_EXIST, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
+        if response.code in deleted or reason_of(response) == Reason.QUEUE_REMOVED:
             if not self.was_deleted(group, topic):
                 self._deleted.add((group, topic))
                 log.warning(

@@ -23,6 +23,8 @@ class Reason(StrEnum):
 
     NO_SUCH_QUEUE = "no_such_queue"
     """The topic has no queue of this number, so the client's route is stale."""
+    QUEUE_REMOVED = "queue_removed"
+    """A popped message's queue no longer exists, for example because its topic was recreated with fewer queues."""
     TOPIC_IS_LOGICAL = "topic_is_logical"
     """A numbered send named no mapping item, so the producer's route is from before the topic had logical queues."""
     AWAITING_ACCOUNTS = "awaiting_accounts"
@@ -47,6 +49,7 @@ class Reason(StrEnum):
 
 FRAGMENTS: Final = (
     (Reason.NO_SUCH_QUEUE, ResponseCode.INVALID_PARAMETER, "is out of range: topic"),
+    (Reason.QUEUE_REMOVED, ResponseCode.MESSAGE_ILLEGAL, "topicConfig.readQueueNums"),
     (Reason.TOPIC_IS_LOGICAL, ResponseCode.MESSAGE_ILLEGAL, "has logical queues, which this producer does not know"),
     (Reason.AWAITING_ACCOUNTS, ResponseCode.SERVICE_NOT_AVAILABLE, "no accounts yet"),
     (Reason.HOST_NOT_ALLOWED, ResponseCode.NO_PERMISSION, "adminAllowFrom"),

@@ -30,6 +30,7 @@ from trimq.wire.body.pop import BatchAckRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
 from trimq.wire.headers.pop import AckHeader, BatchAckResponse, ChangeInvisibleHeader, ChangeInvisibleResponse
+from trimq.wire.reasons import Reason
 from trimq.wire.requests import decode_ack, decode_change_invisible
 
 if TYPE_CHECKING:
@@ -171,6 +172,7 @@ class AckProcessor(Feature):
             raise Refused(
                 ResponseCode.MESSAGE_ILLEGAL,
                 f"queueId[{number}] is illegal, topic:[{topic}] topicConfig.readQueueNums:[{info.read_count}]",
+                Reason.QUEUE_REMOVED.ext,
             )
         return self._queues.resolve(info, number)
 
