@@ -80,7 +80,8 @@ setup_venv() {
   else
     (cd "$root" && "$venv/bin/python" -m pip install -qq --disable-pip-version-check --editable .) || return 1
   fi
-  "$venv/bin/python" -c 'import trimq.message._fast, broker.auth.fast_login, broker.log.fast_path, broker.store.disk_thread' 2>/dev/null ||
+  [ -n "${TRIMQ_PURE:-}" ] ||
+    "$venv/bin/python" -c 'import trimq.message._fast, broker.auth.fast_login, broker.log.fast_path, broker.store.disk_thread' 2>/dev/null ||
     echo "A C compiler or the Python headers are missing, so trimq will run more slowly, without its compiled modules." >&2
   compile_sources "$root"
   printf '%s\n' "$sum $want" > "$stamp"

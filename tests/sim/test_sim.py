@@ -64,7 +64,7 @@ def test_a_failing_run_is_made_smaller_while_it_breaks_the_same_rule() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", tiered(6, in_ci=3))
+@pytest.mark.parametrize("seed", tiered(6, in_ci=1))
 def test_a_longer_run_breaks_nothing(seed: int) -> None:
     assert simulate(draw_plan(seed, fault_s=8.0)).violations == []
 

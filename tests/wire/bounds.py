@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 PROPERTY = settings(max_examples=120, database=None)
 """Larger searches belong in the fuzzer."""
-FEW = settings(PROPERTY, max_examples=20)
-"""For properties that are checked for each of many classes."""
+FEW = settings(PROPERTY, max_examples=10 if PROPERTY.derandomize else 30)
+"""For properties that are checked for each of many classes. Fixed seeds repeat their examples, so they get fewer."""
 
 i32 = st.integers(-(2**31), 2**31 - 1)
 i64 = st.integers(-(2**63), 2**63 - 1)

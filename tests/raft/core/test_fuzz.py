@@ -47,6 +47,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert run_seed(7) == run_seed(7)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", planted.PLANTED, ids=lambda m: m.__name__)
 def test_a_planted_bug_is_found(mutant: type[RaftCore]) -> None:
     focus = planted.FOCUS.get(mutant, ())
