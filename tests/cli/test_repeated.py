@@ -376,6 +376,48 @@ async def test_the_first_admin_is_not_lost_with_its_secret(
         assert [row["group"] for row in json.loads(await site.succeed("account list --json"))] == list(GROUPS)
 
 
+@pytest.mark.parametrize("failure", [KeyboardInterrupt, Disconnected, None], ids=["Ctrl-C", "lost response", "resent"])
+async def test_the_first_admin_is_not_lost_with_an_unconfirmed_request(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, failure: type[BaseException] | None
+) -> None:
+    request = Session.request
+
+    async def unconfirmed(session: Session, addr: str, code: int, *arguments: Any, **options: Any) -> Command:
+        if code == RequestCode.AUTH_CREATE_USER:
+            await request(session, addr, code, *arguments, **options)
+            if failure is not None:
+                raise failure
+        return await request(session, addr, code, *arguments, **options)
+
+    async with open_site(monkeypatch, autojump_clock) as site:
+        with monkeypatch.context() as patch:
+            patch.setattr(Session, "request", unconfirmed)
+            result = await site.run("account create root --admin --json")
+        secret = json.loads(result.stdout)["secret"]
+        assert (result.exit_code == 0) == (failure is None)
+        if failure is not None:
+            await site.succeed(f"account create root --admin --secret {secret}")
+        site.environment = login("root", secret)
+        assert [row["group"] for row in json.loads(await site.succeed("account list --json"))] == list(GROUPS)
+
+
+async def test_a_rotation_that_is_repeated_during_a_failover_keeps_the_secret_in_use(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    outage = Outage(monkeypatch)
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        outage.after(1)
+        assert (await site.run("account rotate idle")).exit_code == 1
+        outage.after(None)
+        await (await site.a.ready()).kill()
+        if (await site.run("account rotate idle")).exit_code:
+            await trio.sleep(10)
+            await site.succeed("account rotate idle")
+        async with site.connect() as mq:
+            assert [(await secrets_of(mq.admin, "idle", broker))[1] for broker in GROUPS] == ["secret-of-idle"] * 2
+
+
 async def test_a_replica_group_that_was_created_in_some_processes_is_completed(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:

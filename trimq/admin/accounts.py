@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Literal
+from typing import Final, Literal, TypeVar
 
 import anyio
 from msgspec.structs import replace
@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from trimq.admin.base import AdminBase
 from trimq.admin.catalog import catalog_at
 from trimq.admin.session import ELECTION_S, POLL_S, ChangeFailed, Changes, Outcome, Session
-from trimq.errors import BadRequest, BrokerError, ConnectFailed, Disconnected, TrimqError
+from trimq.errors import BadRequest, BrokerError, ConnectFailed, Denied, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
 from trimq.wire.body.base import convert_body, decode_body
 from trimq.wire.body.catalog import ACCOUNT, AccountRecord, CatalogEntry, combine
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "RIGHTS",
@@ -36,12 +37,15 @@ __all__ = [
     "Secret",
     "change_rights",
     "current_secret",
+    "may_be_applied",
     "new_secret",
     "rights_of",
     "rights_text",
 ]
 
 log = library_log(__name__)
+
+T = TypeVar("T")
 
 SECRET_LENGTH: Final = 32
 RIGHTS: Final = {
@@ -194,12 +198,21 @@ class AccountAdmin(AdminBase):
         chosen = secret or begun or new_secret()
         created = {self.session.target(group, address) for group, address in holders.items()} if resumes else set()
 
+        async def is_own(target: str) -> bool:
+            if self.session.logged_in or not (admin and log_in):
+                return await self._newest_secret(target, name) == chosen
+            async with self.session.as_account(name, chosen) as first_admin:
+                users = await _users(first_admin, name, {target: target})
+            if is_stored := any(user.userType == "Super" for user in users.values()):
+                self.session.log_in(name, chosen)
+            return is_stored
+
         async def create(target: str) -> None:
             if target not in created:
                 try:
                     await self._create(target, name, chosen, admin=admin, log_in=log_in)
                 except BrokerError:  # a request that was resent after a timeout meets its own account
-                    if (holders and not resumes) or await self._newest_secret(target, name) != chosen:
+                    if (holders and not resumes) or not await is_own(target):
                         raise
             if rights:
                 await change_rights(self.session, target, name, rights)
@@ -303,7 +316,7 @@ class AccountAdmin(AdminBase):
             await self._in_turn(rotate, targets, stop_early=True, new_secret=True)
         except ChangeFailed as error:
             last, *untried = (outcome.broker for outcome in error.outcomes if outcome.error is not None)
-            if untried or not _may_be_applied(error.cause):
+            if untried or not may_be_applied(error.cause):
                 raise
             if not await self._has_added(last, name, chosen):
                 raise RotationUnconfirmed(error.outcomes, chosen) from error.cause
@@ -320,8 +333,10 @@ class AccountAdmin(AdminBase):
 
     async def _newest_secret(self, target: str, name: str) -> str | None:
         """Return an account's newest secret in one replica group, or None if it cannot be read."""
-        records = await _records(self.session, name, {target: target})
-        return records[target].secrets[0][0] if records else None
+        with suppress(ChangeFailed):
+            if records := await _records(self.session, name, {target: target}):
+                return records[target].secrets[0][0]
+        return None
 
     async def finish_rotation(self, name: str, *, force: bool = False) -> list[Outcome]:
         """Invalidate the older secret. Without `force`, brokers refuse if it was used within the last hour."""
@@ -331,14 +346,15 @@ class AccountAdmin(AdminBase):
             return user is None or len(user.secrets or ()) == 1
 
         async def finish(target: str) -> None:
-            if len({record.secrets[0][0] for record in records.values()}) > 1:
+            if len(newest - {None}) > 1:
                 raise BadRequest(
                     f"only some replica groups have the new secret of {name}", advice="repeat the rotation first"
                 )
             await self._update(UserInfo(username=name, finish=True, force=force), target)
 
         targets = await self._selected(None, None)
-        records = await _records(self.session, name, targets)
+        # An outage must not delay revoking a secret in the other replica groups.
+        newest = {await self._newest_secret(self.session.target(*target), name) for target in targets.items()}
         return await self._in_turn(finish, targets, is_done=is_finished, stop_early=True)
 
     async def _update(self, user: UserInfo, target: str) -> None:
@@ -477,7 +493,8 @@ class AccountAdmin(AdminBase):
         return outcomes
 
 
-def _may_be_applied(error: TrimqError) -> bool:
+def may_be_applied(error: TrimqError) -> bool:
+    """Return whether a change that failed with this error may still have been stored."""
     if isinstance(error, BrokerError):
         return error.code in (ResponseCode.OUTCOME_UNKNOWN, *STORED_CODES)
     return isinstance(error, Disconnected) and not isinstance(error, ConnectFailed)
@@ -498,25 +515,44 @@ async def _user_at(session: Session, leader: str, name: str) -> UserInfo | None:
     return UserInfo.from_json(response.body) if response.body else None
 
 
-async def _users(session: Session, name: str, targets: Mapping[str, str]) -> dict[str, UserInfo]:
-    """Return an account by replica group. A group that fails is left out, since the change that follows reports it."""
+async def _copies(
+    session: Session, targets: Mapping[str, str], read: Callable[[str], Awaitable[T | None]]
+) -> dict[str, T]:
+    """Return what each replica group has, before a change. One that refuses the reader will refuse the change too.
+
+    Raises `ChangeFailed` after any other error: that group might recover in time for a change that ignores its state.
+    """
     found = {}
     for group, address in targets.items():
-        with suppress(TrimqError):
-            if address != group and (user := await _user_at(session, session.target(group, address), name)):
-                found[group] = user
+        try:
+            if (value := await read(session.target(group, address))) is not None:
+                found[group] = value
+        except TrimqError as error:
+            if not _refuses_reader(error):
+                raise ChangeFailed([Outcome(name, at, error=error) for name, at in targets.items()]) from error
     return found
+
+
+def _refuses_reader(error: TrimqError) -> bool:
+    if isinstance(error, BrokerError):
+        final = (ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, ResponseCode.SYSTEM_ERROR)
+        return error.code in final or error.reason == Reason.AWAITING_ACCOUNTS
+    return isinstance(error, Denied)
+
+
+async def _users(session: Session, name: str, targets: Mapping[str, str]) -> dict[str, UserInfo]:
+    """Return an account by replica group. Raises as `_copies` does."""
+    return await _copies(session, targets, partial(_user_at, session, name=name))
 
 
 async def _records(session: Session, name: str, targets: Mapping[str, str]) -> dict[str, AccountRecord]:
     """Like `_users`, with the secrets. Empty for Apache RocketMQ, and if a replica group has deleted the account."""
-    entries: dict[str, CatalogEntry] = {}
-    for group, address in targets.items():
-        with suppress(TrimqError):
-            catalog = await catalog_at(session, session.target(group, address), challenge=new_secret())
-            for entry in catalog or ():
-                if (entry.kind, entry.name) == (ACCOUNT, name):
-                    entries[group] = entry
+
+    async def read(target: str) -> CatalogEntry | None:
+        catalog = await catalog_at(session, target, challenge=new_secret())
+        return next((entry for entry in catalog or () if (entry.kind, entry.name) == (ACCOUNT, name)), None)
+
+    entries = await _copies(session, targets, read)
     if not combine(entries.values()):
         return {}
     return {group: convert_body(entry.value, AccountRecord) for group, entry in entries.items() if entry.value}

@@ -21,6 +21,7 @@ from trimq.admin.accounts import (
     Rights,
     RotationUnconfirmed,
     current_secret,
+    may_be_applied,
     new_secret,
     rights_of,
     rights_text,
@@ -116,14 +117,16 @@ async def create(
     With --read but no --use, the account may use the consumer groups NAME and NAME-*.
     """
     rights = rights_of(send, read, (name, f"{name}-*") if read and not use else use, look)
-    anonymous = not library.session.logged_in
+    may_be_first = admin and not library.session.logged_in
+    if may_be_first:  # without its secret nobody could log in, so that is printed whenever it may have been stored
+        secret = secret or new_secret()
     creation = library.create_account(name, rights=rights, admin=admin, secret=secret, broker=broker)
     try:
         secret = await _everywhere(creation)
-    except TrimqError:
-        if anonymous and (login := library.session.credentials):  # without this secret, nobody could log in
-            lines = f"user    {name}", f"secret  {login.secret}    (log in with it to run this command again)"
-            _report(as_json, {"user": name, "secret": login.secret}, *lines)
+    except BaseException as error:
+        if may_be_first and (library.session.logged_in or not isinstance(error, TrimqError) or may_be_applied(error)):
+            hint = "run this command again with it as --secret"
+            _report(as_json, {"user": name, "secret": secret}, f"user    {name}", f"secret  {secret}    ({hint})")
         raise
     if as_json:
         print_json({"user": name, "secret": secret})
