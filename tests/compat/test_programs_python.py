@@ -247,13 +247,13 @@ def test_a_function_that_returns_asyncio_tasks_from_a_branch_is_called_once() ->
 
     def conditional(message: object) -> object:
         calls.append(message)
-        return asyncio.gather(asyncio.sleep(0)) if message else None
+        return asyncio.gather(asyncio.sleep(0)) if message else asyncio.gather()
 
     def early(message: object) -> object:
         calls.append(message)
         if message:
             return asyncio.create_task(asyncio.sleep(0))
-        return None
+        raise ValueError
 
     for number, handler in enumerate((conditional, early), 1):
         anyio.run(as_async(handler, 1), number)
@@ -268,14 +268,23 @@ def test_a_blocking_function_stays_in_its_thread_whatever_names_it_uses() -> Non
         return tracker.create_task(asyncio.TimeoutError)
 
     def rarely_uses_the_loop(message: object) -> object:
-        return asyncio.gather() if message else tracker.create_task(anyio.from_thread.run(anyio.sleep, 0))
+        return asyncio.gather() if message else tracker.create_task()
 
     def passes_a_function(message: object) -> object:
         return tracker.create_task(asyncio.gather)
 
-    for handler in (reports, rarely_uses_the_loop, passes_a_function):
+    def usually_returns_nothing(message: object) -> object:
+        if message:
+            return asyncio.gather()
+        tracker.create_task()
+        return None
+
+    def has_a_result_first(message: object) -> object:
+        return [tracker.create_task(), message] or asyncio.gather()  # noqa: SIM222
+
+    for handler in (reports, rarely_uses_the_loop, passes_a_function, usually_returns_nothing, has_a_result_first):
         anyio.run(as_async(handler, 1), None)
-    assert len(threads) == 3
+    assert len(threads) == 5
     assert threading.main_thread() not in threads
 
 

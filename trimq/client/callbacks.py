@@ -33,7 +33,7 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 _TASK_STARTERS = frozenset({"create_task", "ensure_future", "gather", "shield"})
-_THREAD_ONLY = frozenset({"from_thread", "new_event_loop", "set_event_loop"})
+_LOOP_MAKERS = frozenset({"new_event_loop", "set_event_loop"})
 
 failure_observers: list[Callable[[str, Exception | None], None]] = []
 """Observers for the pytest fixtures. Each is called on a client's event loop with a message id and the application
@@ -64,7 +64,7 @@ def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Cal
     if inspect.iscoroutinefunction(function):
         return cast(Callable[[A], Awaitable[R]], function)
     threads = anyio.CapacityLimiter(concurrency)
-    on_loop, may_move = is_async(function) or _returns_tasks(function), True
+    on_loop, may_move = is_async(function) or _only_returns_tasks(function), True
 
     async def begin(argument: A) -> object:
         nonlocal on_loop, may_move
@@ -105,22 +105,27 @@ async def call_in_thread(function: Callable[[], R], threads: anyio.CapacityLimit
     return result
 
 
-def _returns_tasks(function: Callable[..., object]) -> bool:
-    """Return whether the function's own code returns a call such as `asyncio.gather(...)`, which fails in a thread."""
+def _only_returns_tasks(function: Callable[..., object]) -> bool:
+    """Return whether every `return` is of a call such as `asyncio.gather(...)`, which fails in a thread."""
     code = getattr(_innermost(function), "__code__", None)
-    if code is None or not _THREAD_ONLY.isdisjoint(code.co_names):
+    if code is None or not _LOOP_MAKERS.isdisjoint(code.co_names):
         return False
     steps = list(dis.get_instructions(code))
-    returns = {step.offset for step in steps if step.opname == "RETURN_VALUE"}
-    returned_calls = {
-        _start_of(step)
-        for step, following in pairwise(steps)
-        if step.opname.startswith("CALL")
-        and (following.argval if following.opname == "JUMP_FORWARD" else following.offset) in returns
-    }
-    return any(  # a call begins where the name of its function does
-        module.argval == "asyncio" and name.argval in _TASK_STARTERS and _start_of(module) in returned_calls - {None}
+    starters = {  # a call begins where the name of its function does
+        _start_of(module)
         for module, name in pairwise(steps)
+        if module.argval == "asyncio" and name.argval in _TASK_STARTERS
+    }
+    returns = {step.offset for step in steps if step.opname.startswith("RETURN")}
+    producers = [
+        step
+        for step, following in pairwise(steps)
+        if (following.argval if following.opname == "JUMP_FORWARD" else following.offset) in returns
+        or (step.opcode in dis.hasjrel and step.argval in returns)
+    ]
+    calls = [step for step in producers if step.opname != "JUMP_FORWARD"]
+    return bool(calls) and all(
+        step.opname.startswith("CALL") and _start_of(step) in starters - {None} for step in calls
     )
 
 
