@@ -68,6 +68,12 @@ def test_a_refused_restore_changes_nothing(new: str, tmp_path: Path, live: list[
         assert mq.admin.topic_info("T").brokers == before
 
 
+def test_a_restore_can_be_repeated_into_a_write_only_topic(new: str, tmp_path: Path) -> None:
+    write_topic(tmp_path, topic(perm=2), [numbered([0, 1])])
+    run("restore", tmp_path, "-n", new)
+    assert "2 already present" in run("restore", tmp_path, "-n", new).stdout
+
+
 def test_a_restore_can_be_repeated_while_a_message_of_it_is_left(new: str, fresh: Names, tmp_path: Path) -> None:
     name = fresh("t")
     with trimq.blocking.connect(new) as mq:

@@ -21,7 +21,7 @@ from trimq.admin.replica_groups import ClusterGroup, is_trimq
 from trimq.admin.session import Session
 from trimq.admin.topics import put_config, queue_offsets, system_topics, topic_table
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import PERM_WRITE
+from trimq.client.routes import PERM_READ, PERM_WRITE
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NoRoute, group_is_down
 from trimq.message.names import (
@@ -81,6 +81,10 @@ class BrokerLayout(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_compacted(self, topic: str) -> bool:
         return topic in self.topics and self.topics[topic].attributes.get(CLEANUP_POLICY) == COMPACTION
+
+    def is_readable(self, span: QueueSpan) -> bool:
+        config = self.topics[span.topic]
+        return bool(config.perm & PERM_READ) and span.queue < config.readQueueNums
 
 
 class QueueSpan(msgspec.Struct, frozen=True, order=True):

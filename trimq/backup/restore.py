@@ -335,7 +335,9 @@ async def _refuse_unrelated(
     saved = {destination.queue(span.place): span for span in queues}
     if not saved:
         return
-    existing = await spans(mq, await describe(mq, {queue.topic for queue in saved}))
+    brokers = await describe(mq, {queue.topic for queue in saved})
+    # A queue that cannot be read yet is compared during the copy.
+    existing = [there for there in await spans(mq, brokers) if brokers[there.broker].is_readable(there)]
     async with mq.pull() as reader:
 
         async def verify(there: QueueSpan) -> None:

@@ -39,7 +39,6 @@ from trimq.backup.archive import (
 )
 from trimq.backup.catalog import SavedCatalog, read_accounts, read_saved
 from trimq.backup.cluster import BrokerLayout, QueueSpan, belongs_to, describe, replica_groups, spans
-from trimq.client.routes import PERM_READ
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute
 from trimq.message.names import LOGICAL_GROUP
@@ -175,12 +174,7 @@ async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, ac
 
 def _check_readable(brokers: Mapping[str, BrokerLayout], queues: Sequence[QueueSpan]) -> None:
     """Raise `BadRequest` if a topic's settings hide stored messages. A backup without them would look complete."""
-
-    def is_hidden(span: QueueSpan) -> bool:
-        config = brokers[span.broker].topics[span.topic]
-        return not config.perm & PERM_READ or span.queue >= config.readQueueNums
-
-    if hidden := sorted({span.topic for span in queues if span.count and is_hidden(span)}):
+    if hidden := sorted({span.topic for span in queues if span.count and not brokers[span.broker].is_readable(span)}):
         raise BadRequest(
             f"cannot read all messages of {', '.join(hidden)}: write-only, or fewer read queues than write queues",
             advice="change that with trimq admin updateTopic, or select the other topics with -t",

@@ -253,7 +253,7 @@ class PopLease:
         log.warning(
             "message was acknowledged too late and will be redelivered: increase `invisible`, or call extend()"
             if self._all.loop.now() >= self.expires
-            else "the broker no longer has the message's lease: its topic or consumer group was deleted or reset",
+            else "the broker no longer has the message's lease, for example after a deletion, a reset or a failover",
             extra={"topic": self.topic, "id": message.id, "group": self._all.group, "attempt": message.attempt},
         )
 

@@ -46,7 +46,7 @@ def read_policy(retries: int, wire: Optional[GroupRetryPolicy], *, is_set: bool 
     """
     limit = None if retries < 0 else min(retries + 1, ATTEMPTS_MAX)
     if limit == GROUP_DEFAULT_ATTEMPTS and not is_set:
-        limit = GROUP_DEFAULT_ATTEMPTS
+        limit = GROUP_DEFAULT_ATTEMPTS  # the same number, as a `DefaultLimit`
     wire = wire or GroupRetryPolicy()
     if wire.type == "EXPONENTIAL":
         given = wire.exponentialRetryPolicy or ExponentialRetryPolicy()

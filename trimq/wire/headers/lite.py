@@ -50,7 +50,7 @@ class SpreadLiteResponse(Header, frozen=True, kw_only=True):
     """The response to code 9092."""
 
     replica_groups: I32
-    """The number of other replica groups that have the parent topic."""
+    """The number of other replica groups that applied the change."""
 
 
 class LiteTopicHeader(Header, frozen=True, kw_only=True):
