@@ -390,6 +390,8 @@ async def test_the_first_admin_is_not_lost_with_an_unconfirmed_request(
         return await request(session, addr, code, *arguments, **options)
 
     async with open_site(monkeypatch, autojump_clock) as site:
+        refused = await site.run("account create root --admin --secret short")
+        assert (refused.exit_code, refused.stdout) == (1, "")
         with monkeypatch.context() as patch:
             patch.setattr(Session, "request", unconfirmed)
             result = await site.run("account create root --admin --json")
@@ -416,6 +418,27 @@ async def test_a_rotation_that_is_repeated_during_a_failover_keeps_the_secret_in
             await site.succeed("account rotate idle")
         async with site.connect() as mq:
             assert [(await secrets_of(mq.admin, "idle", broker))[1] for broker in GROUPS] == ["secret-of-idle"] * 2
+
+
+async def test_a_partial_rotation_is_not_finished_in_a_replica_group_that_could_not_be_read(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    outage, reads = Outage(monkeypatch), count()
+
+    async def failing_once(*arguments: Any, **options: Any) -> object:
+        if not next(reads):
+            raise Disconnected("the connection was lost")
+        return await catalog_at(*arguments, **options)
+
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        outage.after(1)
+        assert (await site.run("account rotate idle")).exit_code == 1
+        outage.after(None)
+        monkeypatch.setattr("trimq.admin.accounts.catalog_at", failing_once)
+        assert "repeat the rotation" in (await site.run("account rotate idle --finish")).stderr
+        async with site.connect() as mq:
+            assert [(await secrets_of(mq.admin, "idle", broker))[-1] for broker in GROUPS] == ["secret-of-idle"] * 2
 
 
 async def test_a_replica_group_that_was_created_in_some_processes_is_completed(

@@ -346,6 +346,8 @@ class AccountAdmin(AdminBase):
             return user is None or len(user.secrets or ()) == 1
 
         async def finish(target: str) -> None:
+            records = await _records(self.session, name, {target: target})  # it may have been unavailable before
+            newest.update(record.secrets[0][0] for record in records.values())
             if len(newest - {None}) > 1:
                 raise BadRequest(
                     f"only some replica groups have the new secret of {name}", advice="repeat the rotation first"
