@@ -58,13 +58,14 @@ def test_a_repeated_restore_compares_every_message(new: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("live", [[7], [0, 1, 7]], ids=["other messages", "further messages"])
-def test_a_refused_restore_changes_nothing(new: str, tmp_path: Path, live: list[int]) -> None:
-    write_topic(tmp_path / "live", topic(perm=4), [numbered(live)])
+@pytest.mark.parametrize(("perm", "why"), [(4, "not from this backup"), (2, "cannot be read")])
+def test_a_refused_restore_changes_nothing(new: str, tmp_path: Path, live: list[int], perm: int, why: str) -> None:
+    write_topic(tmp_path / "live", topic(perm=perm), [numbered(live)])
     write_topic(tmp_path / "b", topic(read=2, write=2), [numbered([0, 1]), numbered([2])])
     run("restore", tmp_path / "live", "-n", new)
     with trimq.blocking.connect(new) as mq:
         before = mq.admin.topic_info("T").brokers
-        assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+        assert why in run("restore", tmp_path / "b", "-n", new, status=1).stderr
         assert mq.admin.topic_info("T").brokers == before
 
 

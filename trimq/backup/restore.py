@@ -281,7 +281,7 @@ async def restore(
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
-    await _refuse_unrelated(mq, folder, destination, queues, delayed)
+    await _refuse_unrelated(mq, folder, destination, queues, manifest.expired, delayed)
     for name, broker in destination.layouts.items():
         await define(mq, name, broker)
     await put_entries(mq, [*catalog.entries, *destination.subscriptions], destination.layouts, left_out)
@@ -329,15 +329,27 @@ async def restore(
 
 
 async def _refuse_unrelated(
-    mq: trimq.Client, folder: Path, destination: Destination, queues: Sequence[QueueSpan], delayed: Container[Named]
+    mq: trimq.Client,
+    folder: Path,
+    destination: Destination,
+    queues: Sequence[QueueSpan],
+    expired: Mapping[str, int],
+    delayed: Container[Named],
 ) -> None:
     """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed."""
     saved = {destination.queue(span.place): span for span in queues}
     if not saved:
         return
     brokers = await describe(mq, {queue.topic for queue in saved})
-    # A queue that cannot be read yet is compared during the copy.
-    existing = [there for there in await spans(mq, brokers) if brokers[there.broker].is_readable(there)]
+    existing = {there.place: there for there in await spans(mq, brokers) if there.end and there.place in saved}
+    hidden = {there.topic for there in existing.values() if not brokers[there.broker].is_readable(there)}
+    for queue, span in saved.items():  # a hidden topic that looks like a finished restore is compared during the copy
+        end = existing[queue].end if queue in existing else 0
+        if queue.topic in hidden and end != span.count - expired.get(str(span.place), 0):
+            raise BadRequest(
+                f"topic {queue.topic} has messages that cannot be read, so they cannot be compared with the backup",
+                advice="make all its queues readable, or delete the topic first",
+            )
     async with mq.pull() as reader:
 
         async def verify(there: QueueSpan) -> None:
@@ -349,7 +361,7 @@ async def _refuse_unrelated(
                     count += known
             await _delivered(reader, there.place, count, delayed)
 
-        used = [there for there in existing if there.end and there.place in saved]
+        used = [there for there in existing.values() if there.topic not in hidden]
         await map_concurrently(verify, used, most=QUEUES_AT_ONCE)
 
 
