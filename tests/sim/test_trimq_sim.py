@@ -170,3 +170,13 @@ def test_bytes_in_flight_do_not_overtake_those_held_by_a_partition() -> None:
         assert pipe.arrived == b"held, on their way, later"
 
     run_simulation(scenario, seed=1)
+
+
+def test_a_failure_is_reported_while_a_node_is_paused() -> None:
+    async def scenario(sim: Simulation) -> None:
+        sim.nodes[0].pause()
+        await trio.sleep(0.5)
+        raise KeyError
+
+    with pytest.RaisesGroup(KeyError):
+        run_simulation(scenario, seed=3)

@@ -532,7 +532,11 @@ def run_simulation(
                 await sim.start()
                 if not await sim.until(partial(_all_lead, sim), READY_WITHIN_S):
                     raise trio.TooSlowError("the cluster did not become ready")
-                await scenario(sim)
+                try:
+                    await scenario(sim)
+                finally:  # a paused process could not be cancelled
+                    for node in sim.nodes:
+                        node.resume()
                 nursery.cancel_scope.cancel()
 
     run_deterministic(main, seed)
