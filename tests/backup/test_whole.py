@@ -57,15 +57,15 @@ def test_a_repeated_restore_compares_every_message(new: str, tmp_path: Path) -> 
     assert "not from this backup" in run("restore", tmp_path / "right", "-n", new, status=1).stderr
 
 
-@pytest.mark.parametrize("live", [[7], [0, 1, 7]], ids=["other messages", "further messages"])
-@pytest.mark.parametrize(("perm", "why"), [(4, "not from this backup"), (2, "cannot be read")])
-def test_a_refused_restore_changes_nothing(new: str, tmp_path: Path, live: list[int], perm: int, why: str) -> None:
+@pytest.mark.parametrize("live", [[7], [7, 8], [0, 1, 7]], ids=["other", "as many", "further"])
+@pytest.mark.parametrize("perm", [4, 2])
+def test_a_refused_restore_changes_nothing(new: str, tmp_path: Path, live: list[int], perm: int) -> None:
     write_topic(tmp_path / "live", topic(perm=perm), [numbered(live)])
-    write_topic(tmp_path / "b", topic(read=2, write=2), [numbered([0, 1]), numbered([2])])
+    write_topic(tmp_path / "b", topic(read=2, write=2), [numbered([0, 1]), numbered([2] * (len(live) % 2))])
     run("restore", tmp_path / "live", "-n", new)
     with trimq.blocking.connect(new) as mq:
         before = mq.admin.topic_info("T").brokers
-        assert why in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+        assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
         assert mq.admin.topic_info("T").brokers == before
 
 
