@@ -61,6 +61,14 @@ async def test_a_received_message_can_be_delayed_again(
         assert len(messages(await user.pull("T2", 0, 0))) == 1
 
 
+async def test_a_padded_level_is_not_taken_for_a_spent_one(autojump_clock: MockClock) -> None:
+    async with open_local() as (_, user, _world):
+        await user.send("T", b"padded", props={"DELAY": "02"})
+        await user.send("T", b"plain")
+        await trio.sleep(6)
+        assert [message.body for message in messages(await user.pull("T", 0, 0))] == [b"plain", b"padded"]
+
+
 async def test_the_response_to_a_delayed_send_names_the_queue_of_its_own_topic(autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         response = await user.send("T", b"x", queue=2, props={"DELAY": "18"})

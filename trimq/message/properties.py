@@ -158,8 +158,9 @@ A client that forwards such a message sends them along. They are dropped, becaus
 _MARKS_BUT_ORIGIN: Final = tuple(mark for mark in MARKS if mark not in ORIGIN)
 DELAYS: Final = (b"DELAY", b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS", b"__STARTDELIVERTIME")
 """The properties that request delayed delivery."""
-_DURATIONS: Final = (b"DELAY", b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS")
-_SPENT_LEVEL: Final = re.compile(rb"(?:^|\x02)DELAY\x010[1-9]")
+_SPENT_LEVEL: Final = re.compile(rb"(?:^|\x02)DELAY\x010000[1-9]")
+_SPENT_PREFIX: Final = {b"DELAY": b"0000", b"TIMER_DELAY_SEC": b"0", b"TIMER_DELAY_MS": b"0"}
+"""A duration is spent only beside `TIMER_OUT_MS`. A level has no such mark, so it gets more zeros than padding has."""
 BROKER_OWNED: Final = (*MARKS, *DELAYS, b"TRAN_MSG", b"TIMER_DEL_UNIQKEY", b"__CRC32#", FIRST_STORED.encode())
 """All properties that record or control one pass through a broker.
 
@@ -275,11 +276,15 @@ def marks_for(topic: str) -> tuple[bytes, ...]:
 def after_delay(raw: bytes) -> bytes:
     """Return a delayed message's properties for its delivery. As in RocketMQ, they still tell the requested delay.
 
-    A level or a duration gets a leading zero. It reads as the same number, but marks the delay as spent.
+    A level or a duration gets leading zeros. It reads as the same number, but marks the delay as spent.
     """
-    spent = {name: b"0" + value for name in _DURATIONS if (value := get(raw, name)) and not value.startswith(b"0")}
+    spent = {name: zeros + value for name, zeros in _SPENT_PREFIX.items() if (value := _unpadded(raw, name))}
     delivered = without(raw, *PLACE, b"__STARTDELIVERTIME")
     return updated(delivered, spent) if spent else delivered
+
+
+def _unpadded(raw: bytes, name: bytes) -> bytes:
+    return (get(raw, name) or b"").lstrip(b"0")
 
 
 def has_spent_level(raw: bytes) -> bool:
@@ -291,7 +296,7 @@ def without_spent_delay(raw: bytes) -> bytes:
     """Drop the delay from a received message that is sent on, unless the application has set it again."""
     if b"TIMER_OUT_MS" not in raw and not has_spent_level(raw):
         return raw
-    return without(raw, *(name for name in _DURATIONS if (get(raw, name) or b"").startswith(b"0")))
+    return without(raw, *(name for name, zeros in _SPENT_PREFIX.items() if (get(raw, name) or b"").startswith(zeros)))
 
 
 def keys_of(raw: bytes) -> list[bytes]:
