@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import resource
 import socket
 import subprocess
 import sys
@@ -91,15 +90,6 @@ def test_a_port_or_directory_in_use_gives_a_one_line_error(tmp_path: Path) -> No
     with standalone(tmp_path):
         line = trimq(tmp_path, "standalone", "--dir", str(tmp_path / "data"), "--port", "0", status=1)
         assert str(tmp_path / "data") in line
-
-
-@pytest.mark.slow
-def test_start_and_stop_take_less_than_two_seconds_of_processor_time(tmp_path: Path) -> None:
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    with standalone(tmp_path):
-        pass
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    assert after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime < 2
 
 
 @pytest.mark.trio

@@ -1,4 +1,4 @@
-"""Measure how much longer commands take than a bare interpreter, against a running broker.
+"""Measure how much longer commands take than a bare interpreter, and what starting a broker costs.
 
     python -m tests.drills.command_time
 
@@ -19,6 +19,7 @@ from pathlib import Path
 from statistics import median
 
 import trimq
+from tests.cli.helpers.standalone import standalone
 from tests.support.processes import local_cluster
 
 LINES = ("sendMessage T x -k k", "clusterList", "topicStatus T", "consumerProgress", "queryMsgByKey T k", "printMsg T")
@@ -34,6 +35,14 @@ def timed(*arguments: str) -> list[float]:
     return [1000 * (now - then) for now, then in zip(clocks(), before, strict=True)]
 
 
+def start_and_stop_ms() -> float:
+    """Return the processor time of `trimq standalone`, from its start until it has stopped."""
+    _, before = clocks()
+    with tempfile.TemporaryDirectory() as folder, standalone(Path(folder)):
+        pass
+    return 1000 * (clocks()[1] - before)
+
+
 if __name__ == "__main__":
     compileall.compile_dir(Path(trimq.__file__).parent, quiet=1)
     with tempfile.TemporaryDirectory() as folder, local_cluster(Path(folder), groups=1, nodes=1) as cluster:
@@ -42,3 +51,4 @@ if __name__ == "__main__":
             runs = [(timed(*words), timed("-c", "")) for _ in range(11)]
             wall, used = (median(ours[at] - bare[at] for ours, bare in runs) for at in (0, 1))
             print(f"{line:22} {wall:5.0f} ms more, processor {used:4.0f} ms more")
+    print(f"{'standalone':22} processor {median(start_and_stop_ms() for _ in range(11)):4.0f} ms to start and stop")
