@@ -27,11 +27,15 @@ Work = Callable[[], Awaitable[None]]
 
 
 class WorkerPool(Component):
-    """`workers` tasks that share a queue of at most `requests_max` requests and `bytes_max` bytes."""
+    """Up to `workers` tasks that share a queue of at most `requests_max` requests and `bytes_max` bytes.
+
+    The pool starts with one worker, and grows whenever its last idle worker takes a request.
+    """
 
     def __init__(self, name: str, *, workers: int, requests_max: int, bytes_max: int) -> None:
         self.name = name
-        self._workers = workers
+        self._workers_max = workers
+        self._workers = self._idle = 0
         self._requests_max = requests_max
         self._bytes_max = bytes_max
         self._bytes = 0
@@ -63,13 +67,20 @@ class WorkerPool(Component):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the workers until cancelled."""
         async with trio.open_nursery() as nursery:
-            for _ in range(self._workers):
-                nursery.start_soon(self._work)
+            self._add_worker(nursery)
             task_status.started()
 
-    async def _work(self) -> None:
+    def _add_worker(self, nursery: trio.Nursery) -> None:
+        self._workers += 1
+        self._idle += 1
+        nursery.start_soon(self._work, nursery)
+
+    async def _work(self, nursery: trio.Nursery) -> None:
         while True:
             work, size = await self._receive.receive()
+            self._idle -= 1
+            if not self._idle and self._workers < self._workers_max:
+                self._add_worker(nursery)
             self._bytes -= size
             self.served += 1
             try:
@@ -78,6 +89,7 @@ class WorkerPool(Component):
                 # One failed request must not stop the pool.
                 log.exception("request failed", extra={"pool": self.name})
             del work  # an idle worker must not keep its last request
+            self._idle += 1
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,6 @@ import trimq.client.client
 import trimq.sim.cluster
 from broker.env import Env
 from broker.replication import member_changes
-from broker.server.worker_pool import WorkerPool
 from namesrv.config import NamesrvConfig
 from tests.store.helpers.tier import Objects
 from trimq.cli import main
@@ -171,11 +170,7 @@ def simulated_tools() -> Iterator[None]:
         bucket = buckets.setdefault(seed.partition("/")[0], Objects())
         return Env(seed=seed, open_tier=lambda _: bucket, **fields)
 
-    def small_pool(pool: WorkerPool, name: str, *, workers: int, init: Any = WorkerPool.__init__, **more: Any) -> None:
-        init(pool, name, workers=max(4, workers // 4), **more)  # idle workers make starts and stops slow
-
     with (
-        patch.object(WorkerPool, "__init__", small_pool),
         patch.object(member_changes, "BALANCE_S", 1e6),  # only steps may change leaders
         patch.object(anyio.to_thread, "run_sync", in_place),
         patch.object(trio.to_thread, "run_sync", in_place),
