@@ -24,6 +24,7 @@ from tests.broker.helpers.logical_queues import A, B, Site, run
 from tests.broker.pop_user import PopUser
 from tests.broker.support import User, open_user
 from tests.grpc.clients import consumer_of
+from tests.support.seeds import further
 from trimq import Message
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import GrpcClients
@@ -144,7 +145,7 @@ def grpc_requests(topic: str, group: str, position: int) -> dict[str, Any]:
 @pytest.mark.parametrize(
     "policies",
     [
-        OWN,
+        further(OWN),
         [
             *OWN,
             policy("Cluster:*", "Get"),

@@ -148,7 +148,7 @@ class Drill:
         await until(lambda: leader.replica().replicator.leader.leader_id)
 
 
-@pytest.mark.parametrize("rounds", [2, pytest.param(8, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
+@pytest.mark.parametrize("rounds", [2, pytest.param(8, marks=[pytest.mark.long, pytest.mark.timeout(1200)])])
 async def test_order_is_kept_through_kills_and_rebalances(autojump_clock: MockClock, rounds: int) -> None:
     world = World()
     async with name_server(world), open_cluster(world=world, namesrv=(NAMESRV,)) as cluster:

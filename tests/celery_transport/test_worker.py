@@ -11,6 +11,7 @@ from kombu.common import Broadcast
 
 from broker.config import BrokerConfig
 from tests.celery_transport.support import ROOT, WITHIN_S, make_app, notes, running_worker, until
+from tests.support.seeds import further
 from trimq import blocking
 from trimq.errors import Denied
 from trimq.standalone import BrokerThread
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.slow
 QUICK = ("--without-mingle", "-P", "solo")
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
+@pytest.mark.parametrize("pool", ["prefork", "gevent", further("eventlet")])
 def test_tasks_results_control_and_events(
     url: str, vhost: str, client: blocking.Client, tmp_path: Path, pool: str
 ) -> None:

@@ -21,6 +21,7 @@ import trimq
 from tests.cli.helpers.commands import commands
 from tests.cli.site import NO_LOGIN, Site, login, open_site
 from tests.client.helpers.incoming import record
+from tests.support.seeds import further
 from trimq.admin.accounts import AccountChange, rights_of
 from trimq.admin.session import ChangeFailed
 from trimq.cli import main
@@ -307,7 +308,9 @@ def in_both_forms(some: list[str]) -> list[str]:
 
 @pytest.mark.trio
 @pytest.mark.parametrize(
-    "who", [NO_LOGIN, login("root", "a-wrong-secret"), login("idle")], ids=["no login", "wrong secret", "no rights"]
+    "who",
+    [further(NO_LOGIN), further(login("root", "a-wrong-secret")), login("idle")],
+    ids=["no login", "wrong secret", "no rights"],
 )
 async def test_no_command_succeeds_when_it_is_refused(
     who: Mapping[str, str | None], monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, tmp_path: Path
@@ -326,7 +329,7 @@ async def test_no_command_succeeds_when_it_is_refused(
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("outage", ["no leader", "group down", "no name server"])
+@pytest.mark.parametrize("outage", [further("no leader"), "group down", further("no name server")])
 async def test_no_command_presents_a_partial_result_as_complete(
     outage: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, tmp_path: Path
 ) -> None:

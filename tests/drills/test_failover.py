@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from tests.support.processes import local_cluster
+from tests.support.seeds import further
 from trimq.testing.drill import Fault
 from trimq.testing.drill.runner import Drill
 from trimq.testing.local_cluster import LocalCluster
@@ -44,7 +45,7 @@ def run_drill(cluster: LocalCluster, fault: Fault, rounds: int, *, websocket: bo
         fault=fault,
         rounds=rounds,
         rate=RATE,
-        topic=f"drill-{fault.value}-{'websocket' if websocket else 'tcp'}",
+        topic=f"drill-{fault.value}-{rounds}-{'websocket' if websocket else 'tcp'}",
         rng=random.Random(f"{fault.value}/{rounds}"),
         progress=print,
         websocket=websocket,
@@ -59,9 +60,10 @@ def run_drill(cluster: LocalCluster, fault: Fault, rounds: int, *, websocket: bo
 
 @pytest.mark.slow
 @pytest.mark.timeout(int(ROUNDS or 4) * 90 + 360)
-def test_kills_lose_nothing_and_no_reported_consumer_offset_goes_back(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("rounds", [2, further(4)])
+def test_kills_lose_nothing_and_no_reported_consumer_offset_goes_back(cluster: LocalCluster, rounds: int) -> None:
     """Of four consumer groups, one consumes and three continuously commit and query offsets."""
-    reported = run_drill(cluster, Fault.KILL, 4).history.reported_offsets
+    reported = run_drill(cluster, Fault.KILL, rounds).history.reported_offsets
     groups: dict[str, int] = {}
     for (group, _), responses in reported.items():
         groups[group] = groups.get(group, 0) + len(responses)

@@ -29,7 +29,7 @@ from raft.node import RaftNode
 from tests.replication.raft_cluster import Cluster, ReplicatorNode
 from tests.replication.small import SmallStore
 from tests.support.admission_bench import HOST, Client, CountedIds, Queues, apply_entry, message, records_of
-from tests.support.seeds import tiered
+from tests.support.seeds import further, tiered
 from tests.support.world import LoopClock, until
 from trimq.message.ids import parse_offset_message_id
 from trimq.message.record import Record
@@ -205,7 +205,7 @@ async def commit_offsets(cluster: AdmissionCluster, reported: list[int], produce
 
 
 @pytest.mark.parametrize("seed", tiered(4, in_ci=1))
-@pytest.mark.parametrize("keep", [1.0, 0.0], ids=["kill", "power cut"])
+@pytest.mark.parametrize("keep", [further(1.0), 0.0], ids=["kill", "power cut"])
 async def test_sequenced_sends_are_stored_once_and_in_order_through_leader_changes(
     seed: int, keep: float, autojump_clock: MockClock
 ) -> None:

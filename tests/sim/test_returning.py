@@ -16,6 +16,7 @@ from broker.replication.base import StorageHealth
 from broker.replication.replicator import RaftReplicator
 from broker.store.segment import HEADER_BLOCK_BYTES, segment_path
 from tests.replication.raft_cluster import bring_back, copy_of
+from tests.support.seeds import further
 from trimq.client.client import Client
 from trimq.client.model import Queue
 from trimq.errors import TrimqError
@@ -245,7 +246,7 @@ async def check_healed(r: Returning, *, stands_aside: bool) -> None:
 @pytest.mark.parametrize(
     "way", [as_a_follower, as_the_only_link_to_a_majority, during_an_election, under_load, after_retention]
 )
-@pytest.mark.parametrize("past", [another_history, an_old_copy])
+@pytest.mark.parametrize("past", [another_history, further(an_old_copy)])
 def test_a_node_returns_with_an_outdated_or_diverged_store(
     past: Callable[[Returning], Awaitable[None]], way: Callable[[Returning], Awaitable[None]]
 ) -> None:

@@ -9,7 +9,7 @@ from tests.support.seeds import tiered
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", tiered(24, in_ci=10))
+@pytest.mark.parametrize("number", tiered(24, in_ci=6))
 def test_the_cluster_agrees_with_the_model(number: int) -> None:
     seed = (20 + number) % 24  # the four programs with lite topics come first
     lite = seed >= 20
