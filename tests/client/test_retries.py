@@ -195,7 +195,7 @@ async def test_a_release_uses_no_attempt(sim, kind):
 
 
 @pytest.mark.parametrize("kind", ["pop", "ordered pop"])
-@one_node
+@simulate(seeds=4, settings=SimSettings(nodes=1, beat_ms=500, election_ms=2_000))
 async def test_messages_that_wait_for_a_slow_handler_use_no_attempts(sim, kind):
     handled = []
 

@@ -76,8 +76,8 @@ class Outstanding:
         self.ordered = options.ordered
         self.invisible_s = options.invisible
         self.in_process: InProcess[PopLease, None] = InProcess()
-        self.passed_over: set[tuple[str, str]] = set()  # membership only
-        """The (topic, replica group) pairs whose last message found no free handler."""
+        self.passed_over: dict[tuple[str, str], None] = {}
+        """The (topic, replica group) pairs whose last message found no free handler, longest waiting first."""
         self.loop = EventLoop()
         self.prefetch = Prefetch(options.invisible)
         self.finished_at = -inf
@@ -358,7 +358,7 @@ class PopLease:
 
     async def release(self, message: Received) -> None:
         """Release a message that no handler has seen."""
-        self._all.passed_over.add((message.topic, self.group))
+        self._all.passed_over[message.topic, self.group] = None
         try:
             await self._give_up(0, release=True)
         except TrimqError as error:
@@ -417,7 +417,7 @@ def owner_of(message: Received) -> PopLease:
 HOLD_S = 15.0
 """The long polling timeout of a pop, the same as in RocketMQ's clients."""
 HEAD_START_S = 0.05
-"""The head start for topics whose last message was released, so that slow handlers do not starve a topic."""
+"""The head start for the topic that was passed over first, so that slow handlers do not starve a topic."""
 
 
 class PopConsumer:
@@ -601,7 +601,7 @@ class PopConsumer:
             routes.unwant(topic)
             for place in [place for place in self._pollers if place[0] == topic]:
                 self._pollers.pop(place).cancel()
-                self._outstanding.passed_over.discard(place)
+                self._outstanding.passed_over.pop(place, None)
                 self._backlogs.discard(place)
         for topic, (wanted, since_ms) in matches.items():
             if topic not in self._topics:
@@ -641,16 +641,9 @@ class PopConsumer:
         """Pop one topic from one replica group whenever there is demand."""
         backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
         start, refusals = self._options.start, FailureStreak()
-        attempt, tries, yielded = self._new_attempt(), 0, False
+        attempt, tries = self._new_attempt(), 0
         while True:
-            await self._offered.demand.wait()
-            passed_over = self._outstanding.passed_over
-            if passed_over and (topic, group) not in passed_over and not yielded:
-                yielded = True
-                await anyio.sleep(HEAD_START_S)
-                continue
-            yielded = False
-            passed_over.discard((topic, group))
+            await self._wait_for_turn((topic, group))
             targets = self._instance.targets(group)
             if not targets:
                 await anyio.sleep(backoff.next_s())
@@ -671,6 +664,19 @@ class PopConsumer:
             backoff.reset()
             refusals.reset()
             attempt, tries = self._new_attempt(), 0
+
+    async def _wait_for_turn(self, place: tuple[str, str]) -> None:
+        """Wait for demand that the topic which was passed over first has not met within its head start."""
+        passed_over = self._outstanding.passed_over
+        while True:
+            await self._offered.demand.wait()
+            if not passed_over:
+                return
+            is_first = place == next(iter(passed_over))
+            await anyio.sleep(0 if is_first else HEAD_START_S)  # the other pollers must still see who is first
+            if self._offered.demand.is_set():
+                passed_over.pop(place, None)
+                return
 
     async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
         """Pop messages for the waiting callers, and prefetch if there is a backlog. Raises `TrimqError`.
