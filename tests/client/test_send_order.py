@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import trio
@@ -20,14 +21,19 @@ def invalid_price() -> Message:
     return Message(topic="prices", body=b"invalid", keys=["other"], ttl=timedelta(hours=1))
 
 
-async def stream_prices(mq, count: int, invalid_at: set[int]) -> None:
+async def stream_prices(mq, count: int, invalid_at: set[int], *, in_failover: bool = False) -> None:
     with pytest.raises(ExceptionGroup) as failed:  # noqa: PT012
         async with mq.producer() as producer, producer.stream() as stream:
             for number in range(count):
                 if number in invalid_at:
                     await stream.send(invalid_price())
                 await stream.send(price(number))
-    assert [type(error) for error in failed.value.exceptions] == [BadRequest] * len(invalid_at)
+    assert len(failed.value.exceptions) == len(invalid_at)
+    for error in failed.value.exceptions:
+        # A rejection of the second attempt does not show what became of the first.
+        first_was_lost = in_failover and "an attempt got no response, then" in str(error)
+        assert type(error) is (SendUnknown if first_was_lost else BadRequest)
+        assert "time to live" in str(error)
 
 
 async def stored_numbers(mq, topic: str) -> list[int]:
@@ -51,7 +57,7 @@ async def test_a_rejection_during_a_failover_keeps_the_order(sim: Simulation, ki
         await mq.admin.create_topic("prices", queues=1, compacted=True)
         await mq.send("prices", "-1", keys=["first"])
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(stream_prices, mq, 400, {70, 200, 390})
+            nursery.start_soon(partial(stream_prices, mq, 400, {70, 200, 390}, in_failover=True))
             await trio.sleep(kill_after_ms / 1000)
             await sim.leader("broker-a").kill()
         assert await stored_numbers(mq, "prices") == list(range(-1, 400))
