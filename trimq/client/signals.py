@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -43,21 +44,19 @@ def _restore_handlers() -> None:
         signal.signal(number, handler or signal.SIG_DFL)
 
 
-def _before_fork() -> None:
-    """Block the signals. Python would discard one that reaches the child before its handlers are restored."""
-    if _replaced:
-        _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, list(_replaced))
+if sys.platform != "win32":
 
+    def _before_fork() -> None:
+        """Block the signals. Python would discard one that reaches the child before its handlers are restored."""
+        if _replaced:
+            _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, list(_replaced))
 
-def _unblock() -> None:
-    if (mask := _masks.pop(threading.get_ident(), None)) is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    def _unblock() -> None:
+        if (mask := _masks.pop(threading.get_ident(), None)) is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
+    def _after_fork_in_child() -> None:
+        _restore_handlers()
+        _unblock()
 
-def _after_fork_in_child() -> None:
-    _restore_handlers()
-    _unblock()
-
-
-if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_before_fork, after_in_parent=_unblock, after_in_child=_after_fork_in_child)
