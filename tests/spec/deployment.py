@@ -21,11 +21,13 @@ import anyio.to_thread
 import trio
 
 import trimq
+import trimq.app
 import trimq.client.client
 import trimq.sim.cluster
 from broker.env import Env
 from broker.replication import member_changes
 from namesrv.config import NamesrvConfig
+from tests.spec.known import is_known
 from tests.store.helpers.tier import Objects
 from trimq.cli import main
 from trimq.cli.admin.spread import Drain
@@ -48,6 +50,12 @@ class Setup:
     nodes: int = 1
     accounts: bool = False
     tiered: bool = False
+    master_slave: bool = False
+
+    @property
+    def elects(self) -> bool:
+        """Whether a replica group replaces a leader that fails."""
+        return self.nodes > 1 and not self.master_slave
 
     def settings(self, groups: int = 2) -> SimSettings:
         config: dict[str, Any] = {
@@ -171,7 +179,8 @@ def simulated_tools() -> Iterator[None]:
         return Env(seed=seed, open_tier=lambda _: bucket, **fields)
 
     with (
-        patch.object(member_changes, "BALANCE_S", 1e6),  # only steps may change leaders
+        patch.object(member_changes, "BALANCE_S", 1e6 if is_known("no-balancing") else member_changes.BALANCE_S),
+        patch.object(trimq.app, "connect", lambda connect: connect()),
         patch.object(anyio.to_thread, "run_sync", in_place),
         patch.object(trio.to_thread, "run_sync", in_place),
         patch.object(os, "fsync", lambda _: None),

@@ -24,6 +24,16 @@ def member_of(deployment: Deployment, model: Model, sub: Subscription, host: str
     return (GrpcMember if sub.mode in GRPC else LibraryMember)(deployment, model, sub, host)
 
 
+def raise_for(action: str) -> None:
+    """Raise the exception with which a handler asks for this action. An acknowledgement needs none."""
+    if action == "fail":
+        raise trimq.Retry("failed on purpose", after=RETRY)
+    if action == "release":
+        raise trimq.Suspend(after=RETRY)
+    if action == "reject":
+        raise trimq.DeadLetter("rejected on purpose")
+
+
 class Member:
     """A consumer process on its own host."""
 
@@ -107,6 +117,10 @@ class LibraryMember(Member):
         if sub.mode in LITE:
             limits = {"invisible": INVISIBLE_S, "max_attempts": MAX_ATTEMPTS}
             return mq.lite(sub.source, group=sub.group, lite_topics=sorted(sub.lite_topics), **limits)
+        return (mq.subscribe if sub.mode in PUSH else mq.pop)(sub.source, **self._options())
+
+    def _options(self) -> dict[str, Any]:
+        sub = self._sub
         options = {
             "group": sub.group,
             "start": trimq.Start(sub.start),
@@ -116,8 +130,8 @@ class LibraryMember(Member):
         if sub.tag is not None:
             options["filter"] = trimq.Tag("red") if sub.tag == "red" else trimq.Sql(f"TAGS = '{sub.tag}'")
         if sub.mode in PUSH:
-            return mq.subscribe(sub.source, mode="broadcast" if sub.mode == "broadcast" else "cluster", **options)
-        return mq.pop(sub.source, invisible=INVISIBLE_S, **options)
+            return options | {"mode": "broadcast" if sub.mode == "broadcast" else "cluster"}
+        return options | {"invisible": INVISIBLE_S}
 
     async def _consume(self, task_status: trio.TaskStatus[None]) -> None:
         client = self._deployment.connect("worker", network=self._network, client_id=self._host)
@@ -137,12 +151,7 @@ class LibraryMember(Member):
     async def _settle(self, message: trimq.Received, action: str) -> None:
         acknowledged = True
         async with message:
-            if action == "fail":
-                raise trimq.Retry("failed on purpose", after=RETRY)
-            if action == "release":
-                raise trimq.Suspend(after=RETRY)
-            if action == "reject":
-                raise trimq.DeadLetter("rejected on purpose")
+            raise_for(action)
             acknowledged = await message.ack()
         if not acknowledged:
             raise TrimqError("the acknowledgement came too late")

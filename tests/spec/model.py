@@ -5,7 +5,7 @@ their deliveries. A method raises `Violation` when a report contradicts the mode
 
 A subscription is *owed* a message (a `Debt`) until it is acknowledged, dead-lettered, expired or deleted. It
 *tolerates* a delivery where trimq guarantees only at-least-once: after a crash, or when two operations race. Nothing
-else may be delivered.
+else may be delivered, except under an entry of `known.py`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from math import inf
+
+from tests.spec.known import is_known
 
 MAX_ATTEMPTS = 3
 RETENTION_S = 5
@@ -68,6 +70,8 @@ class Message:
     text: str = ""
     handling: str = "ack"
     """How consumers treat it: "ack", "fail once", "fail always", "reject" or "release once"."""
+    takes: float = 0
+    """How long a worker's handler runs."""
     tombstone: bool = False
     due: float = -inf
     visible_by: float = -inf
@@ -99,6 +103,17 @@ class Debt:
     redriven: bool = False
 
 
+@dataclass(eq=False)
+class Run:
+    """A delivery whose handler has not returned yet."""
+
+    sub: Subscription
+    message: Message
+    debt: Debt | None
+    """None if the delivery is only tolerated."""
+    attempt: int
+
+
 @dataclass
 class Subscription:
     group: str
@@ -115,7 +130,8 @@ class Subscription:
     """Dead letters that were not redriven."""
     handled: list[int] = field(default_factory=list)
     uncommitted: list[int] = field(default_factory=list)
-    """Messages handled by the current member."""
+    """Messages handled by the current members."""
+    running: list[Run] = field(default_factory=list)
     skipped: int = 0
     """Messages that are not owed, but count as lag until a member has read past them."""
     via_follower: bool = False
@@ -171,6 +187,7 @@ class Model:
         """Topics to which the producer's account may not send."""
         self.disturbed = False
         """A machine is failing or recovering, so any response may be lost."""
+        self.reached: Counter[str] = Counter()
         self._numbers = 0
         self._waiting: list[Message] = []
 
@@ -293,28 +310,35 @@ class Model:
         return sub
 
     def leave(self, group: str, *, crashed: bool = False, polling: bool = True) -> None:
+        """Record that the group's last member has gone."""
         sub = self.subscriptions[group]
-        if crashed:
-            self._lose_responses(sub)
-        if sub.mode == "push" and any(debt.released for debt in sub.owed.values()):
-            sub.tolerate(sub.uncommitted)  # the committed offset stays below a message that waits in memory
-        for debt in sub.owed.values():
-            if sub.mode in PUSH:
-                debt.lowest = 1  # attempts that were counted in memory are forgotten
-            elif polling or debt.seen or debt.message.due > -inf:
-                debt.highest += 1  # it may be in the response to the poll that is cancelled
-            debt.in_order &= sub.mode in ORDERED
+        self.member_left(sub, crashed=crashed, polling=polling)
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(sub.owed)
-        if sub.mode not in PUSH and sub.via_follower:
-            sub.orphaned_until = self.now() + FORWARDED_POP_S
-            for debt in sub.owed.values():
-                debt.highest += 1
-        if sub.mode not in (*PUSH, *ORDERED):
-            sub.unordered_until = self.now() + FORWARDED_POP_S
         sub.online_since, sub.uncommitted, sub.via_follower, sub.repeats_until = None, [], False, 0
         if sub.mode == "broadcast":
             del self.subscriptions[group]
+
+    def member_left(self, sub: Subscription, *, crashed: bool, polling: bool = True) -> None:
+        if crashed:
+            self._lose_responses(sub)
+        if is_known("leave-repeats") and sub.mode == "push" and any(debt.released for debt in sub.owed.values()):
+            sub.tolerate(sub.uncommitted)  # the committed offset stays below a message that waits in memory
+        for debt in sub.owed.values():
+            if sub.mode in PUSH:
+                debt.lowest = 1 if is_known("attempts-in-memory") else debt.lowest
+            elif (crashed or sub.mode in GRPC or is_known("leave-uses-attempt")) and (
+                polling or debt.seen or debt.message.due > -inf
+            ):
+                debt.highest += 1  # it may be in the response to the poll that is cancelled
+            if crashed or debt.seen or is_known("release-reorders"):
+                debt.in_order &= sub.mode in ORDERED
+        if is_known("orphaned-pop") and sub.mode not in PUSH and sub.via_follower:
+            sub.orphaned_until = self.now() + FORWARDED_POP_S
+            for debt in sub.owed.values():
+                debt.highest += 1
+        if is_known("release-reorders") and sub.mode not in (*PUSH, *ORDERED):
+            sub.unordered_until = self.now() + FORWARDED_POP_S
 
     def toggle_lite_topic(self, sub: Subscription, name: str) -> None:
         sub.lite_topics ^= {name}
@@ -346,7 +370,7 @@ class Model:
                     sub.tolerate([number])
         self._start(sub, topic, to)
         sub.reset_at = self.now()
-        if sub.online:  # the member may apply the reset twice: on notification and on its next pull
+        if is_known("reset-repeats") and sub.online:  # once on notification, and again on its next pull
             sub.tolerate(sub.owed, self.now() + 1)
             if sub.mode in PUSH:  # so messages sent between the two may also repeat
                 sub.repeats_until = max(sub.repeats_until, self.now() + 1)
@@ -376,7 +400,11 @@ class Model:
     # Deliveries
 
     def deliver(self, group: str, number: int, attempt: int, topic: str, tag: str | None, text: str) -> str:
-        """Check one delivery, and return the consumer's next action: "ack", "fail", "reject" or "release"."""
+        """Check a delivery that takes no time, and return the consumer's next action as `end` does."""
+        return self.end(self.begin(group, number, attempt, topic, tag, text))
+
+    def begin(self, group: str, number: int, attempt: int, topic: str, tag: str | None, text: str) -> Run:
+        """Check a delivery whose handler starts now."""
         sub, message, now = self.subscriptions[group], self.messages.get(number), self.now()
         self.log(f"{now:8.3f}     {group} gets message {number}, attempt {attempt}")
         if message is None:
@@ -397,15 +425,29 @@ class Model:
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         sub.uncommitted.append(number)
-        if self.disturbed or now < sub.repeats_until:
+        if (self.disturbed and (sub.mode in PUSH or is_known("outcome-lost"))) or now < sub.repeats_until:
             sub.tolerate([number])
-        if debt is None:
-            return "ack"
-        if not tolerated and not debt.lowest <= attempt <= min(debt.highest + self.disturbed, MAX_ATTEMPTS):
-            raise Violation("attempts", f"{group} got {message} as attempt {attempt}, not {debt.lowest}")
-        if sub.mode in ORDERED:
+        if debt is not None and not tolerated:
+            if not self.disturbed and any(other.debt is debt for other in sub.running):
+                raise Violation("concurrent", f"{group} got {message} while a handler has it")
+            if not debt.lowest <= attempt <= min(debt.highest + self.disturbed, MAX_ATTEMPTS):
+                raise Violation("attempts", f"{group} got {message} as attempt {attempt}, not {debt.lowest}")
+        if debt is not None and sub.mode in ORDERED:
             self._check_order(sub, debt)
-        return self._handle(sub, debt, attempt)
+        self.reached["concurrent handlers"] += bool(sub.running)
+        sub.running.append(run := Run(sub, message, debt, attempt))
+        return run
+
+    def end(self, run: Run) -> str:
+        """Record that a handler is about to return, and return its outcome: "ack", "fail", "reject" or "release"."""
+        run.sub.running.remove(run)
+        if run.debt is None or run.sub.owed.get(run.message.number) is not run.debt:
+            return "ack"
+        return self._handle(run.sub, run.debt, run.attempt)
+
+    def interrupt(self, run: Run) -> None:
+        """Record that a handler has died with its process. The message is still owed."""
+        run.sub.running.remove(run)
 
     def _check_order(self, sub: Subscription, debt: Debt) -> None:
         message = debt.message
@@ -440,13 +482,20 @@ class Model:
     def outcome_lost(self, group: str, number: int, error: str) -> None:
         """Record that the cluster did not confirm an acknowledgement, a retry or a dead letter."""
         sub, message = self.subscriptions[group], self.messages[number]
-        if not (self.disturbed or number in sub.tolerated or message.topic.deleted or self._optional(message)):
+        excused = self.disturbed and is_known("outcome-lost")
+        if not (excused or number in sub.tolerated or message.topic.deleted or self._optional(message)):
             raise Violation("outcome", f"{group} could not settle {message}: {error}")
         sub.tolerate([number])
 
     def pending(self, sub: Subscription) -> list[Debt]:
         """Return the debts that the cluster must still deliver."""
-        return [debt for debt in sub.owed.values() if not self._optional(debt.message)]
+        return [debt for debt in sub.owed.values() if self._is_required(sub, debt)]
+
+    def _is_required(self, sub: Subscription, debt: Debt) -> bool:
+        is_retry = debt.seen and not debt.released and sub.mode not in ORDERED
+        if is_retry and not is_known("retention-drops-retry"):  # only its time to live ends a retry
+            return debt.message.expires > self.now() + RACE_S
+        return not self._optional(debt.message)
 
     def lag(self, sub: Subscription) -> tuple[int, int]:
         """Return the lowest and the highest correct lag."""
@@ -500,7 +549,7 @@ class Model:
                     each.forgive([number])
         elif message.topic.deleted:
             sub.tolerate([number])
-            sub.stranded += 1
+            sub.stranded += is_known("stranded-letter")
         else:
             sub.owed[number] = Debt(message, 1, 1 + (self.now() < sub.orphaned_until), in_order=False, redriven=True)
 
@@ -516,7 +565,7 @@ class Model:
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
             if sub.online:
-                if sub.mode in PUSH:  # a new leader repeats a reset until the member commits again
+                if is_known("reset-repeats") and sub.mode in PUSH:  # until the member commits again
                     sub.repeats_until = sub.reset_at + RESET_S
                 sub.via_follower = True
                 self._lose_responses(sub)

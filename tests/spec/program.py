@@ -6,6 +6,7 @@ import logging
 import random
 import tempfile
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, fields, replace
@@ -14,9 +15,11 @@ from pathlib import Path
 import trio
 
 from tests.spec.deployment import Deployment, Setup, simulated_tools
+from tests.spec.job_steps import JOB_STEPS, StartWorker
 from tests.spec.model import LITE, Violation
+from tests.spec.reached import counting
 from tests.spec.stage import GROUPS, Stage
-from tests.spec.steps import LITE_STEPS, STEPS, CheckLag, CreateParent, Finish, JoinLite, Step
+from tests.spec.steps import LITE_STEPS, STEPS, CheckLag, CreateParent, CreateTopic, Finish, JoinLite, Step
 from trimq.errors import first_cause
 from trimq.sim import Simulation, run_simulation
 
@@ -43,6 +46,7 @@ class Result:
     """The steps that ran."""
     violation: Violation | None
     simulated_s: float
+    reached: Counter[str]
 
 
 def check(*steps: Step, seed: int = 0, **setup: object) -> None:
@@ -64,16 +68,24 @@ def explore(
     log: Callable[[str], None] | None = None,
     *,
     lite: bool = False,
+    workers: bool = False,
 ) -> Result:
-    """Run the random program of a seed. With `lite`, the program also uses lite topics."""
+    """Run the random program of a seed. `lite` adds lite topics, and `workers` the steps of `job_steps.py`."""
     rng = random.Random(f"{seed}/program")
     setup = Setup(nodes=rng.choice((1, 1, 1, 3)), accounts=rng.random() < 0.2, tiered=rng.random() < 0.1)
-    return _run(Program((), setup, seed), lambda stage: _draw(rng, stage, length, lite), patch, log)
+    if workers:
+        setup = replace(setup, **rng.choice(({}, {"nodes": 3}, {"nodes": 2, "master_slave": True})))
+    return _run(Program((), setup, seed), lambda stage: _draw(rng, stage, length, lite, workers), patch, log)
 
 
-def _draw(rng: random.Random, stage: Stage, length: int, lite: bool) -> Iterator[Step]:
+def _draw(rng: random.Random, stage: Stage, length: int, lite: bool, workers: bool) -> Iterator[Step]:
     """Yield random steps. Each program favours some kinds and omits some rare ones, to reach rare combinations."""
     kinds = STEPS | LITE_STEPS if lite else STEPS
+    if workers:
+        kinds = kinds | JOB_STEPS
+        first = CreateTopic(kind=rng.choice(("plain", "logical", "priority")), queues=2)
+        yield first if first.enabled(stage) else CreateTopic(queues=2)
+        yield replace(StartWorker.draw(rng), source="orders", group="billing_orders")
     if lite:
         yield from (CreateParent(queues=rng.choice((1, 2))), JoinLite(mode=rng.choice(LITE)))
     weights = [weight * rng.choice((1, 1, 2) if weight > 10 else (0, 1, 1, 3)) for weight in kinds.values()]
@@ -94,11 +106,12 @@ def _run(
     program: Program, steps: Callable[[Stage], Iterable[Step]], patch: Patch, log: Callable[[str], None] | None
 ) -> Result:
     ran: list[Step] = []
-    ended = 0.0
+    ended, reached = 0.0, Counter[str]()
 
     async def scenario(sim: Simulation) -> None:
         nonlocal ended
         stage = Stage(Deployment(sim, program.setup), Path(folder))
+        stage.model.reached = reached
         stage.model.log = log or stage.model.log
         await trio.sleep(0.3)
         await stage.connect()
@@ -115,13 +128,13 @@ def _run(
     violation, disabled = None, logging.root.manager.disable
     logging.disable(logging.NOTSET if log else logging.CRITICAL)
     try:
-        with tempfile.TemporaryDirectory() as folder, simulated_tools(), patch():
+        with tempfile.TemporaryDirectory() as folder, simulated_tools(), counting(reached), patch():
             run_simulation(scenario, seed=program.seed, settings=program.setup.settings())
     except Exception as error:
         violation = _as_violation(error)
     finally:
         logging.disable(disabled)
-    return Result(replace(program, steps=tuple(ran)), violation, ended)
+    return Result(replace(program, steps=tuple(ran)), violation, ended, reached)
 
 
 def _as_violation(error: Exception) -> Violation:

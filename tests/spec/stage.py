@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import trio
 
 import trimq
 from tests.spec.deployment import SECRET, Deployment, OpenBlock, Output, open_sender
+from tests.spec.known import is_known
 from tests.spec.members import Member, member_of
 from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, Message, Model, Subscription, Violation
+from tests.spec.workers import Worker
 from trimq.errors import TrimqError
 
 TOPICS = ("orders", "eu_orders", "eu_refunds")
@@ -26,6 +29,9 @@ class Stage:
         self.setup = deployment.setup
         self.model = Model(trio.current_time)
         self.members: dict[str, Member] = {}
+        self.colleagues: dict[str, list[Worker]] = {}
+        """The further members of the groups in `members`, oldest first."""
+        self._hosts = 0
         self.tables: dict[str, OpenBlock] = {}
         self.ever_deleted: set[str] = set()
         self.recallable: list[tuple[Message, trimq.Receipt]] = []
@@ -40,6 +46,11 @@ class Stage:
     # Clients
 
     async def connect(self) -> None:
+        if self.setup.master_slave:
+            for group in self.model.replica_groups:
+                await (await self.operator()).admin.set_strategy(group, "sync")
+            await trio.sleep(3)  # until the slaves are in sync
+            self.model.reached["master-slave"] += 1
         if self.setup.accounts:
             sendable = [word for topic in TOPICS if topic not in self.model.revoked for word in ("--send", topic)]
             await self.run("account", "add", "shop", "--secret", SECRET, "--send", "ballast", *sendable)
@@ -99,18 +110,33 @@ class Stage:
 
     # Consumers
 
-    async def join(self, group: str, source: str, tag: str | None, start: str, mode: str, **plan: object) -> Member:
+    async def join(
+        self, group: str, source: str, tag: str | None, start: str, mode: str, make: Any = member_of, **plan: object
+    ) -> Member:
         fifo = mode == "grpc-fifo"
         if self.fifo.get(group, None if mode in GRPC else False) != fifo:
             await self.run("admin", "updateSubGroup", "-g", group, "-r", MAX_ATTEMPTS - 1, "-o", fifo)
             self.fifo[group] = fifo
         sub = self.model.join(group, source, tag, start, mode)
         host = f"10.0.3.{GROUPS.index(group) + 1}"
-        member = self.members[group] = member_of(self.deployment, self.model, sub, host)
+        member = self.members[group] = make(self.deployment, self.model, sub, host)
         vars(member).update(plan)
         await self._nursery.start(member.run)
         await trio.sleep(0.2)  # a consumer that starts at the end fixes its start with its first poll
         return member
+
+    async def add_colleague(self, sub: Subscription, make: Callable[..., Worker]) -> None:
+        self._hosts += 1
+        worker = make(self.deployment, self.model, sub, f"10.0.4.{self._hosts}")
+        self.colleagues.setdefault(sub.group, []).append(worker)
+        self.model.reached["several members"] += 1
+        await self._nursery.start(worker.run)
+
+    async def remove_oldest(self, group: str, *, crash: bool) -> None:
+        """Stop or crash the oldest member of a group that has several."""
+        oldest, self.members[group] = self.members[group], self.colleagues[group].pop(0)
+        await (oldest.crash() if crash else oldest.leave())
+        self.model.member_left(self.model.subscriptions[group], crashed=crash)
 
     async def rejoin(self, sub: Subscription) -> None:
         if not sub.online and self.can_join(sub.source, sub.mode):
@@ -118,7 +144,7 @@ class Stage:
 
     async def leave_if_stale(self, sub: Subscription) -> None:
         """Stop a member with stale routes, because it sends lite topic changes only to replica groups in them."""
-        if sub.online and sub.online_since < self._routes_changed_at:
+        if is_known("stale-lite-routes") and sub.online and sub.online_since < self._routes_changed_at:
             await self.leave(sub.group)
 
     def can_join(self, source: str, mode: str) -> bool:
@@ -127,11 +153,15 @@ class Stage:
         return "*" in source or source in self.model.topics
 
     async def leave(self, group: str) -> None:
+        while self.colleagues.get(group):
+            await self.remove_oldest(group, crash=False)
         member = self.members.pop(group)
         await member.leave()
         self.model.leave(group, polling=member.quota > 0)
 
     async def crash(self, group: str) -> None:
+        while self.colleagues.get(group):
+            await self.remove_oldest(group, crash=True)
         await self.members.pop(group).crash()
         self.model.leave(group, crashed=True)
 
@@ -155,7 +185,8 @@ class Stage:
             missing = [debt for debt in self.model.pending(sub) if sub.wants(debt.message)]
             return f"{sub.group} never got {', '.join(str(debt.message) for debt in missing)}" if missing else ""
 
-        await self.eventually("lost", difference)
+        work_s = MAX_ATTEMPTS * sum(debt.message.takes for debt in sub.owed.values())
+        await self.eventually("lost", difference, PATIENCE_S + work_s)
 
     async def letters_difference(self, sub: Subscription) -> str:
         async with self.deployment.connect() as mq, mq.admin.dead_letters(sub.group) as letters:

@@ -23,6 +23,8 @@ import trio
 import trimq
 from tests.spec.deployment import SEGMENT_BYTES, open_table
 from tests.spec.grpc_calls import GrpcCaller
+from tests.spec.known import is_known
+from tests.spec.members import INVISIBLE_S
 from tests.spec.model import GRPC, LITE, LITE_TOPICS, RETENTION_S, TIMER_LAG_S, Message, Subscription, Topic, Violation
 from tests.spec.stage import GROUPS, TOPICS, Stage
 from trimq import outbox
@@ -106,7 +108,11 @@ class CreateTopic(Step):
     only_on: str | None = one_of(None, None, "broker-a", "broker-b")
 
     def enabled(self, stage: Stage) -> bool:
-        return self.topic not in stage.model.topics and self.only_on in (None, *_open_groups(stage))
+        return self.topic not in stage.model.topics and self._is_possible(stage)
+
+    def _is_possible(self, stage: Stage) -> bool:
+        needs_raft = self.kind == "logical"
+        return self.only_on in (None, *_open_groups(stage)) and not (needs_raft and stage.setup.master_slave)
 
     async def run(self, stage: Stage) -> None:
         groups = [self.only_on] if self.only_on else _open_groups(stage)
@@ -145,7 +151,7 @@ class RecreateTopic(CreateTopic):
     def enabled(self, stage: Stage) -> bool:
         topic = stage.model.topics.get(self.topic)
         waiting = topic is not None and any(message.visible_by > trio.current_time() for message in topic.messages)
-        return waiting and self.only_on in (None, *_open_groups(stage))
+        return waiting and self._is_possible(stage)
 
     async def run(self, stage: Stage) -> None:
         await DeleteTopic(topic=self.topic).run(stage)
@@ -265,7 +271,7 @@ class Sending(OnTopic):
         return None
 
 
-def _encode(message: Message, **more: Any) -> trimq.Message:
+def encode(message: Message, **more: Any) -> trimq.Message:
     return trimq.Message(
         topic=message.topic.name,
         body=b"" if message.tombstone else b"%d" % message.number,
@@ -286,7 +292,7 @@ class Send(Sending):
         message = self.message(stage, expires=trio.current_time() + (self.ttl or inf))
         ttl = timedelta(seconds=self.ttl) if self.ttl else None
         priority = message.number % 3 if message.topic.kind == "priority" else None
-        await self.expect(stage, [message], lambda: producer.send(_encode(message, ttl=ttl, priority=priority)))
+        await self.expect(stage, [message], lambda: producer.send(encode(message, ttl=ttl, priority=priority)))
 
 
 @step(0.5)
@@ -299,7 +305,7 @@ class SendInvalid(Sending):
     async def run(self, stage: Stage) -> None:
         producer = await self.producer(stage)
         message = self.message(stage, text="a\x01b" if self.topic in stage.model.topics else "")
-        await self.expect(stage, [message], lambda: producer.send(_encode(message)))
+        await self.expect(stage, [message], lambda: producer.send(encode(message)))
 
 
 @step(5)
@@ -307,7 +313,7 @@ class SendBatch(Sending):
     async def run(self, stage: Stage) -> None:
         producer = await self.producer(stage)
         messages = [self.message(stage), self.message(stage, handling="ack"), self.message(stage, handling="ack")]
-        await self.expect(stage, messages, lambda: producer.send_batch([_encode(each) for each in messages]))
+        await self.expect(stage, messages, lambda: producer.send_batch([encode(each) for each in messages]))
 
 
 @step(3)
@@ -322,7 +328,7 @@ class SendAtomic(Sending):
     async def run(self, stage: Stage) -> None:
         _, producer = await stage.sender(fresh=True)  # an atomic send is not redirected when its route is stale
         messages = [self.message(stage, topic, keeps_order=False) for topic in (self.topic, self.other)]
-        encoded = [_encode(each) for each in messages]
+        encoded = [encode(each) for each in messages]
         await self.expect(stage, messages, lambda: producer.send_atomic(encoded), may_refuse=self.other != self.topic)
 
 
@@ -337,7 +343,7 @@ class SendDelayed(Sending):
         producer = await self.producer(stage)
         message = self.message(stage, due=trio.current_time() + (2 if self.by == "timer" else 1))
         delay = {"delay": timedelta(seconds=2)} if self.by == "timer" else {"delay_level": 1}
-        receipt = await self.expect(stage, [message], lambda: producer.send(_encode(message, **delay)))
+        receipt = await self.expect(stage, [message], lambda: producer.send(encode(message, **delay)))
         if receipt and self.by == "timer":
             stage.recallable.append((message, receipt))
 
@@ -371,7 +377,7 @@ class SendScheduled(Sending):
         mq, _ = await stage.sender(fresh=True)
         message = self.message(stage, key=None, due=int(trio.current_time()) + 2)
         at = datetime.fromtimestamp(START_MS // 1000 + message.due, UTC)
-        options = {"tag": message.tag, "properties": _encode(message).properties, "name": f"once-{message.number}"}
+        options = {"tag": message.tag, "properties": encode(message).properties, "name": f"once-{message.number}"}
         cron = f"{at.second} {at.minute} {at.hour} {at.day} {at.month} *"
         await self.expect(stage, [message], lambda: mq.repeat(self.topic, str(message.number), cron=cron, **options))
 
@@ -390,7 +396,7 @@ class SendInTransaction(Sending):
         message = self.message(stage, due=due, awaits_check=self.ending == "commit by check")
 
         async def send() -> None:
-            async with producer.transaction(_encode(message)) as transaction:
+            async with producer.transaction(encode(message)) as transaction:
                 if self.ending == "rollback":
                     await transaction.rollback()
                     return
@@ -441,7 +447,7 @@ class SendByOutbox(Sending):
             with closing(sqlite3.connect(path)) as db:
                 outbox.create(db)
                 with db:
-                    outbox.put(db, _encode(message))
+                    outbox.put(db, encode(message))
                 async with outbox.open_relay(mq, path) as relay:
                     with trio.move_on_after(20):
                         await relay.drain()
@@ -461,7 +467,7 @@ class SendTombstone(OnTopic):
     async def run(self, stage: Stage) -> None:
         _, producer = await stage.sender(fresh=True)
         message = stage.model.new_message(self.topic, key=self.key, tombstone=True)
-        await Sending().expect(stage, [message], lambda: producer.send(_encode(message)))
+        await Sending().expect(stage, [message], lambda: producer.send(encode(message)))
 
 
 # Consumers
@@ -619,7 +625,7 @@ class Reset(OnGroup):
 
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
-        if sub.online:
+        if sub.online and (is_known("reset-needs-idle-member") or sub.mode in GRPC):
             await stage.settle(sub)
             await trio.sleep(0.1)
             await stage.members[self.group].wait_for_burials()
@@ -770,7 +776,7 @@ class Failover(Failure):
     of: str = one_of("broker-a", "broker-b")
 
     def enabled(self, stage: Stage) -> bool:
-        return stage.setup.nodes > 1 and self.of in stage.model.replica_groups
+        return stage.setup.elects and self.of in stage.model.replica_groups
 
     async def fail(self, stage: Stage) -> None:
         sim = stage.deployment.sim
@@ -789,7 +795,7 @@ class RebuildReplica(Failure):
 
     def enabled(self, stage: Stage) -> bool:
         # A machine's first disk also records the replica groups that were created by command.
-        return stage.setup.nodes > 1 and stage.model.replica_groups == ["broker-a", "broker-b"]
+        return stage.setup.elects and stage.model.replica_groups == ["broker-a", "broker-b"]
 
     async def fail(self, stage: Stage) -> None:
         sim = stage.deployment.sim
@@ -884,7 +890,8 @@ class CheckLag(OnGroup):
 
         async def difference() -> str:
             if sub.online:
-                await stage.members[self.group].commit()
+                for member in (stage.members[self.group], *stage.colleagues.get(self.group, ())):
+                    await member.commit()
             lag = (await admin.lag(self.group)).messages
             lowest, highest = stage.model.lag(sub)
             return "" if lowest <= lag <= highest else f"{self.group} has a lag of {lag}, not {lowest} to {highest}"
@@ -905,7 +912,7 @@ class Finish(Step):
                     await again.run(stage)
             await stage.rejoin(sub)
         await Settle().run(stage)
-        await trio.sleep(2.5)
+        await trio.sleep(INVISIBLE_S + 1)  # a lease that was not ended expires
         await Settle().run(stage)
         for sub in model.subscriptions.values():
             if sub.mode != "broadcast" and (sub.letters or sub.handled):

@@ -1,10 +1,14 @@
 """Samples of the random programs that `python -m tests.spec` runs."""
 
 import random
+from unittest.mock import patch
 
 import pytest
 
-from tests.spec.program import explore
+from tests.spec.job_steps import StartWorker
+from tests.spec.model import Model, Violation
+from tests.spec.program import Program, explore, replay
+from tests.spec.steps import CreateTopic, Send
 from tests.support.seeds import tiered
 
 
@@ -16,6 +20,21 @@ def test_the_cluster_agrees_with_the_model(number: int) -> None:
     result = explore(seed, lite=lite)
     assert result.violation is None, f"to shrink it: python -m tests.spec --first {seed} --seeds 1{' --lite' * lite}"
     assert len(result.program.steps) > 50
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", tiered(8, in_ci=2))
+def test_the_cluster_agrees_with_the_model_under_workers(seed: int) -> None:
+    result = explore(seed, 30, workers=True)
+    assert result.violation is None, f"to shrink it: python -m tests.spec --first {seed} --seeds 1 --steps 30 --workers"
+    assert len(result.program.steps) > 30
+
+
+def test_an_error_in_a_workers_handler_fails_the_program() -> None:
+    """The library logs a handler's exceptions, and must not hide the model's."""
+    program = Program((CreateTopic(), StartWorker(), Send()))
+    result = replay(program, lambda: patch.object(Model, "begin", side_effect=Violation("planted", "in a handler")))
+    assert result.violation.rule == "planted"
 
 
 @pytest.mark.long

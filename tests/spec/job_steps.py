@@ -1,0 +1,152 @@
+"""The steps of programs with workers: what an application does, and what happens to it in production."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from tests.spec.known import is_known
+from tests.spec.members import INVISIBLE_S
+from tests.spec.model import GRPC, Subscription, Topic
+from tests.spec.stage import Stage
+from tests.spec.steps import Failover, Failure, Join, OnGroup, Sending, Step, encode, one_of, step
+from tests.spec.workers import Worker
+
+JOB_STEPS: dict[type[Step], float] = {}
+
+WORKERS_MAX = 3
+SLOW_S = INVISIBLE_S + 1.3
+"""A handler that needs its lease extended."""
+
+
+@step(0)
+class StartingWorker(Step):
+    concurrency: int = one_of(8, 8, 1, 64)
+    app: bool = one_of(False, True)
+
+    def worker(self) -> partial[Worker]:
+        return partial(Worker, concurrency=self.concurrency, app=self.app)
+
+
+@step(16, JOB_STEPS)
+class StartWorker(Join, StartingWorker):
+    """Start a group's first member."""
+
+    mode: str = one_of("pop", "pop", "pop", "push", "ordered", "pop-ordered")
+
+    def enabled(self, stage: Stage) -> bool:
+        return super().enabled(stage) and self.resolve(stage)[4] not in GRPC
+
+    async def run(self, stage: Stage) -> None:
+        await stage.join(*self.resolve(stage), make=self.worker())
+
+
+@step(8, JOB_STEPS)
+class AddWorker(OnGroup, StartingWorker):
+    def suits(self, sub: Subscription, stage: Stage) -> bool:
+        excused = {"push": is_known("hand-over-repeats"), "ordered": is_known("attempts-in-memory")}
+        if sub.mode == "broadcast" or excused.get(sub.mode):
+            return False
+        has_room = 1 + len(stage.colleagues.get(sub.group, ())) < WORKERS_MAX
+        is_readable = stage.can_join(sub.source, sub.mode) and not sub.unconfirmed
+        return isinstance(stage.members.get(sub.group), Worker) and has_room and is_readable
+
+    async def run(self, stage: Stage) -> None:
+        await stage.add_colleague(stage.model.subscriptions[self.group], self.worker())
+
+
+@step(6, JOB_STEPS)
+class RemoveWorker(OnGroup):
+    """Stop or kill the oldest of several workers."""
+
+    crash: bool = one_of(False, False, True)
+
+    def suits(self, sub: Subscription, stage: Stage) -> bool:
+        return bool(stage.colleagues.get(sub.group))
+
+    async def run(self, stage: Stage) -> None:
+        await stage.remove_oldest(self.group, crash=self.crash)
+
+
+@step(6, JOB_STEPS)
+class Deploy(AddWorker):
+    """Start a new worker, then stop the oldest gracefully."""
+
+    async def run(self, stage: Stage) -> None:
+        await super().run(stage)
+        await stage.remove_oldest(self.group, crash=False)
+
+
+@step(8, JOB_STEPS)
+class SendSlow(Sending):
+    takes: float = one_of(SLOW_S, 0.3)
+
+    async def run(self, stage: Stage) -> None:
+        producer = await self.producer(stage)
+        message = self.message(stage, takes=self.takes)
+        await self.expect(stage, [message], lambda: producer.send(encode(message)))
+
+
+@step(3, JOB_STEPS)
+class SendMany(Sending):
+    """Send hundreds of messages at once. One in fifty is handled as `handling` says, and one may be invalid."""
+
+    count: int = one_of(200, 400)
+    invalid: bool = one_of(False, True)
+    slow: bool = one_of(False, False, True)
+    """The first handlers end one after another, around the time at which their leases are extended."""
+
+    def suits(self, topic: Topic, stage: Stage) -> bool:
+        return topic.kind != "compacted" and len(stage.model.messages) < 600
+
+    async def run(self, stage: Stage) -> None:
+        producer = await self.producer(stage)
+
+        async def send(number: int, task_status: trio.TaskStatus[None]) -> None:
+            handling = self.handling if number % 50 == 7 else "ack"
+            text = "a\x01b" if self.invalid and number == self.count // 2 else self.text
+            takes = INVISIBLE_S / 2 + number * 0.03 if self.slow and number < 20 else 0.001
+            message = self.message(stage, handling=handling, text=text, takes=takes)
+            task_status.started()
+            await self.expect(stage, [message], lambda: producer.send(encode(message)))
+
+        async with trio.open_nursery() as nursery:
+            for number in range(self.count):
+                await nursery.start(send, number)
+
+
+@step(3, JOB_STEPS)
+class SendThroughFailover(SendMany):
+    def suits(self, topic: Topic, stage: Stage) -> bool:
+        return super().suits(topic, stage) and stage.setup.elects
+
+    async def run(self, stage: Stage) -> None:
+        await self.producer(stage)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(super().run, stage)
+            await trio.sleep(0.002)
+            await Failover().run(stage)
+        stage.model.reached["faults during sends"] += 1
+
+
+@step(2, JOB_STEPS)
+class TransferLeader(Failover):
+    async def fail(self, stage: Stage) -> None:
+        await (await stage.operator()).admin.transfer_leader(self.of)
+
+
+@step(1.5, JOB_STEPS)
+class Outage(Failure):
+    """All machines are down for much longer than an election takes."""
+
+    seconds: int = one_of(10, 30)
+
+    async def fail(self, stage: Stage) -> None:
+        nodes = stage.deployment.sim.nodes
+        for node in nodes:
+            await node.kill()
+        await trio.sleep(self.seconds)
+        for node in nodes:
+            await node.start()
+        stage.model.reached["outages"] += 1

@@ -1,0 +1,43 @@
+"""The known differences: faults of the product that the specification does not report yet. This list must end empty.
+
+While a name is listed, the model tolerates that fault, or programs avoid the steps that cause it.
+`python -m tests.spec --strict` runs without the list. For most entries `test_known.py` has a program that shows the
+fault, so that a fix does not leave its entry behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+
+KNOWN = {
+    "orphaned-pop": "The leader holds a forwarded pop after its member has left. What it leases loses an attempt.",
+    "release-reorders": "A released message is copied to a retry topic, so it loses its place in its queue.",
+    "leave-uses-attempt": "A message that is on its way to a member that leaves gracefully loses an attempt.",
+    "leave-repeats": "A push member that leaves has stored only one offset, so what it finished above that repeats.",
+    "hand-over-repeats": "A push member gets a queue before its previous owner has committed.",
+    "attempts-in-memory": "A push member counts the attempts of an ordered message in memory, and its successor at 1.",
+    "outcome-lost": "A new leader rejects a repeated acknowledgement or extension.",
+    "retention-drops-retry": "A popped message that waits for its retry is deleted with its topic's old messages.",
+    "stale-lite-routes": "A member sends changes of its lite topics only to the replica groups in its cached route.",
+    "reset-needs-idle-member": "An ordered pop member continues with its old messages after a reset.",
+    "reset-repeats": "A push member applies a reset twice, and a new leader repeats it.",
+    "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",
+    "no-balancing": "Leader balancing is off, because every change of leader needs the entries above.",
+}
+_suspended: set[str] = set()
+
+
+def is_known(name: str) -> bool:
+    """Return whether this difference is excused. Raises `KeyError` for one that is no longer listed."""
+    return bool(KNOWN[name]) and name not in _suspended
+
+
+@contextmanager
+def strict(names: Collection[str] = KNOWN) -> Iterator[None]:
+    """Report these differences, or all of them."""
+    _suspended.update(names)
+    try:
+        yield
+    finally:
+        _suspended.clear()

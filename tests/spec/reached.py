@@ -1,0 +1,58 @@
+"""Counts the situations that programs have reached. A campaign that never reached one says nothing about it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tests.sim.bug import replaced
+from trimq.client.acks import AckBatcher
+from trimq.client.pop_consumer import PopConsumer, PopLease
+
+REQUIRED = (
+    "prefetches",
+    "extensions",
+    "batched acknowledgements",
+    "concurrent handlers",
+    "several members",
+    "outages",
+    "faults during sends",
+    "master-slave",
+)
+"""What a campaign of programs with workers must reach."""
+
+
+@contextmanager
+def counting(reached: Counter[str]) -> Iterator[None]:
+    """Count what pop consumers do in the background."""
+
+    def arrivals(arrived):
+        def counted(self, group, topic, wanted, found, *, prefetched):
+            reached["prefetches"] += prefetched and bool(found)
+            arrived(self, group, topic, wanted, found, prefetched=prefetched)
+
+        return counted
+
+    def extensions(prolong):
+        async def counted(self):
+            before = self.expires
+            await prolong(self)
+            reached["extensions"] += self.expires > before
+
+        return counted
+
+    def batches(send):
+        async def counted(self, messages, deadline):
+            confirmed = await send(self, messages, deadline)
+            reached["batched acknowledgements"] += len(confirmed)
+            return confirmed
+
+        return counted
+
+    with (
+        replaced(PopConsumer, "_arrived", arrivals),
+        replaced(PopLease, "prolong", extensions),
+        replaced(AckBatcher, "send", batches),
+    ):
+        yield
