@@ -209,7 +209,7 @@ class Wiring:
                 calls.responded,
                 replica.counters,
                 replica.access,
-                QueueForwarder(self.config.broker_name, self.state, replicator, replica.queues.owners),
+                QueueForwarder(self.config.broker_name, self.state, replicator, replica.queues.owners).forward,
                 plain,
             )
         )

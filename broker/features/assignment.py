@@ -23,11 +23,11 @@ from broker.accounts import GROUP, SUB, TOPIC
 from broker.auth.rights import ASSIGN, LOGIN, SEE_TOPIC, USE
 from broker.features.consumer_groups import GroupMembers
 from broker.features.feature import Feature, ReplicaContext
-from broker.features.registration import Registration
 from broker.metadata.ops import RequestMode
 from broker.metadata.retry_topics import is_retry
 from broker.metadata.subscriptions import Subscription
 from broker.queues.subscriptions import Usage
+from broker.server.name_servers import NameServers
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from trimq.message.allocation import AllocationStrategy, Averagely, AveragelyByCircle
@@ -79,10 +79,10 @@ class _Queue(NamedTuple):
 class AssignmentProcessor(Feature):
     """Assigns queues to members. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, members: GroupMembers, registration: Registration) -> None:
+    def __init__(self, replica: ReplicaContext, members: GroupMembers, name_servers: NameServers) -> None:
         super().__init__(replica)
         self._members = members
-        self._registration = registration
+        self._name_servers = name_servers
 
     @route(RequestCode.QUERY_ASSIGNMENT, pool="client", right=ASSIGN)
     async def query(self, request: Request) -> bytes:
@@ -154,7 +154,7 @@ class AssignmentProcessor(Feature):
             return wanted.since_ms
         since_ms = await self._subscriptions.subscribe_pattern(header.consumer_group, header.pattern, wanted)
         if group is None:
-            await self._registration.published()  # the client requests its retry topic's route next
+            await self._name_servers.published()  # the client requests its retry topic's route next
         return since_ms
 
     @route(RequestCode.GET_ROUTEINFO_BY_TOPIC, pool="query", needs=Needs.NOTHING, right=SEE_TOPIC)
@@ -162,7 +162,7 @@ class AssignmentProcessor(Feature):
         """Forward a route request to a name server, for clients that have only a broker's address."""
         header = {key: request.ext[key] for key in ("topic", "acceptStandardJsonOnly", "logical") if key in request.ext}
         header["clientAddr"] = request.reply.peer
-        response = await self._registration.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header))
+        response = await self._name_servers.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header))
         if response is None:
             raise Refused(
                 ResponseCode.SERVICE_NOT_AVAILABLE, "this broker cannot reach any name server: try again later"
@@ -174,7 +174,7 @@ class AssignmentProcessor(Feature):
         command = Command(
             code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext={"topic": topic, "acceptStandardJsonOnly": "true"}
         )
-        response = await self._registration.request(command)
+        response = await self._name_servers.request(command)
         if response is None or response.code != ResponseCode.SUCCESS:
             return None
         route = TopicRouteData.from_json(response.body)

@@ -19,12 +19,12 @@ from broker.auth.rights import CHECK, HEARTBEAT, LEAVE, OPEN
 from broker.features.consumer_groups import GroupMembers
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pull import check_type, parse_failed
-from broker.features.registration import Registration
 from broker.filter.selection import FilterError, parse_filter
 from broker.hooks import background_task, on_connection_closed
 from broker.metadata.clients import ClientLink, Consumer, DeclaredSubscription, ProducerMember
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.metrics import SAMPLE_S, Rates
+from broker.server.name_servers import NameServers
 from broker.server.request import ClientIdentity, Refused, Request, TypedRequest, client_of
 from broker.server.routes import Needs, hot_route, route
 from trimq.errors import BadName
@@ -60,11 +60,11 @@ _HELLO_WORDS = ("seq", "hint")
 class ClientProcessor(Feature):
     """Keeps the live client table of one replica up to date."""
 
-    def __init__(self, replica: ReplicaContext, members: GroupMembers, registration: Registration) -> None:
+    def __init__(self, replica: ReplicaContext, members: GroupMembers, name_servers: NameServers) -> None:
         super().__init__(replica)
         self._admission.leader_term.readers_of = self._clients.readers_of
         self._members = members
-        self._registration = registration
+        self._name_servers = name_servers
         self._state.on_accounts.append(self._evict_unauthorised)
 
     @route(RequestCode.HEART_BEAT, pool="client", needs=Needs.NOTHING, right=HEARTBEAT)
@@ -150,7 +150,7 @@ class ClientProcessor(Feature):
             try:
                 await self._admission.apply(self._admission.group_ops(group, unit=unit))
                 # The client requests its retry topic's route next.
-                await self._registration.published()
+                await self._name_servers.published()
             except (NotLeading, Overloaded):
                 # Leadership moved or the log is busy. Accept the heartbeat, and let the next one create the group.
                 log.debug("cannot create the consumer group yet", extra={"group": group})

@@ -34,9 +34,8 @@ from broker.metadata.clients import DeclaredSubscription
 from broker.metadata.groups import settings_of
 from broker.metadata.topics import Topic
 from broker.queues.owners import FORWARDED_HOLD_MS
-from broker.queues.resolver import QueueElsewhere
 from broker.replication.base import NotLeading
-from broker.server.request import Refused, TypedRequest, client_of
+from broker.server.request import QueueElsewhere, Refused, TypedRequest, client_of
 from broker.server.routes import Needs, hot_route
 from broker.server.worker_pool import WorkerPool
 from broker.store.errors import StoreError

@@ -12,22 +12,12 @@ from broker.metadata.topics import LogicalTopic, Topic
 from broker.queues.chained import ChainedQueue
 from broker.queues.owners import WAIT_S, Owners
 from broker.queues.queue import LocalQueue, Queue, QueueContext
+from broker.server.request import QueueElsewhere
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
-__all__ = ["QueueElsewhere", "Queues"]
-
-
-class QueueElsewhere(Exception):
-    """Another replica group owns the queue, or it is being moved. The dispatcher forwards the request."""
-
-    def __init__(self, topic: str, number: int) -> None:
-        super().__init__(f"queue {number} of topic {topic} is not served by this replica group")
-        self.topic = topic
-        self.number = number
-        self.ext: Mapping[str, str] = {}
-        """Header fields to replace in the forwarded request."""
+__all__ = ["Queues"]
 
 
 class Queues:

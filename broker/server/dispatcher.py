@@ -31,7 +31,6 @@ from broker.auth.rights import OPEN
 from broker.hooks import Component, background_task
 from broker.log.plain_sends import PlainSends
 from broker.log.requests import OutcomeUnknown, born_host, leader_ext
-from broker.queues.resolver import QueueElsewhere
 from broker.replication.base import (
     EntryFate,
     NotLeading,
@@ -45,8 +44,7 @@ from broker.replication.forwarding import Forwarder
 from broker.replication.receipts import send_id
 from broker.server.access import Access
 from broker.server.metrics import Counters
-from broker.server.queue_forwarding import QueueForwarder
-from broker.server.request import Refused, Request
+from broker.server.request import QueueElsewhere, Refused, Request
 from broker.server.routes import Needs, RequestRoute, Slow
 from broker.server.send_gatherer import SendGatherer
 from trimq.errors import ProtocolError
@@ -158,11 +156,11 @@ class Dispatcher(Component):
         responded: Callable[[ReplyTo, Command], None],
         counters: Counters,
         access: Access,
-        queue_forwarder: QueueForwarder,
+        forward_to_owner: Callable[[Request, QueueElsewhere], Awaitable[Command | None]],
         plain_sends: PlainSends,
     ) -> None:
         self._gatherer = SendGatherer(plain_sends, replicator.proposals, self._route)
-        self._queue_forwarder = queue_forwarder
+        self._forward_to_owner = forward_to_owner
         self._task_count = self._task_bytes = 0
         self._tasks: trio.Nursery | None = None
         self._replicator = replicator
@@ -356,7 +354,7 @@ class Dispatcher(Component):
         self._tasks.start_soon(task)
 
     async def _forward(self, queue: QueueElsewhere, request: Request) -> bytes | None:
-        response = await self._queue_forwarder.forward(request, queue)
+        response = await self._forward_to_owner(request, queue)
         if response is not None:
             return request.relay(response)
         route, frame = self._routes[request.command.code], encode(request.command)[4:]

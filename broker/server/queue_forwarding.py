@@ -8,9 +8,8 @@ from msgspec.structs import replace
 
 from broker.metadata.state import GroupState
 from broker.queues.owners import Owners
-from broker.queues.resolver import QueueElsewhere
 from broker.replication.base import Replicator
-from broker.server.request import Refused, Request
+from broker.server.request import QueueElsewhere, Refused, Request
 from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command

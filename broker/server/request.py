@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 __all__ = [
     "NO_EXT",
     "ClientIdentity",
+    "QueueElsewhere",
     "Refused",
     "Request",
     "TypedRequest",
@@ -40,6 +41,17 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 NO_EXT: Mapping[str, str] = {}
+
+
+class QueueElsewhere(Exception):
+    """Another replica group owns the queue, or it is being moved. The dispatcher forwards the request."""
+
+    def __init__(self, topic: str, number: int) -> None:
+        super().__init__(f"queue {number} of topic {topic} is not served by this replica group")
+        self.topic = topic
+        self.number = number
+        self.ext: Mapping[str, str] = {}
+        """Header fields to replace in the forwarded request."""
 
 
 @dataclass(frozen=True, slots=True)

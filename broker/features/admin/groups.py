@@ -8,7 +8,6 @@ its state or to consume one message. The consumer's response is returned unchang
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import trio
@@ -27,25 +26,21 @@ from broker.auth.rights import (
 )
 from broker.features.consumer_groups import GroupMembers
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.group_settings import check_config, config_ops
 from broker.features.offset_resets import OffsetResets
-from broker.features.wire_forms import ATTRIBUTES, data_version, group_config, group_scalars
-from broker.log.admission import Admission
-from broker.metadata.groups import PRIORITY_FACTOR, GroupInfo
-from broker.metadata.lite import attribute_error
-from broker.metadata.ops import GroupDel, Op, queue_of, tid_of
+from broker.features.wire_forms import data_version, group_config
+from broker.metadata.groups import GroupInfo
+from broker.metadata.ops import GroupDel, queue_of, tid_of
 from broker.metadata.retry_topics import deletions_with_group
 from broker.metadata.topics import Topic
 from broker.queues.queue import Queue
-from broker.queues.subscriptions import check_binding
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
 from broker.server.routes import Needs, route
 from broker.store.errors import StoreError
 from broker.store.pulls import Found
-from trimq.errors import BadName, BadRequest, ProtocolError, RecordError
-from trimq.message import names
+from trimq.errors import ProtocolError, RecordError
 from trimq.message.ids import parse_offset_message_id
-from trimq.message.lite import BIND_TOPIC
 from trimq.message.record import unpack_record
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList, SubscriptionGroupTable
@@ -65,9 +60,7 @@ from operator import attrgetter
 from trimq.wire.paging import Page
 from trimq.wire.reasons import Reason
 
-__all__ = ["ClientAdmin", "GroupAdmin", "OffsetAdmin", "check_config", "config_ops"]
-
-QUEUES_MAX = 65_536
+__all__ = ["ClientAdmin", "GroupAdmin", "OffsetAdmin"]
 
 
 class GroupAdmin(Feature):
@@ -180,48 +173,6 @@ class GroupAdmin(Feature):
                 "create it",
             )
         return info
-
-
-def config_ops(admission: Admission, config: SubscriptionGroupConfig) -> list[Op]:
-    """Return the ops that create or update a consumer group with these settings."""
-    queues = max(0, config.retryQueueNums)
-    known = admission.view.group(config.groupName)
-    settings = group_scalars(config, known)
-    if known is not None:
-        check_binding(admission.state, known, str(settings.get(BIND_TOPIC, "")))
-    ops = admission.group_ops(config.groupName, settings, retry_queues=queues)
-    retry = admission.view.topic(names.retry_topic(config.groupName).encode())
-    if retry is not None and retry.read_queues < queues:
-        # Only add queues, because the existing ones may hold messages.
-        ops.append(replace(retry.op, read_queues=queues, write_queues=queues))
-    return ops
-
-
-def check_config(config: SubscriptionGroupConfig) -> None:
-    """Raise `Refused` for an invalid name and for invalid or unsupported settings."""
-    try:
-        names.check_group(config.groupName)
-    except BadName as error:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid consumer group name: {error}") from None
-    for change, value in config.attributes.items():
-        name = change.lstrip("+-")
-        if name not in ATTRIBUTES:
-            raise Refused(
-                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}"
-            )
-        problem = attribute_error(name, value)
-        if name == PRIORITY_FACTOR and value not in map(str, range(101)):
-            problem = "must be 0 to 100"
-        if problem and not change.startswith("-"):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{name} = {value[:20]}: {problem}")
-    if not 0 <= config.retryQueueNums <= QUEUES_MAX:
-        raise Refused(
-            ResponseCode.INVALID_PARAMETER, f"retryQueueNums must be 0 to {QUEUES_MAX}, got {config.retryQueueNums}"
-        )
-    try:
-        config.retry_policy()
-    except BadRequest as error:
-        raise Refused(ResponseCode.INVALID_PARAMETER, error.message) from None
 
 
 def _connection(client: Consumer | ProducerMember) -> ConnectionRow:

@@ -13,9 +13,9 @@ import msgspec
 import trio
 
 from broker.accounts import Account, Policy, Secret
-from broker.features.admin.groups import check_config, config_ops
 from broker.features.catalog.topic_kinds import TopicKinds
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.group_settings import check_config, config_ops
 from broker.features.peers import Peers
 from broker.features.wire_forms import group_config
 from broker.metadata.accounts import AccountPut, Audited

@@ -22,8 +22,7 @@ from broker.log.requests import Response
 from broker.metadata.in_flight import RELEASED
 from broker.metadata.ops import PopDone, PopHide, queue_of, tid_of
 from broker.metadata.retry_topics import acknowledged_topic
-from broker.queues.resolver import QueueElsewhere
-from broker.server.request import Refused, Request, TypedRequest, later, success
+from broker.server.request import QueueElsewhere, Refused, Request, TypedRequest, later, success
 from broker.server.routes import Needs, hot_route, route
 from trimq.message.pop import ORDER_REVIVE_QUEUE, Handle, real_topic
 from trimq.wire.body.pop import BatchAckRequest

@@ -29,11 +29,10 @@ from broker.log.requests import Response, leader_ext
 from broker.metadata.ops import Op, OrderTake, PopTake, queue_of, tid_of
 from broker.queues.owners import FORWARDED_HOLD_MS
 from broker.queues.queue import Queue
-from broker.queues.resolver import QueueElsewhere
 from broker.queues.subscriptions import Usage
 from broker.replication.base import NotLeading, Overloaded, RoleEvent
 from broker.replication.forwarding import ForwardReply
-from broker.server.request import Refused, TypedRequest
+from broker.server.request import QueueElsewhere, Refused, TypedRequest
 from broker.server.routes import Needs, hot_route
 from broker.server.worker_pool import Work, WorkerPool
 from broker.store.errors import StoreError
