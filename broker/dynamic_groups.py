@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from broker.cluster.accounts import ClusterAccounts
 from broker.config import BrokerConfig, ConfigError, Strategy, peers_parser
 from broker.env import Env
-from broker.features.cluster_accounts import ClusterAccounts
 from broker.log.requests import Refused
 from broker.store.fs import read_whole, write_whole
 from broker.supervisor import Broker, StartError, Supervisor

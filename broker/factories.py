@@ -5,8 +5,8 @@ from __future__ import annotations
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
+from broker.cluster.live_config import creation_rules
 from broker.config import BrokerConfig, BrokerRole, FlushDiskType, Strategy
-from broker.features.live_config import creation_rules
 from broker.log.admission import Admission
 from broker.log.dedup import stamps
 from broker.log.leader_term import AdmissionConfig

@@ -25,13 +25,13 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from broker.admin.broker import Parts, group_status
+from broker.admin.http_status import serve_pages
+from broker.admin.replication import Hosting
+from broker.cluster.joining import Joining
+from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.factories import make_admission, make_replicator, store_config
-from broker.features.admin.broker import Parts, group_status
-from broker.features.admin.http_status import serve_pages
-from broker.features.admin.replication import Hosting
-from broker.features.joining import Joining
-from broker.features.registration import Registration
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState

@@ -11,10 +11,10 @@ import logging
 
 import trio
 
+from broker.admin.replication import Hosting
 from broker.config import BrokerConfig, ConfigError
 from broker.config import peers_parser as peers_parser
 from broker.env import Env
-from broker.features.admin.replication import Hosting
 from broker.metadata.ops import NewerVersion
 from broker.replica import Replica, open_replica
 from broker.replication.base import GroupFailed, ReopenPlanned

@@ -14,64 +14,54 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import trio
 
 from broker import hooks
+from broker.admin.accounts import AccountAdmin
+from broker.admin.broker import BrokerAdmin, CleanupAdmin, Inspection, Parts
+from broker.admin.consumer_lag import ConsumerLag
+from broker.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
+from broker.admin.history import History
+from broker.admin.lite import LiteAdmin
+from broker.admin.progress import ProgressAdmin
+from broker.admin.query import QueryProcessor
+from broker.admin.replication import Hosting, MasterSlaveAdmin, ReplicationAdmin
+from broker.admin.store_metrics import StoreMetrics
+from broker.admin.topics import TopicAdmin
+from broker.cluster.accounts import ClusterAccounts
+from broker.cluster.catalog.copying import CatalogCopier
+from broker.cluster.catalog.entries import Catalog
+from broker.cluster.catalog.requests import CatalogRequests
+from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster.joining import InSyncRecorder
+from broker.cluster.live_config import LiveConfig
+from broker.cluster.registration import Registration, SystemTopics
 from broker.config import BrokerConfig
+from broker.consuming.assignment import AssignmentProcessor
+from broker.consuming.backlog import Backlog
+from broker.consuming.clients import ClientProcessor, Housekeeping
+from broker.consuming.consumer_groups import INHERIT_S, Departures, GroupMembers, Leases
+from broker.consuming.consumers import ConsumerProcessor
+from broker.consuming.delayed_retries import DelayedRetryCounts
+from broker.consuming.leaderless import Leaderless
+from broker.consuming.lite.requests import LiteProcessor
+from broker.consuming.long_poll import HeldRequests, HoldTable, LongPolling
+from broker.consuming.offset_resets import OffsetResets
+from broker.consuming.offsets import OffsetCommits
+from broker.consuming.pending_offsets import PendingCollector
+from broker.consuming.pop.acks import AckProcessor
+from broker.consuming.pop.peek import PopQueries
+from broker.consuming.pop.requests import PopProcessor
+from broker.consuming.pop.revive import PopRevive
+from broker.consuming.pop.stranded import StrandedRetries
+from broker.consuming.pull import PullProcessor, Redirect
+from broker.consuming.redrive import RedriveMarks
+from broker.consuming.send_back import SendBackProcessor
+from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.deferred.cron_schedules import CronSchedules
+from broker.deferred.delay import DelayLevels
+from broker.deferred.delay_routing import DelayRouter, Wheel
+from broker.deferred.timer import TimerProcessor, TimerService
+from broker.deferred.transactions import Deferral, TransactionChecks, TransactionProcessor
 from broker.extensions import Extensions
-from broker.features.admin.accounts import AccountAdmin
-from broker.features.admin.broker import BrokerAdmin, CleanupAdmin, Inspection, Parts
-from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
-from broker.features.admin.moves import Moves
-from broker.features.admin.progress import ProgressAdmin
-from broker.features.admin.replication import Hosting, MasterSlaveAdmin, ReplicationAdmin
-from broker.features.admin.topics import TopicAdmin
-from broker.features.assignment import AssignmentProcessor
-from broker.features.catalog.copying import CatalogCopier
-from broker.features.catalog.entries import Catalog
-from broker.features.catalog.requests import CatalogRequests
-from broker.features.catalog.topic_kinds import TopicKinds
-from broker.features.chain_items import ChainItems
-from broker.features.clients import ClientProcessor, Housekeeping
-from broker.features.cluster_accounts import ClusterAccounts
-from broker.features.compaction import Compaction
-from broker.features.consumer_groups import INHERIT_S, Departures, GroupMembers, Leases
-from broker.features.consumer_lag import ConsumerLag
-from broker.features.consumers import ConsumerProcessor
-from broker.features.cron_schedules import CronSchedules
-from broker.features.delay import DelayLevels
-from broker.features.delay_routing import DelayRouter, Wheel
-from broker.features.delayed_retries import DelayedRetryCounts
-from broker.features.feature import ReplicaContext
-from broker.features.history import History
-from broker.features.joining import InSyncRecorder
-from broker.features.leaderless import Leaderless
-from broker.features.lite.admin import LiteAdmin
-from broker.features.lite.requests import LiteProcessor
-from broker.features.live_config import LiveConfig
-from broker.features.logical_routes import LogicalRoutes
-from broker.features.logical_sends import LogicalSends
-from broker.features.long_poll import HeldRequests, HoldTable, LongPolling
-from broker.features.message_groups import MessageGroups
-from broker.features.offset_resets import OffsetResets
-from broker.features.offsets import OffsetCommits
-from broker.features.peers import Peers
-from broker.features.pending_offsets import PendingCollector
-from broker.features.pop.acks import AckProcessor
-from broker.features.pop.peek import PopQueries
-from broker.features.pop.requests import PopProcessor
-from broker.features.pop.revive import PopRevive
-from broker.features.pop.stranded import StrandedRetries
-from broker.features.pull import PullProcessor, Redirect
-from broker.features.query import QueryProcessor
-from broker.features.redrive import RedriveMarks
-from broker.features.registration import Registration, SystemTopics
-from broker.features.request_reply import ReplyProcessor
-from broker.features.retention import DiskReserve, TopicRetention
-from broker.features.send import AtomicProcessor, SendProcessor
-from broker.features.send_back import SendBackProcessor
-from broker.features.statistics import Statistics
-from broker.features.store_metrics import StoreMetrics
-from broker.features.timer import TimerProcessor, TimerService
-from broker.features.transactions import Deferral, TransactionChecks, TransactionProcessor
-from broker.features.transit import TransitForwarder
+from broker.feature import ReplicaContext
 from broker.grpc.relay import GrpcRelay
 from broker.grpc.renewal import Renewal
 from broker.grpc.service import open_calls
@@ -79,14 +69,19 @@ from broker.grpc.spreading import LiteSpreading
 from broker.histogram import Timings
 from broker.log.admission import Admission
 from broker.log.plain_sends import PlainSends
+from broker.logical.chain_items import ChainItems
+from broker.logical.forwarding import QueueForwarder
+from broker.logical.message_groups import MessageGroups
+from broker.logical.moves import Moves
+from broker.logical.routes import LogicalRoutes
+from broker.logical.sends import LogicalSends
+from broker.logical.transit import TransitForwarder
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
-from broker.queues.backlog import Backlog
-from broker.queues.owners import Owners
-from broker.queues.produce import Pipeline
-from broker.queues.queue import QueueContext
-from broker.queues.resolver import Queues
-from broker.queues.subscriptions import SubscriptionRegistry
+from broker.peers import Peers
+from broker.producing.pipeline import Pipeline
+from broker.producing.reply import ReplyProcessor
+from broker.producing.send import AtomicProcessor, SendProcessor
 from broker.replication.relay import PeerRelay
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access, scan_ahead
@@ -94,10 +89,15 @@ from broker.server.client_calls import ClientCalls, ClientReach
 from broker.server.dispatcher import Dispatcher
 from broker.server.leader_tasks import LeaderTasks
 from broker.server.metrics import Counters, Rates
-from broker.server.queue_forwarding import QueueForwarder
 from broker.server.routes import RequestRoute, make_routes
+from broker.server.statistics import Statistics
 from broker.server.worker_pool import WorkerPools
 from broker.store.message_store import MessageStore
+from broker.topics.compaction import Compaction
+from broker.topics.owners import Owners
+from broker.topics.queue import QueueContext
+from broker.topics.resolver import Queues
+from broker.topics.retention import DiskReserve, TopicRetention
 from trimq.grpc.calls import GrpcClients
 from trimq.remoting.client import RemotingClient
 from trimq.wire.codes import RequestCode

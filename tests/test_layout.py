@@ -19,7 +19,7 @@ def test_no_file_imports_a_test_file() -> None:
     [
         ("wire/test_frame.py", False),
         ("raft/core/test_election.py", False),
-        ("broker/test_pop.py", True),
+        ("broker/consuming/test_pop.py", True),
         ("client/test_send_order.py", True),
         ("cli/test_run.py", True),
     ],

@@ -201,7 +201,7 @@ async def until_listed(namesrv: str, replica: Replica) -> None:
 
     On its first start, a leader creates its accounts and system topics, including the template for new topics.
     """
-    from broker.features.live_config import in_force
+    from broker.cluster.live_config import in_force
     from broker.replica import client_tls
     from trimq.admin.session import Session
 

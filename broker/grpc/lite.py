@@ -12,7 +12,7 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from broker.features.feature import Feature, ReplicaContext
+from broker.feature import Feature, ReplicaContext
 from broker.metadata.lite import bound_topic
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Commands, Exchange, GrpcClient

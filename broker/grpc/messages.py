@@ -23,10 +23,10 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec import structs
 
-from broker.features.feature import Feature, ReplicaContext
+from broker.feature import Feature, ReplicaContext
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
-from broker.queues.keys import KeyRouter, implied_key
+from broker.topics.keys import KeyRouter, implied_key
 from trimq.errors import BadRequest, RecordError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, Commands, Exchange, GrpcClient, Steps

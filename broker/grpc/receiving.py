@@ -1,6 +1,6 @@
 """The gRPC calls of consumers: receive, acknowledge, change the invisible time, and dead-letter.
 
-All of them map to pop consumption (`broker.features.pop`): a message is leased under a handle, and is redelivered
+All of them map to pop consumption (`broker.consuming.pop`): a message is leased under a handle, and is redelivered
 unless it is acknowledged in time. A receipt handle consists of the pop handle and the message's log position, which is
 needed to dead-letter it.
 
@@ -29,15 +29,15 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from broker.features.feature import Feature, ReplicaContext
-from broker.features.pop.checks import INVISIBLE_MAX_MS
+from broker.consuming.pop.checks import INVISIBLE_MAX_MS
+from broker.feature import Feature, ReplicaContext
 from broker.grpc.lite import LiteCalls
 from broker.grpc.messages import milliseconds, received, set_time, timestamp
 from broker.grpc.renewal import LEASE_MS, Renewal, receipt_of
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import key_of
-from broker.queues.delivery import LAST_ATTEMPT_FAILED
+from broker.topics.delivery import LAST_ATTEMPT_FAILED
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, NODE, RECEIVE_DEFAULT_BYTES, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.route import Routing, assignment

@@ -9,7 +9,7 @@ from typing import Final
 
 from broker.accounts import SUB, TOPIC
 from broker.auth.rights import OPEN, SEND, SUBSCRIBE_LITE, Need, Right, use_group
-from broker.features.feature import Feature, ReplicaContext
+from broker.feature import Feature, ReplicaContext
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from trimq.grpc.calls import GrpcClient

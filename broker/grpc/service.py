@@ -21,8 +21,8 @@ from weakref import WeakKeyDictionary
 from msgspec import structs
 
 from broker.auth.rights import HEARTBEAT, SEND
-from broker.features.feature import Feature, ReplicaContext
-from broker.features.long_poll import HeldRequests
+from broker.consuming.long_poll import HeldRequests
+from broker.feature import Feature, ReplicaContext
 from broker.grpc.lite import LiteCalls, unsubscribe_all
 from broker.grpc.messages import ACCEPTED, Sending, received
 from broker.grpc.receiving import Assigning, Receiving

@@ -12,12 +12,12 @@ import trio
 from msgspec import structs
 
 from broker.auth.rights import SUBSCRIBE_LITE
-from broker.features.feature import Feature
+from broker.feature import Feature
 from broker.metadata.lite import LiteSettings
 from broker.metadata.topic_kinds import kinds_elsewhere
-from broker.queues.owners import AGAIN_S, WAIT_S
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.topics.owners import AGAIN_S, WAIT_S
 from trimq.wire.body.lite import CURRENT, LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command

@@ -1,7 +1,7 @@
 """The settings of a whole replica group, its feature level and its in-sync set, derived from ops 12, 14 and 15.
 
 Settings are checked against an allowlist and a type when they are *written* (`check_setting`), and the table stores
-them as strings. Request code 25 writes them, and `broker.features.live_config` puts them into effect.
+them as strings. Request code 25 writes them, and `broker.cluster.live_config` puts them into effect.
 """
 
 from __future__ import annotations

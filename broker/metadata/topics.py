@@ -65,7 +65,7 @@ class Topic:
     prioritised: bool
     """Each queue holds one priority, the last queue the highest."""
     lite: bool
-    """Whether it is the parent of lite topics (`broker.queues.lite`)."""
+    """Whether it is the parent of lite topics (`broker.consuming.lite.backlog`)."""
     lite_expiration_ms: int
     """The idle time after which a lite topic expires. 0 means never."""
     limits: RetentionLimits

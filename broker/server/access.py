@@ -90,7 +90,7 @@ class Access:
         self.expected = False
         """Whether the log has accounts that may not be applied to the table yet."""
         self.locked = False
-        """Whether the cluster has accounts but this group has none yet (`broker.features.cluster_accounts`)."""
+        """Whether the cluster has accounts but this group has none yet (`broker.cluster.accounts`)."""
         self.neighbour: Callable[[], Access | None] = lambda: None
         """Returns another replica in this process that has the cluster's accounts, if any."""
         self.refused = 0

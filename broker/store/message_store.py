@@ -329,7 +329,7 @@ class MessageStore:
         self.space = (0, 0)
         """The free and total bytes of the disk, as last measured."""
         self.closed_to_producers = False
-        """Whether the remaining space is reserved for consumers and operators (`broker.features.retention`)."""
+        """Whether the remaining space is reserved for consumers and operators (`broker.topics.retention`)."""
 
     @property
     def on_reserve(self) -> bool:

@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from tests.auth.helpers.access import ADMIN, ORDERS, body, make, policy, with_accounts
-from tests.broker.cluster import until
+from tests.broker.machines import until
 from tests.broker.support import World, open_local, open_user
 from trimq.message.ids import parse_offset_message_id
 from trimq.wire.codes import RequestCode as Code

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from tests.auth.helpers.access import ADMIN, ORDERS, body, make, policy, with_accounts
 from tests.auth.helpers.client_requests import HALF, join_producers, reply
-from tests.broker.cluster import open_cluster, until
+from tests.broker.machines import open_cluster, until
 from tests.broker.pop_user import PopUser
 from tests.broker.support import User, open_local, open_user
 from trimq.wire.codes import RequestCode as Code

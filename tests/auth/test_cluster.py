@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from tests.auth.helpers.access import ADMIN, ORDERS, make, policy
 from tests.auth.helpers.cluster import FIRST
-from tests.broker.cluster import open_cluster, until
+from tests.broker.machines import open_cluster, until
 from tests.broker.support import open_user
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode

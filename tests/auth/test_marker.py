@@ -15,7 +15,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.features.transit import TransitForwarder
+from broker.logical.transit import TransitForwarder
 from broker.replica import Replica
 from tests.auth.helpers.access import make, policy, with_accounts
 from tests.auth.helpers.client_requests import HALF, join_producers, reply

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 from tests.auth.helpers.access import ADMIN, ORDERS, make, policy
 from tests.auth.helpers.cluster import FIRST
 from tests.auth.helpers.new_groups import DENIED, create_accounts, group, has_the_accounts, name_server, process
-from tests.broker.cluster import NAMESRV, Cluster, open_cluster, until
+from tests.broker.machines import NAMESRV, Cluster, open_cluster, until
 from tests.broker.support import World, open_user
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode

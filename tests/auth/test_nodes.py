@@ -14,7 +14,7 @@ from broker.config import ConfigError, Strategy
 from broker.process import StartError, open_broker
 from namesrv.config import NamesrvConfig, to_properties
 from namesrv.server import serve_namesrv
-from tests.broker.cluster import NAMESRV, Cluster, in_sync, open_cluster, open_master_slave, raft_config, until
+from tests.broker.machines import NAMESRV, Cluster, in_sync, open_cluster, open_master_slave, raft_config, until
 from tests.broker.support import World, drained, open_local, open_user
 from trimq.errors import TrimqError
 from trimq.wire.codes import RequestCode as Code

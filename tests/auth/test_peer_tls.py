@@ -18,7 +18,7 @@ from trio.testing import MockClock
 from broker.config import TlsMode
 from namesrv.config import NamesrvConfig, parse
 from namesrv.server import serve_namesrv
-from tests.broker.cluster import NAMESRV, node_ip, open_cluster, until
+from tests.broker.machines import NAMESRV, node_ip, open_cluster, until
 from tests.broker.support import World, open_local
 from tests.grpc.clients import consumer_of
 from tests.support.network import MemoryNetwork

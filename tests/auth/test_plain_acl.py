@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from broker.accounts import PUB, SUB
 from broker.auth.plain_acl import read_plain_acl
 from tests.auth.helpers.access import ADMIN, make, policy, with_accounts
-from tests.broker.cluster import until
+from tests.broker.machines import until
 from tests.broker.support import User, open_local, open_user
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode

@@ -16,8 +16,8 @@ import trio
 from click.testing import CliRunner
 
 import trimq
+from broker.admin.http_status import StatusPage, alive
 from broker.config import TlsMode
-from broker.features.admin.http_status import StatusPage, alive
 from broker.server.access import Access
 from namesrv.config import NamesrvConfig, parse
 from namesrv.server import serve_namesrv

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import trimq
-from broker.features import compaction
+from broker.topics import compaction
 from tests.backup.helpers.backup import Names, everything, fill, waiting
 from tests.backup.support import record, run
 from tests.broker.support import User

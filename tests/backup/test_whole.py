@@ -14,7 +14,7 @@ import trio
 
 import trimq.blocking
 from broker.config import BrokerConfig
-from broker.queues.produce import Pipeline
+from broker.producing.pipeline import Pipeline
 from tests.backup.support import bodies, record, run, write_topic
 from trimq.backup import archive
 from trimq.message.compression import compress

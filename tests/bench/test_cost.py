@@ -18,7 +18,7 @@ from broker.auth.rights import SEND
 from broker.log.requests import Response
 from broker.server.access import Access
 from broker.store.fs_memory import _MemoryFile
-from tests.broker.cluster import open_cluster
+from tests.broker.machines import open_cluster
 from tests.broker.support import open_user
 from tests.client.helpers.cost import EACH, TASKS, quick_cluster, send_all
 from tests.client.scripted import client_of, run

@@ -12,11 +12,11 @@ import random
 import pytest
 import trio
 
-from tests.broker.cluster import open_cluster
 from tests.broker.helpers.any_message import Drawn, atomic, batch, binary, single
 from tests.broker.helpers.logical_queues import B, Site, run
 from tests.broker.helpers.tiering import KEYS as TIERED
 from tests.broker.helpers.tiering import WithTier, send_all
+from tests.broker.machines import open_cluster
 from tests.broker.pop_user import PopUser
 from tests.broker.support import SLOW_TIMERS, START_MS, User, open_local, open_user
 from tests.grpc.clients import consumer_of

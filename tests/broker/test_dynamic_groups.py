@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from broker.config import BrokerConfig, Strategy
-from tests.broker.cluster import Cluster, Node, raft_config, until
+from tests.broker.machines import Cluster, Node, raft_config, until
 from tests.broker.support import World, messages, open_user
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import ChangeMembersHeader

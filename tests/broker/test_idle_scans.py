@@ -6,9 +6,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.features.pop import revive
-from broker.features.statistics import SAMPLE_S, Statistics
+from broker.consuming.pop import revive
 from broker.metadata.in_flight import PopQueue
+from broker.server.statistics import SAMPLE_S, Statistics
 from tests.broker.support import START_MS, open_local
 from trimq.wire.body.stats import BrokerStatsData
 from trimq.wire.codes import RequestCode

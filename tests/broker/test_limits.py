@@ -11,11 +11,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.features.admin import http_status
-from broker.features.clients import SUBSCRIPTIONS_MAX
-from broker.features.long_poll import PER_LINK_MAX, HeldPull, HoldTable
-from broker.features.pop import waits
-from broker.features.pull import PullProcessor
+from broker.admin import http_status
+from broker.consuming.clients import SUBSCRIPTIONS_MAX
+from broker.consuming.long_poll import PER_LINK_MAX, HeldPull, HoldTable
+from broker.consuming.pop import waits
+from broker.consuming.pull import PullProcessor
 from broker.filter.sql import LENGTH_MAX
 from broker.log import batch
 from broker.process import open_broker

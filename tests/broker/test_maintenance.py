@@ -18,8 +18,8 @@ from trio.testing import MockClock
 
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
-from tests.broker.cluster import NAMESRV, Cluster, Node, node_ip, open_cluster, until
 from tests.broker.helpers.maintenance import GROUP, replace
+from tests.broker.machines import NAMESRV, Cluster, Node, node_ip, open_cluster, until
 from tests.broker.support import LoopClock, World, messages, open_user
 from trimq import Message, Producer
 from trimq.admin.replica_groups import GroupReport, query_group

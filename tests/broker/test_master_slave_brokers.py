@@ -12,7 +12,7 @@ from broker.config import BrokerConfig, Strategy
 from broker.replication.replicator import RaftReplicator
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
-from tests.broker.cluster import NAMESRV, Cluster, Node, in_sync, open_master_slave, slave_config, until
+from tests.broker.machines import NAMESRV, Cluster, Node, in_sync, open_master_slave, slave_config, until
 from tests.broker.support import World, drained, messages, open_user
 from trimq.wire.body.route import ClusterInfo
 from trimq.wire.codes import RequestCode, ResponseCode

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from broker.config import Strategy
-from tests.broker.cluster import in_sync, open_master_slave, until
+from tests.broker.machines import in_sync, open_master_slave, until
 from tests.broker.support import User, open_user
 from trimq.errors import TrimqError
 from trimq.wire.codes import ResponseCode

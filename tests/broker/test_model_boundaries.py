@@ -8,13 +8,19 @@ from pathlib import Path
 import broker
 
 ROOT = Path(broker.__file__).parent
-MODEL = ("metadata/", "queues/")
+MODEL = (
+    "metadata/",
+    *(f"topics/{name}.py" for name in ("queue", "chained", "resolver", "owners", "keys", "mapping_forms", "copies")),
+    *(f"consuming/{name}.py" for name in ("subscriptions", "backlog", "lite/backlog")),
+    "producing/pipeline.py",
+    "topics/read_only.py",
+)
 MOVE_PROTOCOL = (
-    "features/admin/moves.py",
-    "features/chain_items.py",
-    "features/logical_routes.py",
-    "features/logical_sends.py",
-    "features/transit.py",
+    "logical/moves.py",
+    "logical/chain_items.py",
+    "logical/routes.py",
+    "logical/sends.py",
+    "logical/transit.py",
 )
 KIND_ATTRIBUTES = {"compacted", "prioritised", "lite", "logical", "is_logical", "mapping"}
 KIND_CLASSES = {"LogicalTopic", "LogicalTopicPut", "CompactedTopicPut"}

@@ -14,8 +14,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.broker.cluster import open_cluster
 from tests.broker.helpers.registration import NAMESRV, name_server
+from tests.broker.machines import open_cluster
 from tests.broker.support import User, World, drained, messages, open_local, open_user
 from trimq.env import Stream
 from trimq.remoting.client import open_remoting_client

@@ -9,7 +9,7 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
-from broker.features.admin.http_status import make_pages
+from broker.admin.http_status import make_pages
 from broker.histogram import Histogram, PutTimes
 from broker.server.metrics import Counters, Family, Rates, counted, gauge, histogram, text_lines
 from broker.server.worker_pool import WorkerPool

@@ -6,8 +6,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.features.leaderless import Leaderless
-from tests.broker.cluster import open_cluster, until
+from broker.consuming.leaderless import Leaderless
+from tests.broker.machines import open_cluster, until
 from tests.broker.support import drained, messages, open_user
 from trimq.message.ids import host_text
 from trimq.wire.body.group import GroupStatus

@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from broker import __main__ as main
-from broker.features.admin.http_status import make_pages
-from tests.broker.cluster import Node, open_cluster
+from broker.admin.http_status import make_pages
 from tests.broker.helpers.main import config_file
+from tests.broker.machines import Node, open_cluster
 from tests.broker.support import open_user
 from tests.support.ports import free_port
 

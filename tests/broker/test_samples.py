@@ -17,7 +17,7 @@ from broker.config import ConfigError, Strategy, load_config, parse_settings
 from broker.process import open_broker
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
-from tests.broker.cluster import until
+from tests.broker.machines import until
 from tests.broker.support import World
 
 ROOT = Path(__file__).parents[2]

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from broker.process import open_broker
-from tests.broker.cluster import node_ip, raft_config
 from tests.broker.helpers.registration import NAMESRV, name_server
+from tests.broker.machines import node_ip, raft_config
 from tests.broker.support import LoopClock, World
 from trimq.celery.topics import Topics
 from trimq.client.client import open_client

@@ -21,8 +21,8 @@ from trio.testing import MockClock
 import trimq
 from broker.env import Env
 from broker.process import open_broker
-from tests.broker.cluster import Cluster, open_cluster
 from tests.broker.helpers.registration import NAMESRV, name_server
+from tests.broker.machines import Cluster, open_cluster
 from tests.broker.support import SLOW_TIMERS, LoopClock, World, local_config
 from trimq.cli import main
 

@@ -13,7 +13,7 @@ from trio.testing import MockClock
 import trimq
 from broker.config import Strategy
 from broker.store.fs import read_whole
-from tests.broker.cluster import in_sync, open_master_slave, until
+from tests.broker.machines import in_sync, open_master_slave, until
 from tests.broker.support import open_user
 from tests.cli.site import Site, open_site
 from tests.replication.raft_cluster import bring_back, copy_of

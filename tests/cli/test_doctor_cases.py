@@ -12,8 +12,8 @@ import trio
 
 import trimq
 from broker.env import Env
-from tests.broker.cluster import Cluster, open_cluster
 from tests.broker.helpers.registration import NAMESRV, name_server
+from tests.broker.machines import Cluster, open_cluster
 from tests.broker.support import SLOW_TIMERS, LoopClock, World
 from trimq.admin.doctor import Finding, examine_with
 from trimq.admin.session import Session
@@ -221,7 +221,7 @@ async def test_a_background_task_that_keeps_failing_is_named(autojump_clock: obj
 
     async with ward() as here:
         with monkeypatch.context() as patch:
-            patch.setattr("broker.features.delay.DelayLevels._deliver_due", fails)
+            patch.setattr("broker.deferred.delay.DelayLevels._deliver_due", fails)
             await trio.sleep(20)
             assert [each.what for each in await here.findings()] == ["a background task of n0 (broker-a) is failing"]
         await trio.sleep(75)

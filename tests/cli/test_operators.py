@@ -12,9 +12,9 @@ import pytest
 import trio
 
 import trimq
-from broker.features.statistics import SAMPLE_S
-from tests.broker.cluster import open_cluster
+from broker.server.statistics import SAMPLE_S
 from tests.broker.helpers.registration import NAMESRV, name_server
+from tests.broker.machines import open_cluster
 from tests.broker.support import World, open_local
 from tests.cli.helpers.operators import reported, run, sent
 from trimq.admin.consumers import Traffic, traffic

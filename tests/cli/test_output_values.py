@@ -13,7 +13,7 @@ import click
 import pytest
 import trio
 
-from broker.features import statistics
+from broker.server import statistics
 from tests.cli.helpers.commands import commands
 from tests.cli.helpers.output_values import (
     STEPS,

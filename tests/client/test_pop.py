@@ -177,7 +177,7 @@ def test_invalid_arguments(namesrv: str, fresh: Names, wrong: dict[str, float]) 
 def test_a_consumer_reports_why_it_gets_no_more_messages(
     backend: str, namesrv: str, fresh: Names, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("broker.features.pop.selector.IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr("broker.consuming.pop.selector.IN_FLIGHT_MAX", 3)
     monkeypatch.setattr("trimq.client.pop_consumer.HOLD_S", 0.2)
 
     def warnings() -> list[str]:

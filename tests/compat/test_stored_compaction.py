@@ -20,7 +20,7 @@ import trio
 
 import trimq
 from broker.config import BrokerConfig, FlushDiskType
-from broker.features import compaction
+from broker.topics import compaction
 from tests.compat.stored import unpack
 from trimq.standalone import open_standalone
 

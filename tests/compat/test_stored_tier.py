@@ -17,7 +17,7 @@ import trio
 
 import trimq
 from broker.config import BrokerConfig
-from tests.broker.cluster import until
+from tests.broker.machines import until
 from tests.compat.stored import unpack
 from trimq.standalone import open_standalone
 

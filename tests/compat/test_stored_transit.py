@@ -15,7 +15,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from broker.features.transit import TransitForwarder
+from broker.logical.transit import TransitForwarder
 from tests.broker.helpers.logical_queues import B, Site, run
 from tests.compat.stored import load_disks, save_disks
 

@@ -14,7 +14,7 @@ import click
 import pytest
 
 import trimq.console
-from broker.features.consumer_groups import GroupMembers
+from broker.consuming.consumer_groups import GroupMembers
 from tests.console import settings
 from trimq.admin import doctor
 from trimq.cli import main

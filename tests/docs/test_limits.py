@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from broker.admin import http_status
 from broker.config import BrokerConfig
-from broker.features import clients, long_poll
-from broker.features.admin import http_status
-from broker.features.consumers import LOCKS_MAX
-from broker.features.pop import waits
-from broker.features.pop.acks import ACKS_MAX
+from broker.consuming import clients, long_poll
+from broker.consuming.consumers import LOCKS_MAX
+from broker.consuming.pop import waits
+from broker.consuming.pop.acks import ACKS_MAX
 from broker.filter import sql
 from broker.grpc.messages import DELIVERED_MAX_BYTES
 from broker.grpc.receiving import RESPONSE_BYTES

@@ -19,8 +19,8 @@ from pathlib import Path
 import trio
 
 import trimq
-from broker.features.compaction import CREDIT_BYTES
 from broker.store.message_store import SNAPSHOT_EVERY_BYTES
+from broker.topics.compaction import CREDIT_BYTES
 from tests.drills.support import segments
 from tests.support.processes import SEGMENT_BYTES, local_cluster
 from trimq.errors import TrimqError

@@ -22,7 +22,7 @@ from trimq.wire.command import Command
 
 ROOT = Path(broker.__file__).parent
 COUNTED = [
-    *(tracemalloc.Filter(True, f"{ROOT}/{package}/*") for package in ("queues", "features", "metadata")),
+    *(tracemalloc.Filter(True, f"{ROOT}/{package}/*") for package in ("consuming", "topics", "metadata")),
     *(tracemalloc.Filter(False, f"{ROOT}/metadata/{module}.py") for module in ("id_window", "producers")),
 ]
 INVISIBLE_S = 10

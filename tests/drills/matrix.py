@@ -29,7 +29,7 @@ import trimq
 from broker.config import FlushDiskType, Strategy
 from broker.replication.promotion import PromotionRefused
 from broker.replication.replicator import RaftReplicator
-from tests.broker.cluster import Cluster, in_sync, open_master_slave, until
+from tests.broker.machines import Cluster, in_sync, open_master_slave, until
 from tests.broker.support import drained, open_user
 from tests.drills import slaves
 from tests.drills.support import quiet

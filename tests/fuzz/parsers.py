@@ -23,8 +23,8 @@ from wsproto.events import AcceptConnection, BytesMessage, Ping, Request
 import broker.config
 import broker.server.routes  # registers all request headers
 import namesrv.config
+from broker.admin.http_status import StatusPage, alive
 from broker.auth.plain_acl import read_plain_acl
-from broker.features.admin.http_status import StatusPage, alive
 from broker.filter.selection import FilterError, parse_filter
 from broker.metadata import ops
 from broker.replication.membership import (

@@ -13,7 +13,7 @@ import trio
 from broker.config import Peer
 from namesrv.config import ConfigError, parse, to_properties
 from namesrv.server import serve_namesrv
-from tests.broker.cluster import PEER_PORT, node_ip, open_cluster
+from tests.broker.machines import PEER_PORT, node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS, START_MS, LoopClock, World, open_user
 from tests.grpc.clients import consumer_of
 from tests.support.network import HostNet

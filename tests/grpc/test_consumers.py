@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import trio
 
-from broker.features.pop.waits import PopWait
+from broker.consuming.pop.waits import PopWait
 from broker.grpc import renewal
 from tests.broker.helpers.transactions import send_half
 from tests.broker.support import open_local

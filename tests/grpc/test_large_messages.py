@@ -8,7 +8,7 @@ import ngh2
 import pytest
 import trio
 
-from tests.broker.cluster import open_cluster
+from tests.broker.machines import open_cluster
 from tests.broker.support import START_MS, messages, open_local, open_user
 from tests.grpc.clients import consumer_of
 from trimq.grpc import rocketmq_pb2 as pb

@@ -9,10 +9,10 @@ from zlib import crc32
 import pytest
 import trio
 
-from broker.features import message_groups
+from broker.logical import message_groups
 from broker.metadata.ops import ProgressPut
 from broker.metadata.tables import Applied
-from broker.queues.keys import KeyRouter, mark_old_topics
+from broker.topics.keys import KeyRouter, mark_old_topics
 from tests.grpc.clients import Consumer
 from trimq import Client, Queue, Start
 from trimq.errors import TrimqError

@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from broker.config import Strategy
-from tests.broker.cluster import NAMESRV as MASTER_SLAVE_NAMESRV
-from tests.broker.cluster import in_sync, open_master_slave
 from tests.broker.helpers.assignment import assigned
 from tests.broker.helpers.pop import create
 from tests.broker.helpers.registration import NAMESRV, addresses, name_server
+from tests.broker.machines import NAMESRV as MASTER_SLAVE_NAMESRV
+from tests.broker.machines import in_sync, open_master_slave
 from tests.broker.support import World, open_local
 from trimq.client.client import open_client
 from trimq.env import Stream

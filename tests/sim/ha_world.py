@@ -28,7 +28,7 @@ import trio
 from broker.config import FlushDiskType, Strategy
 from broker.replication.promotion import PromotionRefused
 from broker.replication.replicator import RaftReplicator
-from tests.broker.cluster import Cluster, Node, in_sync, node_ip, open_master_slave, until
+from tests.broker.machines import Cluster, Node, in_sync, node_ip, open_master_slave, until
 from tests.broker.support import drained, open_user
 from trimq.errors import TrimqError
 from trimq.sim.deterministic import VirtualClock, run_deterministic

@@ -22,7 +22,8 @@ import broker.log.sequences
 import broker.store.recovery
 import trimq.client.producer
 import trimq.client.queue_reader
-from broker.features.pop.selector import PopSelector
+from broker.consuming.pop.selector import PopSelector
+from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.log.batch import PendingBatches
 from broker.log.leader_term import LeaderTerm
 from broker.log.leader_view import LeaderView
@@ -32,8 +33,6 @@ from broker.log.resends import Resend
 from broker.metadata import producers
 from broker.metadata.offsets import Offsets
 from broker.metadata.producers import Producers
-from broker.queues.queue import LocalQueue
-from broker.queues.subscriptions import SubscriptionRegistry
 from broker.replication.base import EntryFate as Fate
 from broker.replication.base import WriteOutcome
 from broker.replication.proposals import Proposals
@@ -43,6 +42,7 @@ from broker.store.dispatch import EntryDispatcher
 from broker.store.fs_memory import _MemoryFile
 from broker.store.message_store import MessageStore
 from broker.store.recovery import LogCondition
+from broker.topics.queue import LocalQueue
 from raft.core import AppendRequest, InvariantBroken, RaftCore
 from raft.group import RaftGroup
 from raft.hard_state import SLOT_BYTES, HardStateFile, StateCondition, StoredState, _encode

@@ -9,14 +9,14 @@ from typing import Any
 from unittest.mock import patch
 from zlib import crc32
 
-from broker.features.catalog.entries import Catalog
-from broker.features.pop import revive
+from broker.cluster.catalog.entries import Catalog
+from broker.consuming.pop import revive
+from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.metadata import retry_topics
 from broker.metadata.topics import Topics
-from broker.queues.delivery import DeliveryEvent
-from broker.queues.keys import KeyRouter
-from broker.queues.produce import Pipeline
-from broker.queues.subscriptions import SubscriptionRegistry
+from broker.producing.pipeline import Pipeline
+from broker.topics.delivery import DeliveryEvent
+from broker.topics.keys import KeyRouter
 from tests.sim.bug import replaced
 from trimq.message import imports, properties
 from trimq.wire.body.catalog import CONSUMER_GROUP, SUBSCRIPTION

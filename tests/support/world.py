@@ -1,7 +1,7 @@
 """The in-memory harness: a network, disks and machines inside the test's own Trio loop, on an autojump clock.
 
 A `Machine` can be started, killed and wiped. Its subclass decides what runs on it: a whole broker
-(`tests/broker/cluster.py`), or only the replication layer over a small store (`raft_cluster.py`).
+(`tests/broker/machines.py`), or only the replication layer over a small store (`raft_cluster.py`).
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.auth.helpers.access import ADMIN, ORDERS, make, policy
 from tests.auth.helpers.cluster import FIRST
-from tests.broker.cluster import NAMESRV
+from tests.broker.machines import NAMESRV
 from tests.broker.support import World, local_config, open_user
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode

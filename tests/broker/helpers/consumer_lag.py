@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from broker.features.admin.http_status import make_pages
+from broker.admin.http_status import make_pages
 from broker.replica import Replica
 from tests.broker.support import User
 from trimq.wire.codes import RequestCode

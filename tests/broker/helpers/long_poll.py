@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from broker.features.long_poll import HeldPull
+from broker.consuming.long_poll import HeldPull
 from trimq.message.tags import ALL
 from trimq.wire.codes import SerializeType
 

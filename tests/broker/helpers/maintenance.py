@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from tests.broker.cluster import Cluster, Node, until
+from tests.broker.machines import Cluster, Node, until
 from tests.broker.support import open_user
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import ChangeMembersHeader

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from tests.auth.helpers.new_groups import group, process
-from tests.broker.cluster import NAMESRV
+from tests.broker.machines import NAMESRV
 from tests.broker.support import User, World, open_user
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode

@@ -8,12 +8,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from types import SimpleNamespace
 
-from broker.features.compaction import Compaction
-from broker.features.delay import DELAY_TOPIC
-from broker.features.delay_routing import TIMER_QUEUES, TIMER_TOPIC, DelayRouter, Wheel
-from broker.features.feature import ReplicaContext
-from broker.features.send import SendProcessor
-from broker.features.transactions import HALF_TOPIC, Deferral
+from broker.deferred.delay import DELAY_TOPIC
+from broker.deferred.delay_routing import TIMER_QUEUES, TIMER_TOPIC, DelayRouter, Wheel
+from broker.deferred.transactions import HALF_TOPIC, Deferral
+from broker.feature import ReplicaContext
 from broker.log.dedup import stamps
 from broker.log.leader_term import AdmissionConfig
 from broker.log.plain_sends import PlainSends
@@ -22,11 +20,13 @@ from broker.metadata.clients import ClientTable
 from broker.metadata.id_window import PERIOD_MS
 from broker.metadata.ops import TopicPut
 from broker.metadata.topics import MULTI_TAG
-from broker.queues.produce import Pipeline
+from broker.producing.pipeline import Pipeline
+from broker.producing.send import SendProcessor
 from broker.replication.base import Overloaded
 from broker.server.access import Access
 from broker.server.metrics import Counters
 from broker.server.request import Refused
+from broker.topics.compaction import Compaction
 from tests.broker.support import local_config
 from tests.support.admission_bench import HOST, Client, Replica
 from trimq.errors import ProtocolError

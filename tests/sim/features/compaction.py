@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import trio
 
-from broker.features import compaction
+from broker.topics import compaction
 from tests.sim.features.base import READ_WITHIN_S, Feature
 from tests.sim.world import World
 from trimq import Message, PullConsumer, Queue, Received

@@ -15,7 +15,7 @@ from typing import ClassVar
 
 import trio
 
-from broker.features.delay import DELAY_TOPIC
+from broker.deferred.delay import DELAY_TOPIC
 from tests.sim.features.base import Feature
 from tests.sim.world import World
 from trimq import Message, Producer, Queue, Receipt, Received

@@ -10,22 +10,22 @@ from typing import Any
 import msgspec
 import trio
 
-import broker.features.admin.moves
-import broker.features.delay
+import broker.deferred.delay
 import broker.filter.selection
-from broker.features import compaction
-from broker.features.admin.moves import Moves
-from broker.features.delay import DelayLevels
-from broker.features.offset_resets import OffsetResets
-from broker.features.request_reply import ReplyProcessor
-from broker.features.send_back import SendBackProcessor
-from broker.features.timer import TimerProcessor
-from broker.features.transactions import TransactionChecks, TransactionProcessor, committed
+import broker.logical.moves
+from broker.consuming.offset_resets import OffsetResets
+from broker.consuming.send_back import SendBackProcessor
+from broker.deferred.delay import DelayLevels
+from broker.deferred.timer import TimerProcessor
+from broker.deferred.transactions import TransactionChecks, TransactionProcessor, committed
 from broker.filter.selection import SqlFilter
 from broker.log.offset_commits import CommitBuffer
+from broker.logical.moves import Moves
 from broker.metadata.locks import LockLeases, LockResult
 from broker.metadata.timers import TimerCancel
+from broker.producing.reply import ReplyProcessor
 from broker.store.message_store import MessageStore
+from broker.topics import compaction
 from tests.sim.bug import Bug, replaced
 from tests.sim.plan import with_compaction, with_moves
 from trimq.client.delivery import HandlerQueue
@@ -95,7 +95,7 @@ def _all_are_due() -> Patch:
 
         return due_count
 
-    return replaced(broker.features.delay, "_due_count", make)
+    return replaced(broker.deferred.delay, "_due_count", make)
 
 
 def _cancels_its_neighbour() -> Patch:
@@ -275,7 +275,7 @@ def _sealed_too_early() -> Any:
         return lambda chain, size, *given, gap: real(chain, min(size, sizes.pop(chain, size)), *given, gap=gap)
 
     sizes: dict[Any, int] = {}
-    with replaced(Moves, "_move", make), replaced(broker.features.admin.moves, "continued", early):
+    with replaced(Moves, "_move", make), replaced(broker.logical.moves, "continued", early):
         yield
 
 

@@ -1,0 +1,1 @@
+"""Operators' requests, queries and metrics."""

@@ -1,0 +1,411 @@
+"""A replica's status over HTTP: `/livez`, `/readyz` (with the reason), `/health` (JSON), `/metrics` (Prometheus text).
+
+When accounts are enabled, `/health` and `/metrics` require Basic authentication as an account that may inspect the
+cluster. When TLS is enforced, only `/livez` and `/readyz` are served in plain text.
+
+The server uses h11, with one request and one task per connection, and stays off the hot path. It limits the request
+head to 16 KiB, a request to 5 s, and concurrent connections to 64.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from base64 import b64decode
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from urllib.parse import parse_qsl
+
+import h11
+import trio
+from msgspec import to_builtins
+
+from broker.admin.broker import Parts, group_status
+from broker.histogram import Histogram, Latencies, Timings
+from broker.replication.base import Replicator
+from broker.replication.readiness import CAUGHT_UP_BYTES, why_not_ready
+from broker.server.access import Access
+from broker.server.metrics import LABELLED_MAX, Family, counted, gauge, histogram, text_lines
+from trimq.env import BROKEN, Network, Stream, TaskStatus
+from trimq.remoting.tls import ServerTls
+from trimq.remoting.unknown_protocols import FirstBytes, sniff
+from trimq.wire.codes import RequestCode, code_name
+from trimq.wire.requests import SEND_CODES
+
+__all__ = ["Page", "StatusPage", "alive", "make_pages", "serve_pages"]
+
+
+log = logging.getLogger(__name__)
+
+REQUEST_S = 5.0
+HEAD_MAX_BYTES = 16 << 10
+CONNECTIONS_MAX = 64
+
+Query = Mapping[str, str]
+Page = Callable[[Query], Awaitable[tuple[int, str, bytes]]]
+"""A page handler, which returns the status code, content type and body."""
+SERIES_AT_ONCE = 500
+"""The number of lines to format before yielding to other tasks."""
+
+STATUS_PAGE_OFFSET = 8
+"""The status port's distance above the client port, unless `metricsPort` is set."""
+
+OPEN_PAGES = ("/livez", "/readyz")
+"""The pages that need no authentication. Load balancers and supervisors poll them to see if the replica is up."""
+
+More = Callable[[], Sequence[Family]]
+"""A source of metrics from outside the replica."""
+
+
+def json_page(status: int, content: Mapping[str, object]) -> tuple[int, str, bytes]:
+    return status, "application/json", json.dumps(to_builtins(content), sort_keys=True).encode() + b"\n"
+
+
+async def alive(_: Query) -> tuple[int, str, bytes]:
+    """Serve the liveness page, which shows only that the process responds."""
+    return 200, "text/plain", b"ok\n"
+
+
+class StatusPage:
+    """An HTTP server for a fixed table of pages."""
+
+    def __init__(self, pages: Mapping[str, Page], access: Access, tls: ServerTls | None = None) -> None:
+        self._pages = pages
+        self._tls = tls
+        self._access = access
+        self._connections = 0
+
+    async def serve(
+        self, network: Network, host: str, port: int, *, task_status: TaskStatus = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled, passing the bound port to `task_status`. Raises `OSError` if binding fails."""
+        await network.serve(self._handle, host, port, task_status=task_status)
+
+    async def _handle(self, stream: Stream) -> None:
+        if self._connections >= CONNECTIONS_MAX:
+            return
+        self._connections += 1
+        try:
+            with trio.move_on_after(REQUEST_S):
+                await self._respond(stream)
+        except (*BROKEN, h11.ProtocolError) as error:
+            log.debug("status request failed", extra={"error": str(error)})
+        finally:
+            self._connections -= 1
+
+    async def _respond(self, stream: Stream) -> None:
+        connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_MAX_BYTES)
+        head = await stream.receive_some(4096)
+        needs_tls = self._tls is not None and self._tls.required
+        if self._tls is not None and sniff(head) is FirstBytes.TLS:
+            needs_tls = False
+            stream = await self._tls.open(stream, head)
+            head = await stream.receive_some(4096)
+        connection.receive_data(head)
+        while (event := connection.next_event()) is h11.NEED_DATA:
+            connection.receive_data(await stream.receive_some(4096))
+        if not isinstance(event, h11.Request):
+            return
+        path, _, query = event.target.decode("ascii", "replace").partition("?")
+        page = self._pages.get(path)
+        if event.method not in (b"GET", b"HEAD"):
+            status, kind, body = 405, "text/plain", b"only GET and HEAD are supported\n"
+        elif needs_tls and path not in OPEN_PAGES:
+            status, kind, body = 403, "text/plain", b"TLS is required: use https://\n"
+        elif page is None:
+            listed = " ".join(sorted(self._pages)).encode()
+            status, kind, body = 404, "text/plain", b"pages: " + listed + b"\n"
+        elif path not in OPEN_PAGES and not self._may_inspect(event, stream):
+            status, kind, body = (
+                401,
+                "text/plain",
+                b"authentication required: use an account that may inspect the cluster\n",
+            )
+        else:
+            status, kind, body = await page(dict(parse_qsl(query)))
+        headers = [("content-type", kind), ("content-length", str(len(body))), ("connection", "close")]
+        if status == 401:
+            headers.append(("www-authenticate", 'Basic realm="trimq"'))
+        parts = [connection.send(h11.Response(status_code=status, headers=headers))]
+        if event.method != b"HEAD":
+            parts.append(connection.send(h11.Data(data=body)))
+        await stream.send_all(b"".join(part for part in parts if part))
+
+    def _may_inspect(self, request: h11.Request, stream: Stream) -> bool:
+        if not self._access.on:
+            return True
+        given = next((value for name, value in request.headers if name == b"authorization"), b"")
+        kind, _, encoded = given.partition(b" ")
+        try:
+            user, _, secret = b64decode(encoded, validate=True).decode().partition(":")
+        except ValueError:
+            return False
+        return kind.lower() == b"basic" and self._access.may_inspect(user, secret, getattr(stream, "peer", ""))
+
+
+async def serve_pages(listeners: trio.Nursery, network: Network, parts: Parts, port: int, more: More = tuple) -> int:
+    """Start the HTTP server next to the client `port`. Return its port, or warn and return 0 if binding fails."""
+    config = parts.config
+    wanted = config.metrics_port or (port + STATUS_PAGE_OFFSET if config.listen_port else 0)
+    page = StatusPage(make_pages(parts, more), parts.access, config.tls)
+    try:
+        bound: int = await listeners.start(partial(page.serve, network, config.bind_address, wanted))
+    except OSError as error:
+        log.warning(
+            "cannot bind the status page's port: set metricsPort to another port, or to -1 to disable the page",
+            extra={"port": wanted, "error": error.strerror or str(error)},
+        )
+        return 0
+    return bound
+
+
+def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
+    """Return the health and metrics pages of one replica. `more` supplies metrics from outside the replica."""
+    config, replicator = parts.config, parts.replicator
+    name = config.broker_name
+    labels = {  # in RocketMQ's metrics, a node is a broker name
+        "cluster": config.cluster_name,
+        "node_type": "broker",
+        "node_id": name,
+        "broker": name,
+        "replica": config.node_id,
+    }
+
+    async def health(_: Query) -> tuple[int, str, bytes]:
+        return json_page(200, group_status(parts))
+
+    async def ready(_: Query) -> tuple[int, str, bytes]:
+        status = replicator.status()
+        problem = why_not_ready(status, parts.store.log.last.end)
+        serving, reason = not problem, problem or status.detail
+        return json_page(200 if serving else 503, {"ready": serving, "role": status.role.value, "reason": reason})
+
+    async def written(families: Sequence[Family]) -> tuple[int, str, bytes]:
+        lines, chunks = text_lines(labels, families), list[str]()
+        while chunk := "".join(islice(lines, SERIES_AT_ONCE)):
+            chunks.append(chunk)
+            await trio.lowlevel.checkpoint()
+        return 200, "text/plain; version=0.0.4", "".join(chunks).encode()
+
+    async def metrics(_: Query) -> tuple[int, str, bytes]:
+        # Start each series at 0, because Prometheus sees no increase in one that first appears with the value 1.
+        for topic, group in parts.counters.by_topic.get("get_messages", ()):
+            parts.counters.add("dead_letters", 0, topic, group)
+        families = [
+            *counted(parts.counters),
+            *_of_replica(parts),
+            *_of_tier(parts),
+            *_of_clients(parts),
+            *_timings(parts.timings),
+            *_latencies(parts.timings, parts.counters.latencies),
+            *more(),
+            *_of_followers(replicator),
+            *_of_group(parts),
+        ]
+        # Collect concurrently, since each source may run into its timeout.
+        lags, stored = list[Family](), list[Family]()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_collect, parts.lag.families, lags)
+            nursery.start_soon(_collect, parts.stored.families, stored)
+        return await written([*families, *lags, *stored])
+
+    async def queues(query: Query) -> tuple[int, str, bytes]:
+        if "topic" not in query:
+            return 400, "text/plain", b"the topic parameter is required: /metrics/queues?topic=orders\n"
+        return await written(await parts.lag.families(query["topic"]))
+
+    return {"/health": health, "/livez": alive, "/readyz": ready, "/metrics": metrics, "/metrics/queues": queues}
+
+
+async def _collect(source: Callable[[], Awaitable[list[Family]]], into: list[Family]) -> None:
+    into += await source()
+
+
+def _of_tier(parts: Parts) -> list[Family]:
+    """Return the tiered storage metrics, if a tier is configured."""
+    if (tier := parts.store.tier) is None:
+        return []
+    return [
+        gauge(
+            "trimq_tier_bytes",
+            "Size of this replica's files in the tier.",
+            sum(each.size for each in tier.moved.values()),
+        ),
+        gauge(
+            "trimq_tier_local_bytes", "Local bytes that count towards tierLocalBytes.", parts.store.local_bytes(tier)
+        ),
+        gauge("trimq_tier_away", "1 after a failed read, until the tier responds again.", int(bool(tier.unavailable))),
+        gauge(
+            "trimq_tier_damaged_objects",
+            "Objects found missing or modified since the process started.",
+            len(tier.damaged),
+        ),
+        Family("trimq_tier_errors_total", "counter", "Failed requests to the tier.", [({}, tier.errors)]),
+        Family(
+            "trimq_tier_read_bytes_total",
+            "counter",
+            "Bytes fetched from the tier for readers.",
+            [({}, tier.read_bytes)],
+        ),
+    ]
+
+
+def _of_replica(parts: Parts) -> list[Family]:
+    """Return the metrics of this replica's current state."""
+    status, members = parts.replicator.status(), parts.members
+    free, total = parts.store.space
+    written, synced = parts.store.log.last.end, parts.store.log.durable.end
+    return [
+        Family("trimq_build_info", "gauge", "Always 1; labelled with the version.", [({"version": parts.version}, 1)]),
+        gauge("trimq_term", "Current term, which increases with each election.", status.term),
+        gauge("trimq_leader", "1 if this replica is the ready leader.", int(status.ready)),
+        gauge("trimq_log_last_index", "Index of the last entry in this replica's log.", status.last),
+        gauge("trimq_commit_index", "Index of the last committed entry.", status.commit),
+        gauge("trimq_dispatched_index", "Index of the last entry that is visible to consumers.", status.dispatched),
+        gauge(
+            "trimq_diverged_messages",
+            "Committed messages that the replica group lost and this replica saved.",
+            sum(count for _, count in status.diverged),
+        ),
+        gauge("trimq_held_pulls", "Long-polling pulls that are waiting for a message.", len(parts.holds)),
+        gauge(
+            "trimq_groups_subscribed_differently",
+            "Consumer groups whose members have inconsistent subscriptions.",
+            len(members.conflicts),
+        ),
+        gauge("trimq_client_ids_doubled", "Client ids that are in use by two consumers at once.", len(members.doubled)),
+        gauge(
+            "rocketmq_broker_permission", "Broker permission bits: 4 for read, 2 for write.", parts.config.permission
+        ),
+        gauge("rocketmq_storage_size_bytes", "Used bytes of the store's file system.", total - free),
+        gauge("rocketmq_storage_flush_behind_bytes", "Bytes written but not yet fsynced.", written - synced),
+        gauge(
+            "rocketmq_storage_dispatch_behind_bytes",
+            "Bytes written but not yet visible to consumers.",
+            written - parts.store.dispatched_end,
+        ),
+        gauge("trimq_disk_free_bytes", "Free bytes of the store's file system.", free),
+        gauge("trimq_disk_on_reserve", "1 while less than diskReserveBytes is free.", int(parts.store.on_reserve)),
+    ]
+
+
+def _of_clients(parts: Parts) -> list[Family]:
+    """Return the metrics of the clients connected to this replica and of their queued requests."""
+    clients = parts.clients
+    producers = Counter(
+        each.language.lower() for group in clients.producer_groups() for each in clients.producers(group)
+    )
+    consumers = Counter(
+        (name, each.language.lower())
+        for name, group in clients.consumer_groups().items()
+        for each in group.members.values()
+    )
+    return [
+        Family(
+            "rocketmq_producer_connections",
+            "gauge",
+            "Connected members of producer groups.",
+            [({"language": language}, count) for language, count in producers.most_common(LABELLED_MAX)],
+        ),
+        Family(
+            "rocketmq_consumer_connections",
+            "gauge",
+            "Connected members of consumer groups.",
+            [
+                ({"consumer_group": group, "language": language}, count)
+                for (group, language), count in consumers.most_common(LABELLED_MAX)
+            ],
+        ),
+        Family(
+            "rocketmq_processor_watermark",
+            "gauge",
+            "Requests waiting for a worker.",
+            [({"processor": pool.name}, pool.queued) for pool in parts.pools.values()],
+        ),
+    ]
+
+
+def _of_group(parts: Parts) -> list[Family]:
+    """Return the metrics that are the same on all replicas. Only the leader reports them, so that sums are correct."""
+    if not parts.replicator.is_ready:
+        return []
+    state = parts.state
+    return [
+        gauge("rocketmq_topic_number", "Topics, including system topics.", len(state.topics.by_id)),
+        gauge("rocketmq_consumer_group_number", "Consumer groups.", len(state.groups.by_id)),
+        gauge("rocketmq_half_messages", "Undecided transactions.", len(state.transactions.open)),
+    ]
+
+
+def _timings(timings: Timings) -> list[Family]:
+    return [
+        histogram("trimq_disk_write_seconds", "Duration of one log write, including its fsync.", timings.disk),
+        histogram("trimq_commit_seconds", "Time from a batch's first message to its acknowledgement.", timings.commit),
+        histogram("trimq_batch_messages", "Messages per batch.", timings.batch),
+        histogram("trimq_loop_late_seconds", "Event loop lag: how late the periodic tick ran.", timings.late),
+    ]
+
+
+def _latencies(timings: Timings, latencies: Latencies) -> list[Family]:
+    """Return the histograms that RocketMQ also exports."""
+
+    def of(code: int) -> list[tuple[Mapping[str, str], Histogram]]:
+        return [({}, latencies.requests[code])] if code in latencies.requests else []
+
+    requests = {code_name(code).lower(): found for code, found in latencies.requests.items() if code not in SEND_CODES}
+    return [
+        histogram("rocketmq_message_size", "Size of a stored message in bytes.", timings.sizes),
+        histogram(
+            "rocketmq_rpc_latency_milliseconds",
+            "Time to serve a request; pulls, pops and single acknowledgements are not timed.",
+            [({"request_code": name}, found) for name, found in {**requests, "send_message": timings.sends}.items()],
+        ),
+        histogram(
+            "rocketmq_topic_create_execution_time_milliseconds",
+            "Time to create or change a topic.",
+            of(RequestCode.UPDATE_AND_CREATE_TOPIC),
+        ),
+        histogram(
+            "rocketmq_consumer_group_create_execution_time_milliseconds",
+            "Time to create or change a consumer group.",
+            of(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP),
+        ),
+        histogram(
+            "rocketmq_finish_message_latency_milliseconds",
+            "Time from a half message to its commit or rollback.",
+            latencies.transactions,
+        ),
+        histogram("rocketmq_delay_message_latency_seconds", "Delay of a delivered timer message.", latencies.delays),
+    ]
+
+
+def _of_followers(replicator: Replicator) -> list[Family]:
+    """Return the followers' replication metrics, which only the leader has."""
+    status = replicator.status()
+    if not status.peers:
+        return []
+    voters = {node for node, _ in replicator.replicas.voters}
+    others = [peer for peer in status.peers if peer.node_id in voters]
+    following = sum(peer.connected and peer.lag_bytes <= CAUGHT_UP_BYTES for peer in others)
+    families = [
+        Family(
+            "trimq_replica_lag_bytes",
+            "gauge",
+            "Bytes of the leader's log that a replica does not have yet.",
+            [({"peer": peer.node_id}, peer.lag_bytes) for peer in status.peers],
+        ),
+        Family(
+            "trimq_replica_connected",
+            "gauge",
+            "Whether the leader is connected to a replica.",
+            [({"peer": peer.node_id}, int(peer.connected)) for peer in status.peers],
+        ),
+    ]
+    if status.strategy == "raft":
+        spare = 1 + following - (len(voters) // 2 + 1)
+        families.append(
+            gauge("trimq_spare_voters", "Number of further voters that can fail before writes stop.", spare)
+        )
+    return families

@@ -1,0 +1,243 @@
+"""Administrative requests for the progress, topics and subscriptions of consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence, Sized
+from functools import partial
+from operator import attrgetter
+
+import trio
+
+from broker.accounts import TOPIC
+from broker.auth.rights import CONSUME_STATS, INSPECT, see_group, see_progress
+from broker.consuming.backlog import Backlog, QueueBacklog
+from broker.consuming.filter_counts import ScanBudget
+from broker.consuming.offsets import OffsetCommits
+from broker.feature import Feature, ReplicaContext
+from broker.metadata.groups import GroupInfo
+from broker.metadata.ops import GroupPut, key_of
+from broker.metadata.retry_topics import pop_retries, subscribed_topic
+from broker.metadata.topics import Topic
+from broker.server.request import Refused, Request
+from broker.server.routes import Needs, route
+from broker.server.statistics import Statistics
+from trimq.message.names import retry_topic
+from trimq.wire.body.base import UNSET, encode_body
+from trimq.wire.body.heartbeat import MQ, SubscriptionData
+from trimq.wire.body.route import TopicList
+from trimq.wire.body.stats import ConsumeStats, ConsumeStatsList, OffsetWrapper, QueueTimeSpan, TimeSpans
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.admin import ConsumeStatsHeader, CorrectionOffsetHeader, SubscriptionHeader, TimeSpanHeader
+from trimq.wire.paging import Page
+
+__all__ = ["ProgressAdmin"]
+
+TIMES_MAX = 256
+"""The maximum number of queues in a response whose last consumed time is looked up. The rest report 0."""
+ROW_BYTES = 180
+"""The size of one queue's row in a response, excluding its names."""
+_NO_GID = -1
+"""The placeholder id of a consumer group that has no state in this replica group."""
+_NAME = attrgetter("name")
+_I64_MAX = (1 << 63) - 1
+
+
+class ProgressAdmin(Feature):
+    """Reports on the consumer groups of one replica group. Requires a ready leader."""
+
+    def __init__(
+        self, replica: ReplicaContext, commits: OffsetCommits, statistics: Statistics, backlog: Backlog
+    ) -> None:
+        super().__init__(replica)
+        self._backlog = backlog
+        self._commits = commits
+        self._statistics = statistics
+
+    @route(RequestCode.GET_CONSUME_STATS, right=CONSUME_STATS)
+    async def progress(self, request: Request) -> bytes:
+        """Return a consumer group's progress in each read queue of the requested topics, or of all that it reads."""
+        header = ConsumeStatsHeader.from_ext(request.ext)
+        group = self._state.groups.get(header.consumer_group)
+        if group is None and header.subscribed:
+            group = GroupPut(_NO_GID, header.consumer_group)
+        if group is None:
+            raise Refused(
+                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+                f"consumer group {header.consumer_group} does not exist on this broker: start a consumer or run "
+                "updateSubGroup to create it",
+            )
+        topics = [self._state.topics.get(name.encode()) for name in header.topics()]
+        if header.retries:
+            topics += [pop_retries(self._state.tables, group.name, name) for name in header.topics()]
+        budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
+        table: dict[MQ, OffsetWrapper] = {}
+        page, listed = (
+            Page(request.ext),
+            [each for each in topics if each is not None] if topics else self._read_by(group),
+        )
+        for info in page.select(sorted(listed, key=_NAME), _NAME):
+            if self._access.sees(request, TOPIC, subscribed_topic(info.name)):
+                rows = await self._rows(group, info, budget, lookups, physical=request.command.is_from_java_5)
+                table |= rows
+                page.size += self._size(info, rows)
+                await trio.lowlevel.checkpoint()
+        if header.retries and not page.after:
+            seen = [name for name in header.topics() if self._access.sees(request, TOPIC, name)]
+            table = await self._push_retries(group, seen, budget, lookups) | table
+        tps = sum(self._statistics.finished_per_s(topic, group.name) for topic in {queue.topic for queue in table})
+        return request.success(page.ext, body=ConsumeStats(consumeTps=tps, offsetTable=table).to_json())
+
+    @route(RequestCode.GET_BROKER_CONSUME_STATS, right=INSPECT)
+    async def all_progress(self, request: Request) -> bytes:
+        """Return every consumer group's progress, in one table per topic. Backups read their offsets from it."""
+        budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
+        page, found = Page(request.ext), ConsumeStatsList(self._config.broker_name)
+        first = (page.after or "").partition("\t")[0]
+        groups = sorted((group for group in self._state.groups.all() if group.name >= first), key=_NAME)
+        # None represents the group itself, so that a long run of groups without topics does not block the event loop.
+        pairs = ((group, info) for group in groups for info in (None, *sorted(self._read_by(group), key=_NAME)))
+        for group, info in page.select(pairs, lambda pair: f"{pair[0].name}\t{pair[1].name if pair[1] else ''}"):
+            if info is None:
+                page.size += ROW_BYTES
+            else:
+                rows = await self._rows(group, info, budget, lookups)
+                found.add(group.name, ConsumeStats(offsetTable=rows))
+                page.size += self._size(info, rows)
+            await trio.lowlevel.checkpoint()
+        return request.success(page.ext, body=found.to_json())
+
+    def _size(self, info: Topic, rows: Sized) -> int:
+        return max(1, len(rows)) * (ROW_BYTES + len(info.name) + len(self._config.broker_name))
+
+    async def _push_retries(
+        self, group: GroupInfo, topics: Sequence[str], budget: ScanBudget, lookups: Iterator[int]
+    ) -> dict[MQ, OffsetWrapper]:
+        """Return the queues of a group's own retry topic that hold retries of `topics`, counting only those."""
+        info = self._state.topics.get(retry_topic(group.name).encode())
+        if info is None or not topics or info.name in topics:
+            return {}
+        rows = await self._rows(group, info, budget, lookups, origins=topics)
+        return {queue: row for queue, row in rows.items() if row.lag}
+
+    async def _rows(
+        self,
+        group: GroupInfo,
+        info: Topic,
+        budget: ScanBudget,
+        lookups: Iterator[int],
+        *,
+        physical: bool = False,
+        origins: Sequence[str] = (),
+    ) -> dict[MQ, OffsetWrapper]:
+        """Return a group's backlog in each queue of a topic.
+
+        Each store time lookup consumes one item of `lookups`. With `physical`, report the names and ends of physical
+        queues, which RocketMQ's Java tools convert themselves. `origins` limits the count to the retries of those
+        topics.
+        """
+        origin = origins[0] if len(origins) == 1 else subscribed_topic(info.name)
+        table: dict[MQ, OffsetWrapper] = {}
+        for row in await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None):
+            queue = row.queue.tail if physical else row.queue
+            table[MQ(brokerName=queue.broker_name, queueId=queue.number, topic=info.name)] = OffsetWrapper(
+                brokerOffset=queue.bounds()[1] if physical else row.end,
+                consumerOffset=row.offset,
+                lastTimestamp=await self._consumed_ms(row, lookups),
+                pullOffset=max(row.delivered, self._commits.pulled_to(group.name, info.name, row.queue.number)),
+                pending=row.pending,
+                origin=UNSET if origin == info.name else origin,
+            )
+        return table
+
+    async def _consumed_ms(self, row: QueueBacklog, lookups: Iterator[int]) -> int:
+        """Return the store time of the message before the group's offset, or 0 if it is not stored here."""
+        stored = row.queue.stored_at(row.offset - 1) if row.offset > row.queue.bounds()[0] else None
+        return 0 if stored is None or next(lookups, None) is None else await self._store.store_time(*stored)
+
+    @route(RequestCode.QUERY_CONSUME_TIME_SPAN, right=see_progress("group"))
+    async def time_spans(self, request: Request) -> bytes:
+        """Return the store times of each queue's first, last and last consumed message."""
+        header = TimeSpanHeader.from_ext(request.ext)
+        info, group = self._topic(header.topic), self._state.groups.get(header.group)
+        offsets = self._state.offsets.of_group(group.gid) if group is not None else {}
+        now = self._clock.wall_ms()
+        spans: list[QueueTimeSpan] = []
+        for queue in filter(None, (self._queues.find(key_of(info.tid, each)) for each in info.writable_queues)):
+            low, end = queue.bounds()
+            consumed, time_at = offsets.get(queue.key, -1), partial(queue.time_at, header.group)
+            spans.append(
+                QueueTimeSpan(
+                    consumeTimeStamp=await time_at(max(consumed - 1, low)) if consumed >= 0 and end > low else 0,
+                    delayTime=max(0, now - await time_at(max(consumed, low))) if 0 <= consumed < end else 0,
+                    maxTimeStamp=await time_at(end - 1) if end > low else 0,
+                    messageQueue=self._mq(info, queue.number),
+                    minTimeStamp=await time_at(low) if end > low else 0,
+                )
+            )
+        return request.success(body=TimeSpans(consumeTimeSpanSet=spans).to_json())
+
+    @route(RequestCode.QUERY_CORRECTION_OFFSET, right=see_progress("compareGroup"))
+    async def corrections(self, request: Request) -> bytes:
+        """Return the groups' lowest offset per queue, or the largest int64 where `compareGroup` has a lower one."""
+        header = CorrectionOffsetHeader.from_ext(request.ext)
+        info = self._topic(header.topic)
+        names = [name for name in header.filter_groups.split(",") if name]
+        groups = [group for group in self._state.groups.all() if not names or group.name in names]
+        compared = self._state.groups.get(header.compare_group)
+        found: dict[str, int] = {}
+        for queue in self._queues.served(info):
+            key = queue.key
+            held = [at for group in groups if (at := self._state.offsets.get(group.gid, key)) is not None]
+            own = self._state.offsets.get(compared.gid, key) if compared is not None else None
+            if held and own is not None:
+                found[str(queue.number)] = _I64_MAX if min(held) > own else min(held)
+        return request.success(body=encode_body({"correctionOffsets": found}))
+
+    @route(RequestCode.QUERY_TOPICS_BY_CONSUMER, needs=Needs.NOTHING, right=see_group("group"))
+    async def topics(self, request: Request) -> bytes:
+        """List the topics that a consumer group subscribes to or has offsets in."""
+        header = SubscriptionHeader.from_ext(request.ext)
+        live = self._clients.consumer_group(header.group)
+        names = set(live.subscriptions()) if live is not None else set()
+        group = self._state.groups.get(header.group)
+        if group is not None:
+            names |= {info.name for info in self._subscriptions.topics(group)}
+        page = Page(request.ext)
+        shown = page.names(name for name in names if self._access.sees(request, TOPIC, name))
+        return request.success(page.ext, body=TopicList(topicList=shown).to_json())
+
+    @route(RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER, needs=Needs.NOTHING, right=see_progress("group"))
+    async def subscription(self, request: Request) -> bytes:
+        """Return a connected consumer group's subscription to a topic, if it has one."""
+        header = SubscriptionHeader.from_ext(request.ext)
+        live = self._clients.consumer_group(header.group)
+        held = live.subscriptions().get(header.topic) if live is not None else None
+        body: dict[str, object] = {"group": header.group, "topic": header.topic}
+        if held is not None:
+            body["subscriptionData"] = SubscriptionData.of(
+                header.topic, held.expression, held.version, held.expression_type
+            )
+        return request.success(body=encode_body(body))
+
+    def _read_by(self, group: GroupInfo) -> list[Topic]:
+        """Return the topics of a group's backlog. If subscribed members are connected, return only those they read."""
+        found = self._backlog.topics(group)
+        live = self._clients.consumer_group(group.name)
+        if live is None or not (subscribed := set(live.subscriptions())):
+            return found
+        subscribed.add(retry_topic(group.name))
+        return [
+            info
+            for info in found
+            if (origin := subscribed_topic(info.name, group.name)) in subscribed
+            or self._subscriptions.by_pattern(group, origin) is not None  # heartbeats do not list matched topics
+        ]
+
+    def _mq(self, info: Topic, queue: int) -> MQ:
+        return MQ(brokerName=self._queues.broker_name(info), queueId=queue, topic=info.name)
+
+    def _topic(self, name: str) -> Topic:
+        info = self._state.topics.get(name.encode())
+        if info is None:
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"No topic in this broker. topic: {name}: create it first")
+        return info

@@ -1,0 +1,1 @@
+"""What ties replica groups into a cluster: registration with the name servers, the catalog and accounts."""

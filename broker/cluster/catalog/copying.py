@@ -1,0 +1,283 @@
+"""Copies the catalog from the cluster's other replica groups while this replica is the leader.
+
+**A new replica group** copies their catalogs before it registers as a leader, so no client is routed to it earlier. It
+does not wait for a replica group that is down or has no leader. Instead it records in its log that copying is
+incomplete, and continues in the background, copying only what was set before it started serving.
+
+**A new topic** gets the subscriptions that it has in other replica groups, so that an offline consumer group misses
+none of its messages. The same happens for all topics when a term starts, since the replica group may have been down,
+and for a topic in which a consumer group without a subscription requests its start offset.
+
+**A locked replica group** (`broker.cluster.accounts`) copies the accounts of its neighbours.
+
+Another replica group is read from a replica in this process, or through its leader with the account of
+`innerClientAuthenticationCredentials` or `initAuthenticationUser`. If neither is possible, an operator must run `trimq
+broker sync`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+
+import trio
+
+from broker.cluster.accounts import ClusterAccounts
+from broker.cluster.catalog.entries import Catalog
+from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster.registration import Registration, catalog_state, catalog_state_op
+from broker.feature import Feature, ReplicaContext
+from broker.hooks import leader_task
+from broker.replication.base import Overloaded
+from broker.server.request import Refused
+from trimq.errors import BrokerError, TrimqError
+from trimq.message.names import is_users_topic
+from trimq.remoting.catalog import read_catalog
+from trimq.wire.body.catalog import ACCOUNT, CatalogEntry
+from trimq.wire.body.route import ClusterInfo
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.route import ClusterInfoHeader
+
+__all__ = ["CatalogCopier"]
+
+log = logging.getLogger(__name__)
+
+READ_TIMEOUT_S = 5.0
+ATTEMPT_TIMEOUT_S = 10.0
+"""The timeout for one attempt to copy, which limits how long a new leader's registration is delayed."""
+LOOKUP_TIMEOUT_S = 0.5
+"""The timeout while a consumer waits. It applies to the name server, and again to the other replica groups."""
+RETRY_S = 0.5
+RETRY_MAX_S = 10.0
+TOPICS_PAUSE_S = 0.05
+"""The pause after a copy. Topics that are created during it share the next copy."""
+TOPICS_MAX = 1_000
+UNLOCK_AFTER_S = 5.0
+"""How long a command that creates the first accounts, one replica group at a time, has to reach this one."""
+
+
+class CatalogCopier(Feature):
+    """Copies the catalog. Each `run_*` method is a task of the ready leader."""
+
+    def __init__(
+        self,
+        replica: ReplicaContext,
+        catalog: Catalog,
+        kinds: TopicKinds,
+        lock: ClusterAccounts,
+        registration: Registration,
+        invoke: Callable[[str, Command], Awaitable[Command]],
+    ) -> None:
+        super().__init__(replica)
+        self._catalog = catalog
+        self._kinds = kinds
+        self._lock = lock
+        self._registration = registration
+        self._invoke = invoke
+        self._attempted = trio.Event()
+        self._released = False
+        self._topics_changed = trio.Event()
+        self._state.on_topics.append(lambda: self._topics_changed.set())
+        self._lookups: dict[str, trio.Event] = {}
+        """Topic → an event that is set when the copy that a consumer is waiting for has finished."""
+        self._subscriptions.fetch_remote = self._copy_subscriptions
+        registration.may_lead = self.may_serve
+        lock.catalog = catalog.entries
+
+    # --- a new replica group
+
+    async def may_serve(self) -> bool:
+        """Return False while the replica group is new and no name server has listed the others.
+
+        Wait for the first attempt to copy before deciding.
+        """
+        if catalog_state(self._state) != "new":
+            return True
+        with trio.move_on_after(ATTEMPT_TIMEOUT_S + RETRY_S):
+            await self._attempted.wait()
+        return self._released
+
+    async def accounts_copied(self) -> None:
+        """Wait until it is safe to create the configured accounts.
+
+        Creating them earlier could unlock this replica group before it has the cluster's accounts.
+        """
+        await self.may_serve()
+        while self._access.locked and self._lock.has_neighbour_with_accounts():  # noqa: ASYNC110  (two conditions)
+            await trio.sleep(RETRY_S)
+
+    @leader_task
+    async def run_join(self) -> None:
+        state = catalog_state(self._state)
+        serving_since = state if isinstance(state, int) else None
+        copied: set[str] = set()
+        pause_s = RETRY_S
+        while state != "complete":
+            groups, complete = None, False
+            with trio.move_on_after(ATTEMPT_TIMEOUT_S):
+                if (groups := await self._other_groups()) is not None:
+                    await self._kinds.polled.wait()
+                    before_ms = None if serving_since is None else serving_since - 1
+                    copied |= await self._copy({g: a for g, a in groups.items() if g not in copied}, (), before_ms)
+                    complete = copied >= groups.keys()
+            if groups is not None and not self._released:
+                self._released = True
+                self._registration.retry()
+            self._attempted.set()
+            if complete:
+                await self._admission.apply([catalog_state_op("complete")])
+                return
+            if groups is not None and serving_since is None:
+                serving_since = self._admission.log_time()
+                await self._admission.apply([catalog_state_op(serving_since)])
+            await trio.sleep(pause_s)
+            if groups is not None:
+                pause_s = min(2 * pause_s, RETRY_MAX_S)
+
+    @leader_task
+    async def run_unlock(self) -> None:
+        await self.may_serve()
+        if not self._access.locked:
+            await self._lock.was_locked.wait()
+            await trio.sleep(UNLOCK_AFTER_S)
+        while self._access.locked:
+            neighbours = filter(None, self._lock.neighbour_catalogs().values())
+            entries = [entry for read in neighbours for entry in await read(())]
+            await self._merge([entry for entry in entries if entry.kind == ACCOUNT])
+            await trio.sleep(RETRY_S)
+
+    # --- new topics
+
+    @leader_task
+    async def run_topics(self) -> None:
+        config, highest = self._config, 0
+        self._topics_changed.set()
+        pending: list[tuple[int, list[str], set[str]]] = []
+        """Batches of new topics: when they were created, their names, and the replica groups already read for them."""
+        while True:
+            with trio.move_on_after(RETRY_MAX_S if pending else float("inf")):
+                await self._topics_changed.wait()
+            self._topics_changed = trio.Event()
+            topics = self._state.topics
+            created = (topics.by_id.get(tid) for tid in range(highest + 1, topics.highest + 1))
+            new = [t.name for t in created if t and is_users_topic(t.name, config.cluster_name, config.broker_name)]
+            highest, now = topics.highest, self._admission.log_time()
+            pending += [(now, new[at : at + TOPICS_MAX], set()) for at in range(0, len(new), TOPICS_MAX)]
+            if not pending or (groups := await self._other_groups()) is None:
+                continue
+            failed: set[str] = set()
+            for created_ms, names, copied in reversed(pending):
+                sources = {group: address for group, address in groups.items() if group not in copied | failed}
+                if sources:
+                    copied |= await self._copy(sources, names, created_ms)
+                    failed |= sources.keys() - copied
+            pending = [each for each in pending if not each[2] >= groups.keys()]
+            await trio.sleep(TOPICS_PAUSE_S)
+
+    async def _copy_subscriptions(self, topic: str) -> None:
+        """Copy a topic's subscriptions from the replica groups that respond in time. Concurrent calls share a copy."""
+        if (running := self._lookups.get(topic)) is not None:
+            await running.wait()
+            return
+        self._lookups[topic] = trio.Event()
+        try:
+            groups = None
+            with trio.move_on_after(LOOKUP_TIMEOUT_S):
+                groups = await self._other_groups()
+            if groups:
+                await self._copy(groups, [topic], None, timeout_s=LOOKUP_TIMEOUT_S)
+        finally:
+            self._lookups.pop(topic).set()
+
+    # --- reading other replica groups
+
+    async def _other_groups(self) -> dict[str, str] | None:
+        """Map the cluster's other replica groups to their leader's address or "". None if no name server responds."""
+        config, groups = self._config, dict.fromkeys(self._lock.neighbour_catalogs(), "")
+        if config.namesrv or config.address_page:
+            request = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ClusterInfoHeader(missing=True).to_ext())
+            response = await self._registration.request(request)
+            if response is None:
+                return None
+            info = ClusterInfo.from_json(response.body) if response.code == ResponseCode.SUCCESS else ClusterInfo()
+            for name, each in (info.missing | info.brokerAddrTable).items():
+                if each.cluster == config.cluster_name and name != config.broker_name:
+                    groups[name] = each.brokerAddrs.get(0, "") if name in info.brokerAddrTable else ""
+        return groups
+
+    async def _copy(
+        self, groups: dict[str, str], topics: Collection[str], before_ms: int | None, timeout_s: float = math.inf
+    ) -> set[str]:
+        """Merge the catalogs of these replica groups. Returns those that need not be read again."""
+        found: dict[str, list[CatalogEntry]] = {}
+
+        async def read(group: str) -> None:
+            with trio.move_on_after(timeout_s):
+                if (entries := await self._read(group, groups[group], topics)) is not None:
+                    found[group] = entries
+
+        async with trio.open_nursery() as nursery:
+            for group in groups:
+                nursery.start_soon(read, group)
+        entries = [
+            entry
+            for group in sorted(found)
+            for entry in found[group]
+            if before_ms is None or entry.value is None or entry.timeMs <= before_ms
+        ]
+        # Merge accounts separately. They need every replica of this group to be up, and must not hold up the rest.
+        merged = await self._merge([each for each in entries if each.kind == ACCOUNT])
+        merged &= await self._merge([each for each in entries if each.kind != ACCOUNT])
+        return set(found) if merged else set()
+
+    async def _merge(self, entries: list[CatalogEntry]) -> bool:
+        try:
+            if any(each.value is not None for each in entries) and (added := await self._catalog.merge(entries)):
+                log.info("catalog entries copied", extra={"broker": self._config.broker_name, "entries": len(added)})
+        except (Refused, Overloaded, TrimqError) as error:
+            log.warning("cannot copy the catalog yet", extra={"broker": self._config.broker_name, "error": str(error)})
+            return False
+        return True
+
+    async def _read(self, group: str, address: str, topics: Collection[str]) -> list[CatalogEntry] | None:
+        """Read another replica group's catalog. Return None if the read should be retried later."""
+        neighbours = self._lock.neighbour_catalogs()
+        neighbour = neighbours.get(group)
+        login = self._config.inner_account or self._config.first_account
+        may_log_in = login is not None or not self._access.on
+        # A neighbour may lag behind its leader and miss a subscription that was just created.
+        if neighbour is not None and not (topics and address and may_log_in):
+            return await neighbour(topics)
+        if not address or (group in neighbours and not may_log_in):
+            return None
+        reason = "accounts are enabled, but innerClientAuthenticationCredentials is not set"
+        with trio.move_on_after(READ_TIMEOUT_S) as scope:
+            try:
+                if may_log_in:
+                    secret = login.secret if login is not None and not topics else ""
+                    challenge = f"{self._config.broker_name} {self._clock.wall_ms()}"
+                    invoke = partial(self._signed, address)
+                    entries = await read_catalog(invoke, topics=topics, secret=secret, challenge=challenge)
+                    # Accept accounts only if they are sealed, which proves that the sender belongs to the cluster.
+                    return [each for each in entries or () if secret or each.kind != ACCOUNT]
+            except TrimqError as error:
+                if not isinstance(error, BrokerError) or error.code != ResponseCode.NO_PERMISSION:
+                    log.debug("cannot read the catalog", extra={"from": group, "error": str(error)})
+                    return None
+                reason = error.remark
+        if scope.cancelled_caught:
+            return None
+        if group in neighbours:
+            return await neighbour(topics) if neighbour is not None else None
+        event = "cannot read another replica group's catalog: run trimq broker sync"
+        log.log(logging.DEBUG if topics else logging.WARNING, event, extra={"from": group, "reason": reason})
+        return []
+
+    async def _signed(self, address: str, request: Command) -> Command:
+        """Send a request, signed with the first account if there is no inner account for the client to sign with."""
+        if self._config.inner_account is None and self._config.first_account is not None:
+            self._config.first_account.sign(request.ext, request.body)
+        return await self._invoke(address, request)

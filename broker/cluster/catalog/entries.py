@@ -1,0 +1,264 @@
+"""Exports a replica group's tables as catalog entries, and merges entries from elsewhere into them.
+
+A merge only adds. Existing values are kept, since RocketMQ's admin requests may set them per broker. An entry is
+ignored if the replica group deleted its object after the entry was written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from broker.accounts import Account, Policy, Secret
+from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster.group_settings import check_config, config_ops
+from broker.cluster.wire_forms import group_config
+from broker.feature import Feature, ReplicaContext
+from broker.metadata.accounts import AccountPut, Audited
+from broker.metadata.change_times import configured
+from broker.metadata.ops import ACCOUNTS_LEVEL, Op, RequestMode
+from broker.metadata.topic_kinds import all_kinds_elsewhere, kind_of
+from broker.peers import Peers
+from broker.server.request import Refused
+from trimq.errors import BadName
+from trimq.message import names
+from trimq.wire.body.base import convert_body
+from trimq.wire.body.catalog import (
+    ACCOUNT,
+    CONSUMER_GROUP,
+    REQUEST_MODE,
+    SUBSCRIPTION,
+    TOPIC,
+    AccountRecord,
+    CatalogEntry,
+    PolicyRecord,
+    combine,
+)
+from trimq.wire.body.consumer_group import SubscriptionGroupConfig
+from trimq.wire.body.pop import POP, PULL, SetRequestModeRequest
+from trimq.wire.body.subscriptions import SubscriptionRecord
+from trimq.wire.codes import ResponseCode
+from trimq.wire.signature import check_name, check_secret
+
+__all__ = ["Catalog"]
+
+T = TypeVar("T")
+
+SLICE = 512
+"""The number of groups and subscriptions to list before yielding to other tasks."""
+_KINDS = (ACCOUNT, CONSUMER_GROUP, REQUEST_MODE, SUBSCRIPTION, TOPIC)
+
+
+class Catalog(Feature):
+    """The catalog of one replica group. Any replica can list it, but only the ready leader can merge."""
+
+    def __init__(self, replica: ReplicaContext, peers: Peers, kinds: TopicKinds) -> None:
+        super().__init__(replica)
+        self._peers = peers
+        self._kinds = kinds
+
+    async def entries(self, topics: Collection[str] = ()) -> list[CatalogEntry]:
+        """Return all entries, including account secrets, or only those that the consumer groups of `topics` need."""
+        state, changed = self._state, self._state.change_times.changed
+        if topics and all(state.topics.get(topic.encode(errors="replace")) is None for topic in topics):
+            return []
+        group_times = changed[CONSUMER_GROUP]
+        found = await self._subscription_entries(topics)
+        for (topic, group), (mode, share) in state.pop.modes().items():
+            if (not topics or topic in topics) and state.groups.get(group) is not None:
+                value = SetRequestModeRequest(topic=topic, consumerGroup=group, mode=mode, popShareQueueNum=share)
+                found.append(CatalogEntry.of(REQUEST_MODE, group, value, group_times.get(group, 0), topic))
+        readers = {entry.name for entry in found}
+        found += [
+            CatalogEntry.of(CONSUMER_GROUP, info.name, group_config(info), group_times.get(info.name, 0))
+            for info in state.groups.all()
+            if (not topics or info.name in readers) and configured(info.settings) and not _is_tool(info.name)
+        ]
+        if topics:
+            return found + [each for each in self._deletions() if each.kind != ACCOUNT]
+        found += [
+            CatalogEntry.of(ACCOUNT, name, _record(account), changed[ACCOUNT].get(name, 0))
+            for name, account in state.accounts.by_name.items()
+        ]
+        return [*found, *self._topic_kinds(), *self._deletions()]
+
+    async def _subscription_entries(self, topics: Collection[str]) -> list[CatalogEntry]:
+        """List the subscriptions, yielding to other tasks between slices.
+
+        The entries of a group that is deleted in the meantime are superseded by its deletion entry.
+        """
+        groups, found, work = self._state.groups, [], 0
+        for gid in list(groups.by_id):
+            if work >= SLICE:
+                work = 0
+                await trio.lowlevel.checkpoint()
+            if (group := groups.by_id.get(gid)) is not None and not _is_tool(group.name):
+                for each in self._subscriptions.records(group):
+                    work += 1
+                    if not topics or each.topic in topics:
+                        found.append(CatalogEntry.of(SUBSCRIPTION, each.group, each, self._time_of(each), each.topic))
+                work += 1
+        return found
+
+    def _time_of(self, record: SubscriptionRecord) -> int:
+        """Return a subscription's time. Since it exists, it postdates the local deletions, even if derived from
+        offsets.
+        """
+        deleted = self._state.change_times.deleted
+        last = max(deleted[CONSUMER_GROUP].get(record.group, -1), deleted[TOPIC].get(record.topic, -1))
+        return max(record.sinceMs, last + 1)
+
+    def _topic_kinds(self) -> Iterator[CatalogEntry]:
+        kinds = all_kinds_elsewhere(self._state.tables)
+        for info in self._state.topics.all():
+            if kind := kind_of(info):
+                kinds.setdefault(info.name, {})[self._config.broker_name] = kind
+        return (CatalogEntry.of(TOPIC, topic, value) for topic, value in kinds.items())
+
+    def _deletions(self) -> Iterator[CatalogEntry]:
+        """Yield the deletion entries.
+
+        A topic's deletion counts only once the topic is recreated. Until then, it may have been removed from this
+        replica group alone.
+        """
+        for kind, times in self._state.change_times.deleted.items():
+            for name, time_ms in times.items():
+                if kind != TOPIC or self._state.topics.get(name.encode()) is not None:
+                    yield CatalogEntry(kind=kind, name=name, timeMs=time_ms)
+
+    async def merge(
+        self, entries: Sequence[CatalogEntry], *, by: tuple[str, str] | None = None, restore: bool = False
+    ) -> list[CatalogEntry]:
+        """Add the entries that are missing locally, and return them. Ignore entries of unknown kinds.
+
+        `by` is the account and address for the audit trail. With `restore`, also bring back deleted consumer groups and
+        topics. Raises `Refused` or `ProtocolError` for an invalid entry before adding any, and the errors of
+        `Admission.apply`.
+        """
+        if any(entry.kind == ACCOUNT and entry.value is not None for entry in entries):
+            await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
+        await self._admission.settle()
+        deletions = [each for each in self._deletions() if each.kind == ACCOUNT or not restore]
+        missing = [each for each in combine([*entries, *deletions]) if self._lacks(each, restore=restore)]
+        accounts = [_account(each) for each in missing if each.kind == ACCOUNT]
+        configs = [_config(each) for each in missing if each.kind == CONSUMER_GROUP]
+        modes = [_mode(each) for each in missing if each.kind == REQUEST_MODE]
+        subscriptions = [_subscription(each) for each in missing if each.kind == SUBSCRIPTION]
+        kinds = {each.name: _value(each, dict[str, str]) for each in missing if each.kind == TOPIC}
+
+        if accounts:
+            self._admission.put_ops(self._account_ops(accounts, by))
+        for config in configs:
+            await self._replicator.capacity()
+            self._admission.put_ops(config_ops(self._admission, config))
+        for mode in modes:
+            await self._replicator.capacity()
+            group = mode.group
+            created = self._admission.group_ops(group) if self._admission.view.group(group) is None else []
+            self._admission.put_ops([*created, mode])
+        unchanged = {(TOPIC, topic, "") for topic, value in kinds.items() if not self._kinds.add(topic, value)}
+        if subscriptions:
+            unchanged |= {(SUBSCRIPTION, each.group, each.topic) for each in subscriptions if self._has(each)}
+            await self._subscriptions.merge(subscriptions)
+        await self._admission.settle()
+        return [entry for entry in missing if entry.key not in unchanged]
+
+    def _lacks(self, entry: CatalogEntry, *, restore: bool) -> bool:
+        tables = self._admission.view.tables
+        if entry.kind == ACCOUNT:
+            open_on_purpose = self._state.accounts.trail and not tables.accounts.by_name and not restore
+            return entry.name not in tables.accounts.by_name and not open_on_purpose
+        if entry.kind == CONSUMER_GROUP:
+            known = tables.groups.get(entry.name)
+            return known is None or not configured(known.settings)
+        if entry.topic and "*" not in entry.topic and tables.topics.get(entry.topic.encode()) is None:
+            # it would outlive the topic's deletion, and `CatalogCopier` fetches it if the topic is created
+            return False
+        if entry.kind == REQUEST_MODE:
+            return self._state.pop.mode(entry.topic, entry.name) is None
+        return entry.kind in _KINDS
+
+    def _has(self, record: SubscriptionRecord) -> bool:
+        view = self._admission.view
+        group, topic = view.group(record.group), view.topic(record.topic.encode())
+        if group is None:
+            return False
+        if topic is None:
+            return self._subscriptions.pattern(group, record.topic) is not None
+        return self._subscriptions.get(group, topic) is not None
+
+    def _account_ops(self, accounts: Sequence[Account], by: tuple[str, str] | None) -> list[Op]:
+        all_accounts = [*self._admission.view.tables.accounts.by_name.values(), *accounts]
+        if not any(each.admin and not each.disabled for each in all_accounts):
+            raise _bad("the first account must be an enabled admin, because creating it turns on authentication")
+        why = "from a catalog" if by else "as another replica group has it"
+        ops: list[Op] = []
+        for account in accounts:
+            what = f"created {account.name}{' as an admin' if account.admin else ''}, {why}"
+            ops += [AccountPut(account), Audited(*(by or ("", self._config.node_id)), what)]
+        return ops
+
+
+def _is_tool(group: str) -> bool:
+    """Return whether a consumer group belongs to a tool. Tools create theirs wherever they need them."""
+    return names.is_system_group(group) or group.startswith("TRIMQ_")
+
+
+def _record(account: Account) -> AccountRecord:
+    return AccountRecord(
+        secrets=[(each.text, each.since_ms) for each in account.secrets],
+        admin=account.admin,
+        disabled=account.disabled,
+        policies=[msgspec.convert(each, PolicyRecord, from_attributes=True) for each in account.policies],
+    )
+
+
+def _value(entry: CatalogEntry, kind: type[T]) -> T:
+    try:
+        if entry.kind != ACCOUNT:
+            (names.check_topic if entry.kind == TOPIC else names.check_group)(entry.name)
+        if entry.kind in (SUBSCRIPTION, REQUEST_MODE):
+            (names.check_pattern if "*" in entry.topic else names.check_topic)(entry.topic)
+    except BadName as error:
+        raise _bad(f"{entry.kind}: {error}") from None
+    return convert_body(entry.value, kind)
+
+
+def _account(entry: CatalogEntry) -> Account:
+    record = _value(entry, AccountRecord)
+    try:
+        if not 1 <= len(record.secrets) <= 2:
+            raise ValueError("an account must have one or two secrets")
+        return Account(
+            check_name(entry.name),
+            tuple(Secret(check_secret(text), since_ms) for text, since_ms in record.secrets),
+            record.admin,
+            record.disabled,
+            tuple(Policy(**msgspec.structs.asdict(each)).check() for each in record.policies),
+        )
+    except ValueError as error:
+        raise _bad(f"account {entry.name[:64]!r}: {error}") from None
+
+
+def _config(entry: CatalogEntry) -> SubscriptionGroupConfig:
+    config = msgspec.structs.replace(_value(entry, SubscriptionGroupConfig), groupName=entry.name)
+    check_config(config)
+    return config
+
+
+def _mode(entry: CatalogEntry) -> RequestMode:
+    value = _value(entry, SetRequestModeRequest)
+    if value.mode not in (PULL, POP):
+        raise _bad(f"{entry}: mode must be PULL or POP")
+    return RequestMode(entry.topic, entry.name, value.mode, max(0, value.popShareQueueNum))
+
+
+def _subscription(entry: CatalogEntry) -> SubscriptionRecord:
+    return msgspec.structs.replace(_value(entry, SubscriptionRecord), group=entry.name, topic=entry.topic)
+
+
+def _bad(text: str) -> Refused:
+    return Refused(ResponseCode.INVALID_PARAMETER, text)

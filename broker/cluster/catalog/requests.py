@@ -1,0 +1,120 @@
+"""The requests that read a replica group's catalog and merge entries into it.
+
+No response contains a secret in plain text. An account that may inspect the cluster gets a single digest of all
+accounts' rights, and an admin gets a digest of each account. An admin who sends a `challenge` gets the accounts
+themselves, sealed with the secret that signed the request, and this is recorded in the audit trail.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Sequence
+from hashlib import sha256
+
+import msgspec
+
+from broker.accounts import Account
+from broker.auth.rights import INSPECT
+from broker.cluster.catalog.entries import Catalog
+from broker.feature import Feature, ReplicaContext
+from broker.metadata.accounts import Audited
+from broker.server.request import Refused, Request, require_local
+from broker.server.routes import route
+from trimq.wire.body.base import decode_body, encode_body
+from trimq.wire.body.catalog import ACCOUNT, CatalogEntry, CatalogPage
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.sealing import seal
+from trimq.wire.signature import is_signed
+
+__all__ = ["CatalogRequests"]
+
+PAGE_BYTES = 2 << 20
+
+
+class CatalogRequests(Feature):
+    """Serves the catalog requests. Requires a ready leader."""
+
+    def __init__(self, replica: ReplicaContext, catalog: Catalog) -> None:
+        super().__init__(replica)
+        self._catalog = catalog
+
+    @route(RequestCode.GET_CATALOG, right=INSPECT)
+    async def get(self, request: Request) -> bytes:
+        """Return one page of the catalog, in key order."""
+        body, after = request.command.body, request.ext.get("after", "")
+        topics = decode_body(body, set[str]) if body else set()
+        await self._replicator.barrier()
+        entries = await self._catalog.entries(topics)
+        accounts = await self._shown(request, [each for each in entries if each.kind == ACCOUNT])
+        page: list[CatalogEntry] = []
+        size = 0
+        for entry in sorted([*accounts, *(each for each in entries if each.kind != ACCOUNT)], key=_position):
+            if size >= PAGE_BYTES:
+                return request.success(body=CatalogPage(entries=page, next=_position(page[-1])).to_json())
+            if _position(entry) > after:
+                page.append(entry)
+                size += len(entry.to_json())
+        return request.success(body=CatalogPage(entries=page).to_json())
+
+    async def _shown(self, request: Request, entries: Sequence[CatalogEntry]) -> list[CatalogEntry]:
+        """Return the account entries in the form that the requester is authorized to see."""
+        who, known = self._access.account_of(request.command), self._state.accounts.by_name
+        challenge = request.ext.get("challenge")
+        deletions = [each for each in entries if each.value is None]
+        live = [each for each in entries if each.value is not None]
+        if who is None or not live:
+            return deletions if who is not None and who.admin else []
+        if not who.admin:
+            if challenge:
+                raise Refused(ResponseCode.NO_PERMISSION, f"{who.name} may not read accounts: use an admin account")
+            digest = _digest([known[name] for name in sorted(known)], secrets=False)
+            return [CatalogEntry.of(ACCOUNT, "", {"digest": digest})]
+        if not challenge:
+            values = [{"digest": _digest([known[each.name]], secrets=True)} for each in live]
+        else:
+            values = [{"sealed": _sealed(request, who, f"{challenge} {each.name}", each.value)} for each in live]
+            if "after" not in request.ext:
+                what = f"read {len(live)} accounts with their secrets"
+                await self._admission.apply([Audited(who.name, request.reply.peer, what)])
+        return deletions + [msgspec.structs.replace(each, value=v) for each, v in zip(live, values, strict=True)]
+
+    @route(RequestCode.MERGE_CATALOG)
+    async def merge(self, request: Request) -> bytes:
+        """Merge entries into the catalog, and list those that were added, without their values."""
+        entries = CatalogPage.from_json(request.command.body).entries
+        access = self._access
+        if access.trusts_by_address and (access.locked or any(each.kind == ACCOUNT for each in entries)):
+            require_local(request, "adding accounts", self._config.admin_allow)
+        who = access.account_of(request.command)
+        by = who.name if who else "", request.reply.peer
+        added = await self._catalog.merge(entries, by=by, restore=request.ext.get("restore") == "true")
+        listed = [msgspec.structs.replace(each, value={}) for each in added]
+        return request.success(body=CatalogPage(entries=listed).to_json())
+
+
+def _position(entry: CatalogEntry) -> str:
+    return " ".join((*entry.key, "deleted" if entry.value is None else ""))
+
+
+def _sealed(request: Request, who: Account, context: str, value: object) -> str:
+    for secret in who.secrets:
+        if is_signed(secret.text, request.ext, request.command.body):
+            return b64encode(seal(secret.text, context, encode_body(value))).decode()
+    raise Refused(ResponseCode.NO_PERMISSION, f"the secret of {who.name} has changed")
+
+
+def _digest(accounts: Sequence[Account], *, secrets: bool) -> str:
+    """Return a digest that is equal for accounts that authorize the same requests, regardless of creation time or
+    order.
+    """
+    facts = [
+        (
+            each.name,
+            each.admin,
+            each.disabled,
+            sorted((p.resource, sorted(p.actions), sorted(p.addresses), p.allow, p.fallback) for p in each.policies),
+            sorted(secret.text for secret in each.secrets) if secrets else (),
+        )
+        for each in accounts
+    ]
+    return sha256(encode_body(facts)).hexdigest()[:16]

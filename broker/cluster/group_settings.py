@@ -1,0 +1,69 @@
+"""Validates the settings of a consumer group, and turns them into ops."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from broker.cluster.wire_forms import ATTRIBUTES, group_scalars
+from broker.consuming.subscriptions import check_binding
+from broker.log.admission import Admission
+from broker.metadata.groups import PRIORITY_FACTOR
+from broker.metadata.lite import attribute_error
+from broker.metadata.ops import Op
+from broker.server.request import Refused
+from trimq.errors import BadName, BadRequest
+from trimq.message import names
+from trimq.message.lite import BIND_TOPIC
+from trimq.wire.body.consumer_group import SubscriptionGroupConfig
+from trimq.wire.codes import ResponseCode
+
+if TYPE_CHECKING:
+    pass
+
+
+__all__ = ["check_config", "config_ops"]
+
+QUEUES_MAX = 65_536
+
+
+def config_ops(admission: Admission, config: SubscriptionGroupConfig) -> list[Op]:
+    """Return the ops that create or update a consumer group with these settings."""
+    queues = max(0, config.retryQueueNums)
+    known = admission.view.group(config.groupName)
+    settings = group_scalars(config, known)
+    if known is not None:
+        check_binding(admission.state, known, str(settings.get(BIND_TOPIC, "")))
+    ops = admission.group_ops(config.groupName, settings, retry_queues=queues)
+    retry = admission.view.topic(names.retry_topic(config.groupName).encode())
+    if retry is not None and retry.read_queues < queues:
+        # Only add queues, because the existing ones may hold messages.
+        ops.append(replace(retry.op, read_queues=queues, write_queues=queues))
+    return ops
+
+
+def check_config(config: SubscriptionGroupConfig) -> None:
+    """Raise `Refused` for an invalid name and for invalid or unsupported settings."""
+    try:
+        names.check_group(config.groupName)
+    except BadName as error:
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid consumer group name: {error}") from None
+    for change, value in config.attributes.items():
+        name = change.lstrip("+-")
+        if name not in ATTRIBUTES:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}"
+            )
+        problem = attribute_error(name, value)
+        if name == PRIORITY_FACTOR and value not in map(str, range(101)):
+            problem = "must be 0 to 100"
+        if problem and not change.startswith("-"):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{name} = {value[:20]}: {problem}")
+    if not 0 <= config.retryQueueNums <= QUEUES_MAX:
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER, f"retryQueueNums must be 0 to {QUEUES_MAX}, got {config.retryQueueNums}"
+        )
+    try:
+        config.retry_policy()
+    except BadRequest as error:
+        raise Refused(ResponseCode.INVALID_PARAMETER, error.message) from None

@@ -1,0 +1,204 @@
+"""Discovery of master-slave replicas through the name servers: bootstrapping a group, joining it, finding a new master.
+
+An empty master bootstraps its group only if no replica registered under its brokerName holds data. Otherwise a master
+that lost its disk would start a second history. It polls for two seconds first, since the other replicas may be
+starting too. An empty slave, or a replica that has had no master for a while, looks up the master and sends it a join
+request. A waiting replica periodically logs what it is waiting for.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from broker.config import BrokerConfig
+from broker.feature import Feature
+from broker.hooks import leader_task
+from broker.metadata.ops import InSyncPut
+from broker.replication.base import StorageHealth
+from broker.replication.membership import member_of
+from broker.replication.replicator import RaftReplicator
+from trimq.errors import TrimqError
+from trimq.wire.body.route import ClusterInfo
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.group import JoinGroupHeader, JoinGroupResponse
+
+if TYPE_CHECKING:
+    from trimq.remoting.client import RemotingClient
+
+__all__ = ["InSyncRecorder", "Joining"]
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.2
+POLL_MAX_S = 2.0
+POLL_BACKOFF = 1.25
+"""The factor by which the polling interval grows while there is no master. A role change resets the interval."""
+LOST_S = 3.0
+"""How long a member of a group goes without a master before it searches through the name servers."""
+LOG_INTERVAL_S = 10.0
+FOUND_S = 2.0
+"""How long an empty master waits for a replica with the group's data to register, before it bootstraps the group."""
+REQUEST_TIMEOUT_S = 1.0
+
+
+class Joining:
+    """The discovery task of one master-slave replica."""
+
+    def __init__(
+        self,
+        config: BrokerConfig,
+        replicator: RaftReplicator,
+        client: RemotingClient,
+        address: str,
+        name_servers: Callable[[], Sequence[str]],
+    ) -> None:
+        self._config = config
+        self._replicator = replicator
+        self._client = client
+        self._address = address
+        self._name_servers = name_servers
+        self._has_name_servers = bool(config.namesrv or config.address_page)
+        self._next_log_at = 0.0
+        self._role_changed = trio.Event()
+        self._alone_since = trio.current_time()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Search for the other replicas whenever there is no master, until cancelled."""
+        task_status.started()
+        replicator = self._replicator
+        lost_since = trio.current_time()
+        pause = POLL_S
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._listen)
+            while True:
+                self._role_changed = trio.Event()
+                if replicator.leader.leader_id:
+                    lost_since, pause = trio.current_time(), POLL_S
+                elif not replicator.formed or trio.current_time() - lost_since >= LOST_S:
+                    await self._poll()
+                    pause = min(pause * POLL_BACKOFF, POLL_MAX_S)
+                with trio.move_on_after(pause):
+                    await self._role_changed.wait()
+                    pause = POLL_S
+
+    async def _listen(self) -> None:
+        """Wake the loop on each role change, since a master may have appeared or disappeared."""
+        async for _event in self._replicator.subscribe():
+            self._role_changed.set()
+
+    async def _poll(self) -> None:
+        config, replicator = self._config, self._replicator
+        others = await self._others()
+        if others is None:
+            self._log("no name server is reachable, so it is unknown whether another replica holds this group's data")
+            self._alone_since = trio.current_time()
+            return
+        statuses = [status for address in others if (status := await self._status(address)) is not None]
+        leading = [status for status in statuses if status["ready"]]
+        if leading:
+            await self._join(max(leading, key=lambda status: int(status["term"])))
+        elif replicator.formed:
+            return
+        elif any(status["formed"] for status in statuses):
+            names = ", ".join(status["node"] for status in statuses if status["formed"])
+            self._log(f"this replica group has no master, but its data is on {names}: promote a replica that holds it")
+        elif config.broker_id == 0:
+            if not self._has_name_servers or trio.current_time() - self._alone_since >= FOUND_S:
+                replicator.may_found = True
+            return  # still alone, so keep `_alone_since`
+        else:
+            self._log("waiting for the master of this replica group")
+        self._alone_since = trio.current_time()
+
+    async def _others(self) -> list[str] | None:
+        """Return the client addresses of the other registered replicas, or None if no name server responds."""
+        if not self._has_name_servers:
+            return []
+        found: dict[str, None] = {}
+        responded = False
+        for server in self._name_servers():
+            response = await self._request(server, Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))
+            if response is None:
+                continue
+            responded = True
+            group = ClusterInfo.from_json(response.body).brokerAddrTable.get(self._config.broker_name)
+            if group is not None:
+                found |= dict.fromkeys(address for _id, address in sorted(group.brokerAddrs.items()))
+        found.pop(self._address, None)
+        return list(found) if responded else None
+
+    async def _status(self, address: str) -> dict[str, Any] | None:
+        """Return the status that the replica at an address reports, or None if there is no valid response."""
+        ext = {"group": self._config.broker_name}
+        response = await self._request(address, Command(code=RequestCode.GROUP_STATUS, ext=ext))
+        if response is None:
+            return None
+        try:
+            body = json.loads(bytes(response.body))
+            own = body["replicas"][body["answeredBy"]]
+            return {
+                "address": address,
+                "node": str(body["answeredBy"]),
+                "term": int(own["term"]),
+                "ready": own["role"] == "leader" and bool(own["ready"]),
+                "formed": own["role"] != StorageHealth.UNFORMED.value,
+            }
+        except (ValueError, KeyError, TypeError):
+            return None
+
+    async def _join(self, master: dict[str, Any]) -> None:
+        own = self._replicator.introduction()
+        header = JoinGroupHeader(
+            cluster=self._config.cluster_name,
+            group=self._config.broker_name,
+            node=own.id,
+            rank=own.rank,
+            peer_addr=own.address,
+            client_addr=own.client_address,
+            store_uuid=own.uuid,
+        )
+        response = await self._request(master["address"], Command(code=RequestCode.JOIN_GROUP, ext=header.to_ext()))
+        if response is not None:
+            statuses = JoinGroupResponse.from_ext(response.ext)
+            self._replicator.follow(
+                member_of(statuses.node, rank=0, address=statuses.peer_addr, client_address="", uuid="")
+            )
+
+    async def _request(self, address: str, command: Command) -> Command | None:
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
+            try:
+                response = await self._client.invoke(address, command)
+            except TrimqError as error:
+                log.debug("no response", extra={"address": address, "error": str(error)})
+                return None
+            if response.code == ResponseCode.SUCCESS:
+                return response
+            if command.code == RequestCode.JOIN_GROUP:
+                self._log(f"the master rejected this replica's join request: {response.remark}")
+        return None
+
+    def _log(self, what: str) -> None:
+        now = trio.current_time()
+        if now >= self._next_log_at:
+            self._next_log_at = now + LOG_INTERVAL_S
+            log.warning("%s", what, extra={"broker": self._config.broker_name, "node": self._replicator.node_id})
+
+
+class InSyncRecorder(Feature):
+    """Logs which replicas are in sync with the master, to help an operator choose one to promote."""
+
+    @leader_task
+    async def run_term(self) -> None:
+        replicator = self._replicator
+        while True:
+            members, epoch = replicator.in_sync, replicator.role.term
+            known = self._state.settings.in_sync
+            if members and (known is None or (known.epoch, tuple(known.replicas)) != (epoch, members)):
+                self._admission.put_ops([InSyncPut(epoch, members, replicator.config.ha.required)])
+            await trio.sleep(POLL_S)

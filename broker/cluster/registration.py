@@ -1,0 +1,531 @@
+"""Registration with the name servers, and the system topics that every replica group has.
+
+The ready leader registers under id 0 with its whole topic table. Any other replica registers without topics, under its
+rank among the members plus one, and a replica that was removed from its group does not register. Registration repeats
+every 30 s, and is immediate when a replica becomes ready or loses leadership, when topics change (within 50 ms), and
+when a name server comes back. Each name server has one connection and one task that always sends the latest state, so
+changes made while a registration is in flight go into the next one.
+
+A name server that already has the table gets changed topics individually (REGISTER_TOPIC_IN_NAMESRV, in RocketMQ 5 and
+trimq), so the cost of a new topic does not depend on the number of others. Its version is checked every 30 s
+(QUERY_DATA_VERSION). If it rejects an update or is out of date, it gets the whole table. `DataVersion.stateVersion` is
+the term. Name servers reject id 0 from an older term, so a deposed leader cannot take the route back.
+
+**System topics and consumer groups** (`create_system_topics`) are created by the first ready leader that finds one
+missing. They are the same as RocketMQ's, except for `BenchmarkTest` with its 1,024 queues, which here is an ordinary
+topic that is created when a client sends to it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Literal
+
+import trio
+
+from broker.cluster.live_config import in_force
+from broker.cluster.wire_forms import data_version, topic_config
+from broker.config import BrokerConfig
+from broker.deferred.delay import DELAY_TOPIC
+from broker.deferred.delay_routing import TIMER_QUEUES, TIMER_TOPIC
+from broker.deferred.transactions import GIVEN_UP_TOPIC, HALF_TOPIC, OP_TOPIC
+from broker.feature import Feature
+from broker.hooks import Component, background_task, leader_task, on_role_change
+from broker.log.admission import Admission
+from broker.log.metadata_ops import TEMPLATE_TOPIC, CreationRules
+from broker.metadata.ops import Op, ProgressPut, TopicPut
+from broker.metadata.state import GroupState
+from broker.metadata.topics import Topic, topic_of
+from broker.replication.base import Replicator, RoleEvent
+from broker.topics.keys import mark_old_topics, route_flags
+from broker.topics.mapping_forms import any_mapped, mapping_infos
+from trimq.errors import TrimqError
+from trimq.message.names import DEFAULT_TOPIC
+from trimq.remoting.address_page import REFRESH_S
+from trimq.wire.body.base import UNSET
+from trimq.wire.body.catalog import topic_kind
+from trimq.wire.body.registration import RegisterBrokerBody, body_crc32
+from trimq.wire.body.route import DataVersion, QueueData, TopicRouteData
+from trimq.wire.body.topic_config import TopicConfig, TopicConfigTable
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.route import (
+    QueryDataVersionHeader,
+    QueryDataVersionResponse,
+    RegisterBrokerHeader,
+    UnregisterBrokerHeader,
+)
+
+if TYPE_CHECKING:
+    from trimq.remoting.client import RemotingClient
+
+__all__ = [
+    "Registration",
+    "SystemTopics",
+    "catalog_state",
+    "catalog_state_op",
+    "create_system_topics",
+    "resized_template",
+]
+
+
+log = logging.getLogger(__name__)
+
+TOOLS = (
+    "TOOLS_CONSUMER",
+    "FILTERSRV_CONSUMER",
+    "SELF_TEST_C_GROUP",
+    "CID_ONS-HTTP-PROXY",
+    "CID_ONSAPI_PULL",
+    "CID_ONSAPI_PERMISSION",
+    "CID_ONSAPI_OWNER",
+    "TRIMQ_PULL",
+)
+"""The consumer groups that RocketMQ's and trimq's tools read with. They are created if auto-creation is off."""
+_TEMPLATE_PERM = 7
+"""Read, write, and inherit (for the topics that are created from the template)."""
+
+CatalogState = Literal["new", "complete"] | int
+"""A number means that copying is incomplete, and is the log time since which the replica group has been serving."""
+_CATALOG_ROW = "catalog", "state"
+
+CALL_S = 3.0
+COALESCE_S = 0.02
+"""Topic changes within this time share one registration. The documented limit is 50 ms."""
+RETRY_S = 1.0
+PUBLISH_TIMEOUT_S = 1.0
+"""The longest that a topic creation waits for the name servers."""
+UNREGISTER_TIMEOUT_S = 1.0
+SINGLY_MAX = 64
+"""If more topics than this change at once, the whole table is sent."""
+PERM_INHERIT = 1
+"""The permission bit that `brokerPermission` does not mask."""
+
+
+def _wanted(config: BrokerConfig, rules: CreationRules) -> Iterator[tuple[str, int, int]]:
+    """Yield the (name, queues, perm) of the system topics that this configuration requires."""
+    if rules.auto_create_topic:
+        yield TEMPLATE_TOPIC.decode(), rules.default_queues, _TEMPLATE_PERM
+    yield DELAY_TOPIC, max(18, len(config.delay_levels_ms)), 6
+    yield TIMER_TOPIC, TIMER_QUEUES, 6
+    yield HALF_TOPIC, 1, 6
+    yield OP_TOPIC, 1, 6
+    yield GIVEN_UP_TOPIC, 1, 6
+    yield "SELF_TEST_TOPIC", 1, 6
+    yield "OFFSET_MOVED_EVENT", 1, 6
+    yield config.cluster_name, 16, 7 if config.cluster_topic else 1
+    yield config.broker_name, 1, 7 if config.broker_topic else 1
+    yield f"{config.cluster_name}_REPLY_TOPIC", 1, 6
+    if config.trace_topic:
+        yield config.trace_topic_name, 1, 6
+
+
+class SystemTopics(Feature):
+    """Creates the topics and consumer groups that every replica group has."""
+
+    @leader_task
+    async def create(self) -> None:
+        await create_system_topics(self._config, self._admission)
+
+
+async def create_system_topics(config: BrokerConfig, admission: Admission) -> None:
+    """Create the missing system topics and wait until they are applied. Raises `NotLeading` if leadership is lost."""
+    topics = admission.view.tables.topics
+    ops = mark_old_topics(admission.view.tables)
+    highest = topics.highest
+    wanted = {name: (queues, perm) for name, queues, perm in _wanted(config, admission.leader_term.config.creation)}
+    for name, (queues, perm) in wanted.items():
+        known = topics.get(name.encode())
+        if known is not None:
+            if known.write_queues < queues:
+                ops.append(replace(known.op, read_queues=queues, write_queues=queues))
+            continue
+        highest += 1
+        ops.append(TopicPut(highest, name, queues, queues, perm))
+    if topics.get(DELAY_TOPIC.encode()) is None and admission.view.tables.progress.get(*_CATALOG_ROW) is None:
+        ops.append(catalog_state_op("new"))
+    if ops:
+        await admission.apply(ops)
+        log.info("system topics created", extra={"topics": len(ops), "broker": config.broker_name})
+    if not admission.leader_term.config.creation.auto_create_group:
+        for group in TOOLS:
+            if admission.view.group(group) is None:
+                admission.put_ops(admission.group_ops(group))
+
+
+def catalog_state(state: GroupState) -> CatalogState:
+    """Return how far a replica group has copied its cluster's catalog. One without system topics has not started."""
+    row = state.progress.get(*_CATALOG_ROW)
+    if row is None:
+        return "new" if state.topics.get(DELAY_TOPIC.encode()) is None else "complete"
+    return row if isinstance(row, int) else "new" if row == "new" else "complete"
+
+
+def catalog_state_op(value: CatalogState) -> Op:
+    return ProgressPut(*_CATALOG_ROW, value)
+
+
+def resized_template(admission: Admission, queues: int) -> list[Op]:
+    """Return the op that sets the queue count of the auto-creation template, if the template exists."""
+    known = admission.view.tables.topics.get(TEMPLATE_TOPIC)
+    return [] if known is None else [replace(known.op, read_queues=queues, write_queues=queues)]
+
+
+@dataclass(slots=True)
+class _Server:
+    """The state of the registration with one name server."""
+
+    published: int = 0
+    """The value of `Registration._wanted` that the name server has received."""
+    reached: bool = True
+    table: int = 0
+    """The version of the whole table that the name server has, or 0 for none."""
+    topics: int = 0
+    """The number of topic changes that the name server has received."""
+    singly: bool = True
+    """Whether the name server accepts individual topics. Assumed until it rejects one."""
+    losses: int = 0
+    """The number of connections to the name server that have closed."""
+    alive: float = 0.0
+    """When the name server last received a keepalive. Registering a single topic does not count as one."""
+
+
+class Registration(Component):
+    """Registers one replica with its name servers."""
+
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        replicator: Replicator,
+        client: RemotingClient,
+        address: str,
+        ha_address: str,
+        look_up: Callable[[], Awaitable[Sequence[str]]] | None = None,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._replicator = replicator
+        self._client = client
+        self._address = address
+        self._ha_address = ha_address
+        self._look_up = look_up
+        """Fetches the name servers' addresses from an address page."""
+        self._following: dict[str, trio.CancelScope] = {}
+        self._wanted = 1
+        """The number of changes to publish so far."""
+        self._roles = 0
+        """The number of role changes, which are published without the pause that coalesces topic changes."""
+        self._tables = 1
+        """The number of changes that require sending the whole table, such as changes of role and of settings."""
+        self._stamp = 0
+        """The log time of the last change to publish, which name servers compare."""
+        self._permits = config
+        """The effective configuration when the last whole table was built."""
+        self._servers = {address: _Server() for address in config.namesrv}
+        self._changed = trio.Event()
+        self._progress = trio.Event()
+        self._has_accounts = bool(state.accounts.by_name)
+        self.on_cluster_accounts: list[Callable[[], None]] = []
+        """Called when a name server reports that a replica of this cluster has accounts."""
+        self.may_lead: Callable[[], Awaitable[bool]] | None = None
+        """The leader does not register while this returns False. Call `retry` to check it again."""
+        state.on_accounts.append(self._accounts_changed)
+        state.on_topics.append(self._topics_changed)
+        state.on_settings.append(self._settings_changed)
+        client.on_channel_closed(self._lost)
+
+    # --- changes to publish
+
+    @on_role_change
+    def role_changed(self, event: RoleEvent) -> None:
+        """Publish a role change. Call this for every role event, including the first."""
+        self._roles += 1
+        self._tables += 1
+        self._publish()
+
+    def _topics_changed(self) -> None:
+        if self._replicator.is_ready:
+            self._publish()
+
+    def _settings_changed(self) -> None:
+        self._tables += 1
+        self._topics_changed()
+
+    def _accounts_changed(self) -> None:
+        if self._has_accounts != bool(self._state.accounts.by_name):
+            self._has_accounts = not self._has_accounts
+            self._tables += 1
+            self._publish()
+
+    async def _invoke(self, address: str, command: Command) -> Command:
+        response = await self._client.invoke(address, command)
+        if response.ext.get("accounts") == "true":
+            for notify in self.on_cluster_accounts:
+                notify()
+        return response
+
+    def _lost(self, address: str, reason: str) -> None:
+        # A name server drops the registration with the connection, whether it restarted or only closed it.
+        server = self._servers.get(address)
+        if server is not None:
+            server.published = server.table = 0
+            server.singly = True
+            server.losses += 1
+            self._wake()
+
+    def _publish(self) -> None:
+        self._wanted += 1
+        self._stamp = max(self._state.log_time, self._stamp + 1)
+        self._wake()
+
+    def retry(self) -> None:
+        """Register now, skipping the pause after a failure."""
+        self._wake()
+
+    def _wake(self) -> None:
+        event, self._changed = self._changed, trio.Event()
+        event.set()
+
+    @property
+    def broker_id(self) -> int:
+        """The id under which this replica currently registers."""
+        if self._replicator.is_ready:
+            return 0
+        replicator = self._replicator
+        return replicator.replicas.broker_id(replicator.node_id, replicator.leader.leader_id)
+
+    async def published(self) -> None:
+        """Wait until every reachable name server has the current state, for at most a second."""
+        wanted = self._wanted
+        with trio.move_on_after(PUBLISH_TIMEOUT_S):
+            while any(server.reached and server.published < wanted for server in self._servers.values()):
+                await self._progress.wait()
+
+    # --- publishing
+
+    @background_task
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep all name servers up to date until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._set_servers(nursery, self._config.namesrv)
+            if self._look_up is not None:
+                nursery.start_soon(self._keep_resolving, nursery, self._look_up)
+            task_status.started()
+
+    async def _keep_resolving(self, nursery: trio.Nursery, look_up: Callable[[], Awaitable[Sequence[str]]]) -> None:
+        """Poll the address page for name servers, keeping the last list while the page is unreachable."""
+        declared: tuple[str, ...] = ()
+        while True:
+            try:
+                addresses = tuple(sorted(await look_up()))
+            except TrimqError as error:
+                log.warning(
+                    "cannot read the address page", extra={"broker": self._config.broker_name, "error": str(error)}
+                )
+            else:
+                if addresses != declared:
+                    log.info("using name servers from the address page", extra={"addresses": ";".join(addresses)})
+                    declared = addresses
+                    self._set_servers(nursery, addresses)
+            await trio.sleep(REFRESH_S if declared else RETRY_S)
+
+    def _set_servers(self, nursery: trio.Nursery, addresses: Sequence[str]) -> None:
+        for address in [each for each in self._following if each not in addresses]:
+            self._following.pop(address).cancel()
+            self._servers.pop(address, None)
+            self._client.close_channel(address, "no longer a name server")
+        for address in addresses:
+            if address not in self._following:
+                server = self._servers.setdefault(address, _Server())
+                scope = self._following[address] = trio.CancelScope()
+                nursery.start_soon(self._follow_within, scope, address, server)
+
+    async def _follow_within(self, scope: trio.CancelScope, address: str, server: _Server) -> None:
+        with scope:
+            await self._follow(address, server)
+
+    async def _follow(self, address: str, server: _Server) -> None:
+        roles = -1
+        while True:
+            if roles == self._roles:
+                await trio.sleep(COALESCE_S)
+            roles, wanted, changed = self._roles, self._wanted, self._changed
+            stored = await self._register(address, server)
+            self._note(address, server, wanted if stored else 0, reached=stored)
+            if stored and self._wanted != wanted:
+                continue
+            with trio.move_on_after(self._config.register_period_s if stored else RETRY_S):
+                await changed.wait()
+
+    def _note(self, address: str, server: _Server, reported: int, *, reached: bool) -> None:
+        if reached != server.reached:
+            log.info(
+                "name server is reachable again" if reached else "cannot register with the name server, retrying",
+                extra={"namesrv": address, "broker": self._config.broker_name},
+            )
+        server.reached, server.published = reached, reported
+        event, self._progress = self._progress, trio.Event()
+        event.set()
+
+    async def _register(self, address: str, server: _Server) -> bool:
+        """Register once. Return True if the name server responded, even to report a newer leader."""
+        if self._replicator.node_id not in self._replicator.replicas:
+            with trio.move_on_after(CALL_S):
+                await self._unregister(address)  # removed from the group, or not added yet
+            return True
+        if self._replicator.is_ready and self.may_lead is not None and not await self.may_lead():
+            return False
+        losses, table, changes = server.losses, self._tables, self._state.topics.changes
+        try:
+            if server.table != table or not await self._update(address, server):
+                with trio.fail_after(CALL_S):
+                    response = await self._invoke(address, self._command())
+                server.alive = trio.current_time()
+                if response.code != ResponseCode.SUCCESS:
+                    log.info(
+                        "name server rejected the registration",
+                        extra={"namesrv": address, "broker": self._config.broker_name, "remark": response.remark},
+                    )
+                    table = 0
+                elif self.broker_id == 0 and not self._permits.auto_create_topic:
+                    # Apache's name servers keep topics that are missing from a table, so remove the template
+                    # explicitly.
+                    version = data_version(self._state, self._replicator, self._stamp)
+                    with trio.fail_after(CALL_S):
+                        await self._client.invoke(address, self._one_topic(DEFAULT_TOPIC, version))
+        except (TrimqError, trio.TooSlowError) as error:
+            log.debug("registration failed", extra={"namesrv": address, "error": str(error)})
+            return False
+        if server.losses == losses:
+            server.table, server.topics = table, changes
+        return True
+
+    async def _update(self, address: str, server: _Server) -> bool:
+        """Update a name server incrementally. Return False if it needs the whole table again."""
+        changed = self._state.topics.changed_since(server.topics)
+        if self.broker_id != 0 or changed is None or len(changed) > SINGLY_MAX or not server.singly:
+            return False
+        if any_mapped(self._state, changed):
+            return False  # only a whole table can carry mappings
+        version = data_version(self._state, self._replicator, self._stamp)
+        for name in sorted(changed):
+            with trio.fail_after(CALL_S):
+                response = await self._client.invoke(address, self._one_topic(name, version))
+            if response.code != ResponseCode.SUCCESS:
+                server.singly = False
+                return False
+        if changed and trio.current_time() - server.alive < self._config.register_period_s:
+            return True
+        header = QueryDataVersionHeader(
+            broker_name=self._config.broker_name,
+            broker_addr=self._address,
+            cluster_name=self._config.cluster_name,
+            broker_id=0,
+        )
+        command = Command(code=RequestCode.QUERY_DATA_VERSION, ext=header.to_ext(), body=version.to_json())
+        with trio.fail_after(CALL_S):
+            response = await self._invoke(address, command)
+        if response.code != ResponseCode.SUCCESS or QueryDataVersionResponse.from_ext(response.ext).changed:
+            return False
+        server.alive = trio.current_time()
+        return True
+
+    def _one_topic(self, name: str, version: DataVersion) -> Command:
+        """Build the request that registers one topic. A deleted topic is registered without queues."""
+        info = self._state.topics.get(name.encode())
+        shown = None if info is None else self._shown(info)
+        queues = QueueData(
+            brokerName=self._config.broker_name,
+            perm=shown.perm if shown is not None else 0,
+            readQueueNums=shown.readQueueNums if shown is not None else 0,
+            topicSysFlag=shown.topicSysFlag if shown is not None else 0,
+            writeQueueNums=shown.writeQueueNums if shown is not None else 0,
+        )
+        kind = topic_kind(shown.attributes, logical=False) if shown is not None else ""
+        return Command(
+            code=RequestCode.REGISTER_TOPIC_IN_NAMESRV,
+            ext={"topic": name, "dataVersion": version.to_json().decode(), "kind": kind},
+            body=TopicRouteData(queueDatas=[queues]).to_json(),
+        )
+
+    def _command(self) -> Command:
+        broker_id = self.broker_id
+        config, state = self._config, self._state
+        self._permits = in_force(config, state)
+        shown = map(self._shown, self._topics()) if broker_id == 0 else ()
+        body = RegisterBrokerBody(
+            topicConfigSerializeWrapper=TopicConfigTable(
+                dataVersion=data_version(state, self._replicator, self._stamp),
+                topicConfigTable={topic.topicName: topic for topic in shown if topic is not None},
+                topicQueueMappingInfoMap=(broker_id == 0 and mapping_infos(state)) or UNSET,
+            )
+        ).to_json()
+        header = RegisterBrokerHeader(
+            broker_name=config.broker_name,
+            broker_addr=self._address,
+            cluster_name=config.cluster_name,
+            ha_server_addr=self._ha_address,
+            broker_id=broker_id,
+            body_crc32=body_crc32(body),
+        )
+        ext = header.to_ext()
+        if broker_id == 0:
+            ext["full"] = "true"
+        if self._has_accounts:
+            ext["accounts"] = "true"
+        return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)
+
+    def _topics(self) -> Iterator[Topic]:
+        """Yield all topics, and the template even before it is in the log.
+
+        The first leader can auto-create topics before the template is stored.
+        """
+        yield from self._state.topics.all()
+        if self._state.topics.get(TEMPLATE_TOPIC) is None:
+            queues = self._permits.default_topic_queues
+            yield topic_of(TopicPut(0, DEFAULT_TOPIC, queues, queues, _TEMPLATE_PERM))
+
+    def _shown(self, info: Topic) -> TopicConfig | None:
+        """Return a topic as it is advertised to clients, or None for the template while auto-creation is off."""
+        if info.name == DEFAULT_TOPIC and not self._permits.auto_create_topic:
+            return None
+        perm = info.perm & (self._permits.permission | PERM_INHERIT)
+        return topic_config(replace(info, perm=perm, sys_flag=route_flags(self._state.tables, info)))
+
+    @property
+    def name_servers(self) -> Sequence[str]:
+        """The name servers from the configuration, or from the address page once it has been read."""
+        return tuple(self._servers)
+
+    async def request(self, command: Command, *, timeout_s: float = CALL_S / 2) -> Command | None:
+        """Send a request to the name servers in turn. Return the first response, or None if none responds."""
+        for address in sorted(self._servers, key=lambda each: not self._servers[each].reached):
+            try:
+                with trio.fail_after(timeout_s):
+                    return await self._client.invoke(address, command)
+            except (TrimqError, trio.TooSlowError) as error:
+                log.debug("name server does not respond", extra={"namesrv": address, "error": str(error)})
+        return None
+
+    async def unregister(self) -> None:
+        """Unregister from all name servers before the replica stops, waiting at most a second."""
+        with trio.move_on_after(UNREGISTER_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for address, server in self._servers.items():
+                    if server.reached:
+                        nursery.start_soon(self._unregister, address)
+
+    async def _unregister(self, address: str) -> None:
+        header = UnregisterBrokerHeader(
+            broker_name=self._config.broker_name,
+            broker_addr=self._address,
+            cluster_name=self._config.cluster_name,
+            broker_id=self.broker_id,
+        )
+        try:
+            await self._invoke(address, Command(code=RequestCode.UNREGISTER_BROKER, ext=header.to_ext()))
+        except TrimqError as error:
+            log.debug("cannot unregister from the name server", extra={"namesrv": address, "error": str(error)})

@@ -1,0 +1,264 @@
+"""The backlog: the messages that a subscription has yet to process.
+
+Lag, metrics, drains and the checks before a topic shrinks all use `Backlog.of`. In each queue, the backlog starts at
+the committed offset, or at the subscription's start if there is no offset. It excludes
+
+- messages that retention deleted, that the filter drops, or that a pop consumer has acknowledged, and
+- dead letters that the group has redriven individually.
+
+A subscription's retries are the backlog of its retry topics, including retries that are still delayed. A member that
+pulls commits a single offset, so messages that it has finished past that offset still count, because they would be
+redelivered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from msgspec import structs
+
+from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
+from broker.filter.selection import FilterCache, FilterError
+from broker.metadata import redrive_marks, retry_topics
+from broker.metadata.subscriptions import Subscription
+from trimq.message import names, properties
+
+if TYPE_CHECKING:
+    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.metadata.groups import GroupInfo
+    from broker.metadata.state import GroupState
+    from broker.metadata.topics import Topic
+    from broker.store.queue_index import QueueIndex
+    from broker.topics.queue import Queue
+    from broker.topics.resolver import Queues
+    from trimq.message.record import RecordHead
+
+__all__ = ["Backlog", "QueueBacklog", "Unprocessed"]
+
+STARTS_MAX: Final = 65_536
+"""The maximum number of cached start offsets of pattern subscriptions."""
+
+
+class QueueBacklog(NamedTuple):
+    """A consumer group's backlog in one queue."""
+
+    queue: Queue
+    offset: int
+    """The committed offset or subscription start, or an earlier popped message. Never a deleted message."""
+    delivered: int
+    """The offset after the popped messages."""
+    end: int
+    pending: int
+    """The number of messages to process, including those in flight and delayed retries."""
+    oldest: int
+    """The offset of the first pending message in the queue, or `end` if there is none."""
+    leased: int
+    """The number of pending messages that are popped but not acknowledged."""
+
+
+class Unprocessed(NamedTuple):
+    """The messages that would be lost if some queues were removed."""
+
+    messages: int
+    groups: frozenset[str]
+    """The consumer groups that have yet to process some of them. Empty if no group subscribes."""
+
+    @classmethod
+    def total(cls, parts: Iterable[Unprocessed]) -> Unprocessed:
+        listed = list(parts)
+        return cls(sum(each.messages for each in listed), frozenset().union(*(each.groups for each in listed)))
+
+    @property
+    def by(self) -> str:
+        return ", ".join(sorted(self.groups)) or "any consumer group"
+
+
+class DelayedRetries(Protocol):
+    """The retries that are waiting out their delay before they enter a retry topic."""
+
+    async def refresh(self) -> None: ...
+
+    def count(self, topic: str, origins: Collection[bytes] | None = None) -> int: ...
+
+
+class Backlog:
+    """Computes backlogs from the applied state of one replica."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        index: QueueIndex,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        delayed: DelayedRetries,
+    ) -> None:
+        self._state = state
+        self._queues = queues
+        self._subscriptions = subscriptions
+        self._delayed = delayed
+        self._filters = FilterCache()
+        self._counts = FilterCounts(index)
+        self._pattern_starts: dict[tuple[int, int], int] = {}
+
+    async def begin(self) -> ScanBudget:
+        """Prepare for a request, and return the budget to pass to `of`."""
+        await self._delayed.refresh()
+        return ScanBudget()
+
+    def topics(self, group: GroupInfo) -> list[Topic]:
+        """Return the topics in which a group can have a backlog: its subscribed topics and its retry topics."""
+        found = self._subscriptions.topics(group)
+        retries = [retry_topics.pop_retries(self._state.tables, group.name, each.name) for each in found]
+        own = self._state.topics.get(names.retry_topic(group.name).encode())
+        if own is not None and (
+            self._delayed.count(own.name) or any(q.count_from(0) for q in self._queues.served(own))
+        ):
+            retries.append(own)
+        return list({each.tid: each for each in (*found, *retries) if each is not None}.values())
+
+    async def of(
+        self, group: GroupInfo, topic: Topic, budget: ScanBudget, origins: Collection[bytes] | None = None
+    ) -> list[QueueBacklog]:
+        """Return a group's backlog in each queue of a topic that this replica group serves.
+
+        For the group's own retry topic, `origins` limits the count to the retries of those topics.
+        """
+        subscription, by_pattern = self._subscription(group, topic)
+        wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
+        found: list[QueueBacklog] = []
+        for queue in self._queues.served(topic):
+            start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
+            found.append(await self._of_queue(group, queue, wanted, start, queue.bounds(), budget))
+        if found and topic.name == names.retry_topic(group.name):
+            found[0] = found[0]._replace(pending=found[0].pending + self._delayed.count(topic.name, origins))
+        return found
+
+    async def unprocessed(self, topic: Topic, spans: Iterable[tuple[Queue, int, int]]) -> Unprocessed:
+        """Count the unprocessed messages in the spans `(queue, first, end)`, using the largest backlog in each.
+
+        In a topic without subscribers, all messages count.
+        """
+        budget, found = ScanBudget(), list[Unprocessed]()
+        readers = [each for each in self._subscriptions.subscribers(topic) if not names.is_system_group(each.name)]
+        for queue, first, end in spans:
+            groups = readers
+            if _holds_dead_letters(topic):  # redrive marks do not create a subscription
+                groups = [each for each in self._state.groups.all() if each in readers or self._redriven(each, queue)]
+            owed: dict[str, int] = {}
+            for group in groups:
+                subscription, by_pattern = self._subscription(group, topic)
+                start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
+                wanted = self._filter(group, topic, subscription)
+                owed[group.name] = (await self._of_queue(group, queue, wanted, start, (first, end), budget)).pending
+            most = max(owed.values(), default=_between(queue, first, end))
+            found.append(Unprocessed(most, frozenset(name for name, count in owed.items() if count)))
+        return Unprocessed.total(found)
+
+    def _subscription(self, group: GroupInfo, topic: Topic) -> tuple[Subscription, bool]:
+        """Return the subscription that applies, and whether its queues start at the time of a pattern subscription."""
+        named, matched = self._subscriptions.get(group, topic), self._subscriptions.by_pattern(group, topic.name)
+        if matched is None or (named is not None and named.start != "client"):
+            return named or Subscription(), False
+        return structs.replace(named or matched, since_ms=matched.since_ms), matched.start != "first"
+
+    async def _start(
+        self, group: GroupInfo, queue: Queue, subscription: Subscription, budget: ScanBudget, *, by_pattern: bool
+    ) -> int:
+        committed = self._state.offsets.get(group.gid, queue.key)
+        if committed is not None:
+            return committed
+        if not by_pattern or not queue.count_from(0):
+            return subscription.start_of(queue.number) or 0
+        place = (queue.key, subscription.since_ms)
+        if place not in self._pattern_starts and budget.reads:
+            if len(self._pattern_starts) >= STARTS_MAX:
+                self._pattern_starts.clear()
+            self._pattern_starts[place] = await queue.offset_at(subscription.since_ms)
+        return self._pattern_starts.get(place, 0)
+
+    def _filter(self, group: GroupInfo, topic: Topic, subscription: Subscription) -> RecordFilter | None:
+        """Return the filter to count with, or None if every message counts."""
+        topics = self._state.topics
+        if topic.name == names.retry_topic(group.name) and topics.deleted:
+            return RecordFilter(f"deleted before {max(topics.deleted.values())}", None, self._has_topic)
+        expression, kind = subscription.expression, subscription.expression_type
+        try:
+            wanted = self._filters.known(expression, kind) or self._filters.compile(expression, kind)
+        except FilterError:
+            return None
+        if (test := wanted.test) is not None:
+            return RecordFilter(f"{kind} {expression}", wanted.codes, lambda head: test(head.properties))
+        return None if wanted.codes is None else RecordFilter(f"{kind} {expression}", wanted.codes, None)
+
+    def _origin_filter(self, origins: Collection[bytes]) -> RecordFilter:
+        def test(retry: RecordHead) -> bool:
+            return properties.get(retry.properties, b"RETRY_TOPIC") in origins and self._has_topic(retry)
+
+        deleted = max(self._state.topics.deleted.values(), default=0)
+        return RecordFilter(f"from {sorted(origins)}, deleted before {deleted}", None, test)
+
+    def _has_topic(self, retry: RecordHead) -> bool:
+        origin = properties.get(retry.properties, b"RETRY_TOPIC") or b""
+        return not self._state.topics.deleted_after(origin, retry.position)
+
+    async def _of_queue(
+        self,
+        group: GroupInfo,
+        queue: Queue,
+        wanted: RecordFilter | None,
+        start: int,
+        span: tuple[int, int],
+        budget: ScanBudget,
+    ) -> QueueBacklog:
+        first, end = max(span[0], queue.bounds()[0]), span[1]
+        offset = max(start, first)
+        delivered, popped = self._popped(group.gid, queue.key, offset)
+        in_flight = sorted(each for each in popped if first <= each < end)
+        if wanted is None and (marks := self._redriven(group, queue)):
+            unread = _unmarked(marks, delivered, end)
+        elif wanted is None or delivered >= end:
+            unread = FilterCount(_between(queue, delivered, end), min(delivered, end))
+        else:
+            unread = await self._counts.count(group.name, queue, wanted, delivered, end, budget)
+        oldest = in_flight[0] if in_flight else unread.first
+        return QueueBacklog(
+            queue,
+            min([offset, *in_flight[:1]]),
+            delivered,
+            end,
+            len(in_flight) + unread.messages,
+            oldest,
+            len(in_flight),
+        )
+
+    def _redriven(self, group: GroupInfo, queue: Queue) -> list[int]:
+        return redrive_marks.get(self._state.tables, group.gid, queue.key) if _holds_dead_letters(queue.topic) else []
+
+    def _popped(self, gid: int, key: int, offset: int) -> tuple[int, set[int]]:
+        """Return the offset after the popped messages, and the offsets of the unacknowledged ones.
+
+        Leases below the committed offset count too, because a group that has changed its mode can commit past them.
+        """
+        following, offsets = offset, set[int]()
+        if (leases := self._state.pop.queue(gid, key)) is not None:
+            following = max(following, leases.next)
+            offsets.update(leases.offsets())
+        if (batch := self._state.pop.batch(gid, key)) is not None:
+            following = max(following, batch.offsets[-1] + 1)
+            offsets.update(each for each in batch.offsets if each >= offset and each not in batch.done)
+        return following, offsets
+
+
+def _holds_dead_letters(topic: Topic) -> bool:
+    return topic.name.startswith(names.DLQ_PREFIX)
+
+
+def _unmarked(marks: Iterable[int], first: int, end: int) -> FilterCount:
+    marked = {each for each in marks if first <= each < end}
+    oldest = next((each for each in range(first, end) if each not in marked), end)
+    return FilterCount(max(0, end - first) - len(marked), oldest)
+
+
+def _between(queue: Queue, first: int, end: int) -> int:
+    return max(0, queue.count_from(first) - queue.count_from(end))

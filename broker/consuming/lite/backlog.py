@@ -1,0 +1,347 @@
+"""A consumer group's unfinished messages in a parent topic, sorted into one ordered subqueue per lite topic.
+
+A lite topic is a name in the `__LITE_TOPIC` property of its messages, which are stored in the parent's queues like any
+others. It has no queue, index or offset of its own, so it costs nothing once its messages are acknowledged. Retention,
+backups, lag and resets see an ordinary topic with ordinary pop leases (`broker.metadata.lite`).
+
+The leader reads each queue once per consumer group, puts a waiting lease on every message, and appends the offset to
+the message's subqueue. Only the first message of a subqueue is ever in flight. Subqueues are derived state: a new
+leader rebuilds them from the leases, and `refresh` updates one after a lease has ended for any reason. Redriven dead
+letters arrive in the group's retry topic, whose queues are split in the same way.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from broker.metadata import lite
+from broker.metadata.in_flight import Lease
+from broker.metadata.ops import OffsetsPut, Op, PopDone, queue_of, tid_of
+from trimq.message import names, properties
+from trimq.message.record import unpack_records
+
+if TYPE_CHECKING:
+    from broker.log.admission import Admission
+    from broker.metadata.groups import GroupInfo
+    from broker.topics.queue import Queue
+    from broker.topics.resolver import Queues
+
+__all__ = ["OPS_MAX", "WAITING_MAX", "LiteBacklog", "Subqueue", "read_names"]
+
+SCAN_COUNT: Final = 256
+SCAN_BYTES: Final = 1 << 20
+OPS_MAX: Final = 1_024
+"""The maximum number of messages or rows that one write changes."""
+WAITING_MAX: Final = 1_000_000
+"""The limit on one consumer group's unfinished messages in one queue. Scanning pauses until some are finished."""
+_LITE_TOPIC: Final = properties.LITE_TOPIC.encode()
+
+
+class NamedMessage(NamedTuple):
+    name: str
+    """The lite topic, or "" if the message has none."""
+    offset: int
+    store_ms: int
+
+
+async def read_names(queue: Queue, start: int) -> tuple[list[NamedMessage], int]:
+    """Read a batch of messages from `start`. Return their lite topics and the next offset to read."""
+    found = await queue.fetch_stored("", start, SCAN_COUNT, SCAN_BYTES)
+    return [
+        NamedMessage(
+            (properties.get(record.properties, _LITE_TOPIC) or b"").decode(errors="replace"),
+            record.queue_offset,
+            record.store_ms,
+        )
+        for part in found.parts
+        for record in unpack_records(part)
+    ], found.next_offset
+
+
+@dataclass(slots=True, eq=False)
+class Subqueue:
+    """The unfinished messages of one lite topic in one queue."""
+
+    name: str
+    key: int
+    offsets: array[int]
+    last_ms: int
+    """The store time of the newest message."""
+
+
+@dataclass(slots=True)
+class _Scan:
+    """The progress of scanning one queue."""
+
+    inherited: array[int]
+    """The offsets that had leases when the scan started. Below the group's cursor, only these are read again."""
+    position: int = 0
+    subqueues: OrderedDict[str, Subqueue] = field(default_factory=OrderedDict)
+    """Ordered by the offset of each subqueue's newest message, so the next to expire comes first."""
+    in_flight: dict[int, Subqueue] = field(default_factory=dict)
+
+
+class LiteBacklog:
+    """The subqueues of one bound consumer group, for one leader term.
+
+    Methods that write raise the same errors as `Admission.put_ops`. Only one task at a time may call the coroutines.
+    """
+
+    def __init__(
+        self, group: GroupInfo, admission: Admission, queues: Queues, on_ready: Callable[[Subqueue, bool], None]
+    ) -> None:
+        """`on_ready` is called when a subqueue enters or leaves `ready`."""
+        self.gid = group.gid
+        self.group = group.name
+        self.topic = lite.bound_topic(group)
+        self.ready: OrderedDict[Subqueue, None] = OrderedDict()
+        """The subqueues whose first message can be delivered, longest waiting first."""
+        self.full = False
+        """Whether a queue has reached `WAITING_MAX`."""
+        self._admission = admission
+        self._queues = queues
+        self._on_ready = on_ready
+        self._scans: dict[int, _Scan] = {}
+        self._scanned_expiration_ms = 0
+        self._failed: set[tuple[int, int]] = set()
+        """The queue key and offset of each message that has a failure count."""
+
+    def load(self) -> Iterator[None]:
+        """Read the stored failure counts, one for each step."""
+        for message in lite.failed_messages(self._admission.view.tables, self.gid):
+            self._failed.add(message)
+            yield
+
+    # --- queries
+
+    def queues(self) -> list[Queue]:
+        """Return the queues of the parent topic and of the group's retry topic."""
+        view = self._admission.view
+        topics = (view.topic(name.encode()) for name in (self.topic, names.retry_topic(self.group)))
+        return [queue for topic in topics if topic is not None for queue in self._queues.served(topic)]
+
+    @property
+    def expiration_ms(self) -> int:
+        """The idle time after which a lite topic expires, or 0 for never."""
+        topic = self._admission.view.topic(self.topic.encode())
+        return 0 if topic is None else topic.lite_expiration_ms
+
+    def subqueues(self, name: str | None = None) -> list[Subqueue]:
+        """Return the subqueues of one lite topic, or of all if `name` is None."""
+        if name is None:
+            return [subqueue for scan in self._scans.values() for subqueue in scan.subqueues.values()]
+        return [scan.subqueues[name] for scan in self._scans.values() if name in scan.subqueues]
+
+    @property
+    def in_flight(self) -> int:
+        return sum(len(scan.in_flight) for scan in self._scans.values())
+
+    def failures(self, key: int, offset: int) -> int:
+        if (key, offset) not in self._failed:
+            return 0
+        return lite.failures(self._admission.view.tables, self.gid, key, offset)
+
+    def _lease(self, key: int, offset: int) -> Lease | None:
+        leases = self._admission.view.tables.pop.queue(self.gid, key)
+        return None if leases is None else leases.lease(offset)
+
+    def _cursor(self, queue: Queue) -> int:
+        """Return the first offset that the group has neither leased nor consumed."""
+        view = self._admission.view
+        leases = view.tables.pop.queue(self.gid, queue.key)
+        return max(queue.bounds()[0], view.offset(self.gid, queue.key) or 0, 0 if leases is None else leases.next)
+
+    def _is_expired(self, subqueue: Subqueue, now_ms: int) -> bool:
+        return 0 < self.expiration_ms < now_ms - subqueue.last_ms
+
+    # --- tracking leases
+
+    def refresh(self, subqueue: Subqueue) -> int | None:
+        """Drop a subqueue's finished messages. Return the offset of its first message if that can be delivered."""
+        scan, offsets, lease = self._scans.get(subqueue.key), subqueue.offsets, None
+        if scan is None or scan.subqueues.get(subqueue.name) is not subqueue:
+            return None
+        finished = 0
+        for offset in offsets:
+            scan.in_flight.pop(offset, None)
+            if (lease := self._lease(subqueue.key, offset)) is not None:
+                break
+            finished += 1
+        del offsets[:finished]
+        if lease is None:
+            del scan.subqueues[subqueue.name]
+        elif lease.until_ms != lite.WAITING:
+            scan.in_flight[offsets[0]] = subqueue
+        elif not self._is_expired(subqueue, self._admission.log_time()):
+            self._set_ready(subqueue, True)
+            return offsets[0]
+        self._set_ready(subqueue, False)
+        return None
+
+    def _set_ready(self, subqueue: Subqueue, ready: bool) -> None:
+        if ready != (subqueue in self.ready):
+            if ready:
+                self.ready[subqueue] = None
+            else:
+                del self.ready[subqueue]
+            self._on_ready(subqueue, ready)
+
+    def left_flight(self, key: int, offsets: Iterable[int]) -> None:
+        """Update the subqueues after messages were acknowledged, dead-lettered or set to wait for another attempt."""
+        scan, tables = self._scans.get(key), self._admission.view.tables
+        for offset in offsets:
+            if lite.failures(tables, self.gid, key, offset):
+                self._failed.add((key, offset))
+            if scan is not None and (subqueue := scan.in_flight.get(offset)) is not None:
+                self.refresh(subqueue)
+
+    def finish(self, key: int, offsets: Sequence[int]) -> None:
+        """End the leases of messages that will not be delivered."""
+        for at in range(0, len(offsets), OPS_MAX):
+            self._admission.put_ops([PopDone([(self.gid, tid_of(key), queue_of(key), [*offsets[at : at + OPS_MAX]])])])
+
+    # --- scanning the queues
+
+    async def scan(self) -> bool:
+        """Scan the next batch of each queue. Return whether there may be more."""
+        queues = self.queues()
+        for key in self._scans.keys() - {queue.key for queue in queues}:
+            self._drop(key)
+        if self._scanned_expiration_ms != self.expiration_ms:
+            self._scanned_expiration_ms = self.expiration_ms
+            for subqueue in self.subqueues():
+                self.refresh(subqueue)
+        self.full = False
+        return any([await self._scan(queue) for queue in queues])
+
+    def _drop(self, key: int) -> None:
+        for subqueue in self._scans.pop(key).subqueues.values():
+            self._set_ready(subqueue, False)
+
+    async def _scan(self, queue: Queue) -> bool:
+        key, cursor = queue.key, self._cursor(queue)
+        leases = self._admission.view.tables.pop.queue(self.gid, key)
+        if key in self._scans and cursor < self._scans[key].position:  # an operator reset the group's offsets
+            self._drop(key)
+        if (scan := self._scans.get(key)) is None:
+            scan = self._scans[key] = _Scan(array("q", leases.offsets() if leases else ()))
+        first, end = queue.bounds()
+        del scan.inherited[: bisect_left(scan.inherited, max(scan.position, first))]
+        start = min(scan.inherited[0], cursor) if scan.inherited else cursor
+        if start >= end:
+            scan.position = cursor
+            return False
+        if start == cursor and leases is not None and len(leases) >= WAITING_MAX:
+            scan.position, self.full = cursor, True
+            return False
+        messages, following = await read_names(queue, start)
+        if self._queues.find(key) is not None and self._cursor(queue) == cursor:
+            self._enter(queue, scan, messages, cursor, following)
+        return True
+
+    def _enter(self, queue: Queue, scan: _Scan, messages: Sequence[NamedMessage], cursor: int, following: int) -> None:
+        key = queue.key
+        if following > cursor:
+            new = [
+                each.offset for each in messages if each.offset >= cursor and (each.name or queue.topic.holds_copies)
+            ]
+            self._admission.put_ops([lite.wait_op(self.gid, key, following, new), *self._forgotten(key, new)])
+            if self._admission.fenced:
+                self._admission.leader_term.leading.commits.saw_pop(self.gid, key)
+        try:
+            for message in messages:
+                if self._lease(key, message.offset) is not None:
+                    self._append(key, scan, message)
+        except BaseException:
+            self._drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
+            raise
+        scan.position = max(scan.position, following)
+
+    def _append(self, key: int, scan: _Scan, message: NamedMessage) -> None:
+        subqueue = scan.subqueues.get(message.name)
+        if subqueue is None:
+            subqueue = scan.subqueues[message.name] = Subqueue(message.name, key, array("q"), message.store_ms)
+        elif self._is_expired(subqueue, message.store_ms):
+            self.finish(key, subqueue.offsets)
+        subqueue.offsets.append(message.offset)
+        subqueue.last_ms = message.store_ms
+        scan.subqueues.move_to_end(subqueue.name)
+        self.refresh(subqueue)
+
+    def _forgotten(self, key: int, offsets: Iterable[int]) -> list[Op]:
+        """Return the ops that reset the failure counts of these messages."""
+        return [lite.forget_failures(self.gid, key, each) for each in offsets if (key, each) in self._failed]
+
+    def has_scanned(self, queue: Queue, end: int) -> bool:
+        scan = self._scans.get(queue.key)
+        return scan is not None and scan.position >= end
+
+    # --- seeking and expiry
+
+    def restart_at(self, queue: Queue, name: str, offsets: Sequence[int], last_ms: int) -> None:
+        """Replace a lite topic's unfinished messages with `offsets`, up to the position that the scan has reached."""
+        key, scan = queue.key, self._scans.get(queue.key)
+        if scan is None:
+            return
+        wanted = offsets[: bisect_left(offsets, scan.position)]
+        subqueue = scan.subqueues.setdefault(name, Subqueue(name, key, array("q"), last_ms))
+        known = subqueue.offsets
+        for offset in known[:1]:
+            scan.in_flight.pop(offset, None)
+        try:
+            # Write the newest part first, so that the subqueue has no gap if a write is rejected.
+            for end in range(len(wanted), 0, -OPS_MAX):
+                part = list(wanted[max(0, end - OPS_MAX) : end])
+                ops = [lite.wait_op(self.gid, key, self._cursor(queue), part), *self._forgotten(key, part)]
+                if part[0] < (self._admission.view.offset(self.gid, key) or 0):
+                    ops.append(OffsetsPut([(self.gid, tid_of(key), queue_of(key), part[0])]))
+                self._admission.put_ops(ops)
+            self.finish(key, known[: bisect_left(known, wanted[0])] if wanted else known)
+        finally:
+            subqueue.offsets = array("q", sorted({*known, *wanted}))
+            self.refresh(subqueue)
+
+    def sweep(self) -> bool:
+        """Finish a batch of expired or deleted messages. Return whether there may be more."""
+        more = False
+        for queue in self.queues():
+            more |= self._sweep(queue)
+        finished = list(islice((each for each in self._failed if self._lease(*each) is None), OPS_MAX))
+        if finished:
+            self._admission.put_ops([lite.forget_failures(self.gid, *each) for each in finished])
+            self._failed.difference_update(finished)
+        return more
+
+    def _sweep(self, queue: Queue) -> bool:
+        key, first, now = queue.key, queue.bounds()[0], self._admission.log_time()
+        leases = self._admission.view.tables.pop.queue(self.gid, key)
+        if leases is not None and leases.floor < first:
+            self.finish(key, list(takewhile(lambda offset: offset < first, islice(leases.offsets(), 16 * OPS_MAX))))
+            return True
+        if (scan := self._scans.get(key)) is None:
+            return False
+        for _ in range(SCAN_COUNT):
+            subqueue = next(iter(scan.subqueues.values()), None)
+            if subqueue is None:
+                return False
+            if self._lease(key, subqueue.offsets[-1]) is not None:
+                if not (self._is_expired(subqueue, now) and self.has_scanned(queue, queue.bounds()[1])):
+                    return False
+                self.finish(key, subqueue.offsets)
+            self.refresh(subqueue)
+            if subqueue.offsets:
+                return False
+        return True
+
+    def unfinished(self, name: str | None = None) -> Iterator[Subqueue]:
+        """Refresh the subqueues of one lite topic, or of all, and yield those that still have messages."""
+        for subqueue in self.subqueues(name):
+            self.refresh(subqueue)
+            if subqueue.offsets:
+                yield subqueue

@@ -1,0 +1,116 @@
+"""The lite topic subscriptions of a consumer group's clients.
+
+Subscriptions are stored in the log so that a new leader can deliver immediately, since RocketMQ's clients resend theirs
+only every 30 s. The time of a client's last request is kept only in the leader's memory.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from heapq import nsmallest
+from typing import Final
+
+import trio
+
+from broker.consuming.lite.backlog import OPS_MAX, Subqueue
+from broker.log.admission import Admission
+from broker.metadata import lite
+
+__all__ = ["LiteMembers", "Member"]
+
+SILENT_MS: Final = 180_000
+"""A client that neither pops nor subscribes for this long loses its subscriptions."""
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    client_id: str
+    seen_s: float
+    names: set[str] = field(default_factory=set)
+    ready: OrderedDict[Subqueue, None] = field(default_factory=OrderedDict)
+    """The ready subqueues of the lite topics in `names`."""
+    evicted: dict[str, None] = field(default_factory=dict)
+    """The lite topics that another client has taken over, of which this client has not been notified yet."""
+    consumed_ms: int = 0
+
+    @property
+    def silent_ms(self) -> int:
+        return int((trio.current_time() - self.seen_s) * 1000)
+
+
+class LiteMembers:
+    """The members of one group, for one leader term. Methods that write raise the errors of `Admission.put_ops`."""
+
+    def __init__(self, gid: int, admission: Admission) -> None:
+        self.by_id: dict[str, Member] = {}
+        self._by_name: dict[str, list[Member]] = {}
+        self._gid = gid
+        self._admission = admission
+
+    def load(self) -> Iterator[None]:
+        """Read the stored subscriptions, one for each step."""
+        for name, client_id in lite.subscriptions(self._admission.view.tables, self._gid):
+            self._note(self.seen(client_id), name, subscribed=True)
+            yield
+
+    def seen(self, client_id: str) -> Member:
+        """Record a request from a client, and return its member."""
+        member = self.by_id.get(client_id)
+        if member is None:
+            member = self.by_id[client_id] = Member(client_id, 0.0)
+        member.seen_s = trio.current_time()
+        return member
+
+    def of(self, name: str) -> list[Member]:
+        """Return the subscribers of a lite topic."""
+        return list(self._by_name.get(name, ()))
+
+    def on_ready(self, subqueue: Subqueue, ready: bool) -> None:
+        for member in self._by_name.get(subqueue.name, ()):
+            if ready:
+                member.ready[subqueue] = None
+            else:
+                member.ready.pop(subqueue, None)
+
+    def change(self, member: Member, names: Collection[str], *, subscribed: bool) -> None:
+        changed = sorted({name for name in names if (name in member.names) != subscribed})
+        for at in range(0, len(changed), OPS_MAX):
+            part = changed[at : at + OPS_MAX]
+            self._admission.put_ops(
+                [lite.subscription_op(self._gid, member.client_id, name, subscribed=subscribed) for name in part]
+            )
+            for name in part:
+                self._note(member, name, subscribed=subscribed)
+
+    def _note(self, member: Member, name: str, *, subscribed: bool) -> None:
+        if subscribed:
+            member.names.add(name)
+            member.evicted.pop(name, None)
+            self._by_name.setdefault(name, []).append(member)
+        else:
+            member.names.remove(name)
+            self._by_name[name].remove(member)
+            if not self._by_name[name]:
+                del self._by_name[name]
+
+    def remove(self, member: Member) -> None:
+        self.change(member, member.names, subscribed=False)
+        member.ready.clear()
+        self.by_id.pop(member.client_id, None)
+
+    def silent(self) -> list[Member]:
+        """Return the members that have been silent for too long."""
+        return [member for member in self.by_id.values() if member.silent_ms > SILENT_MS]
+
+    def remove_silent(self) -> None:
+        """Remove silent members, until `OPS_MAX` subscriptions are deleted."""
+        budget = OPS_MAX
+        for member in self.silent():
+            if len(member.names) > budget:
+                self.change(member, nsmallest(budget, member.names), subscribed=False)
+                member.ready = OrderedDict.fromkeys(ready for ready in member.ready if ready.name in member.names)
+                return
+            budget -= len(member.names)
+            self.remove(member)

@@ -1,0 +1,279 @@
+"""Consumers' requests for lite topics: pop, subscribe, and relaying to another replica group.
+
+A consumer group's first request binds it to the parent topic, unless an operator has already done so
+(`lite.bind.topic`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from broker.auth.rights import ACK, CONSUME, SUBSCRIBE_LITE
+from broker.consuming.lite.backlog import OPS_MAX
+from broker.consuming.lite.directory import KEEP_S, LiteDirectory
+from broker.consuming.lite.group import LiteGroup, LiteWait
+from broker.consuming.long_poll import HeldRequests
+from broker.consuming.pop.checks import check_amount, check_wait, topic_of
+from broker.consuming.pop.requests import FORWARDED_HOLD_MAX_S, HOLD_MAX_S
+from broker.consuming.pop.responses import PopResponses
+from broker.consuming.pop.revive import PopRevive
+from broker.consuming.subscriptions import Usage, check_binding
+from broker.feature import Feature, ReplicaContext
+from broker.filter.selection import ALL
+from broker.hooks import leader_task, on_accounts_changed, on_queues_changed, on_role_change
+from broker.log.requests import leader_ext
+from broker.metadata import lite
+from broker.metadata.groups import settings_of
+from broker.metadata.ops import LEVEL_6, tid_of
+from broker.metadata.topic_rules import no_lite_topics
+from broker.metadata.topics import Topic
+from broker.peers import Peers
+from broker.replication.base import NotLeading, RoleEvent
+from broker.replication.forwarding import ForwardReply
+from broker.server.request import Refused, Request
+from broker.server.routes import Needs, route
+from trimq.errors import BadName
+from trimq.message import names
+from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
+from trimq.message.pop import ANY_QUEUE
+from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.lite import PopLiteHeader, RelayLiteHeader
+from trimq.wire.headers.pop import INIT_MIN, PopHeader
+
+__all__ = ["LiteProcessor"]
+
+CLIENT_ID_MAX: Final = 1_024
+_RELAYED: Final = (RequestCode.POP_LITE_MESSAGE, RequestCode.ACK_MESSAGE, RequestCode.CHANGE_MESSAGE_INVISIBLETIME)
+
+
+class LiteProcessor(Feature):
+    """Runs a `LiteGroup` for each bound consumer group while this replica is the leader."""
+
+    def __init__(self, replica: ReplicaContext, revive: PopRevive, peers: Peers) -> None:
+        super().__init__(replica)
+        self.waits = HeldRequests[LiteWait](total_max=self._config.held_pulls_max)
+        self.directory = LiteDirectory()
+        self._replica = replica
+        self._revive = revive
+        self._peers = peers
+        self._responses = PopResponses(self._config.broker_name, self._clock)
+        self._groups: dict[int, LiteGroup] = {}
+        self._bulk_work = trio.Lock()
+        self._tasks: trio.Nursery | None = None
+        self._started = trio.Event()
+        self._groups_changed = trio.Event()
+        self._state.on_groups.append(lambda: self._groups_changed.set())
+
+    # --- the leader's task
+
+    @leader_task
+    async def run_term(self) -> None:
+        try:
+            async with trio.open_nursery() as self._tasks:
+                self._started.set()
+                self._tasks.start_soon(self._time_out_pops)
+                await self._follow_groups()
+        except* NotLeading:
+            self._tasks = None
+            await trio.sleep_forever()  # the term has ended, so this task is about to be cancelled
+        finally:
+            self._tasks, self._started = None, trio.Event()
+            self._groups.clear()
+            self._revive.lite_listeners.clear()
+            self.directory.clear()
+            self._respond_all("the leader changed")
+
+    async def _follow_groups(self) -> None:
+        while True:
+            self._groups_changed = trio.Event()
+            groups = self._admission.view.tables.groups
+            for gid in [gid for gid in self._groups if not lite.bound_topic(groups.by_id.get(gid))]:
+                group = self._groups.pop(gid)
+                group.scope.cancel()
+                del self._revive.lite_listeners[gid]
+                for wait in self.waits.waiting((group.backlog.group, group.backlog.topic)):
+                    group.respond(wait, ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
+            if self._state.settings.feature_level >= LEVEL_6:
+                for name in [each.name for each in groups.all() if BIND_TOPIC in each.settings]:
+                    self._group(name)
+            orphans = lite.orphaned_rows(self._state.progress, groups)
+            while ops := list(islice(orphans, OPS_MAX)):
+                self._admission.put_ops(ops)
+                await self._admission.settle()
+            self.directory.drop_unused()
+            with trio.move_on_after(KEEP_S):
+                await self._groups_changed.wait()
+
+    async def _time_out_pops(self) -> None:
+        while True:
+            await self.waits.next_slot()
+            for wait in self.waits.due(trio.current_time()):
+                wait.reply.send(self._responses.empty(wait, ResponseCode.POLLING_TIMEOUT, "NO_MESSAGE_IN_QUEUE"))
+
+    def _group(self, name: str) -> LiteGroup:
+        info = self._admission.view.group(name)
+        if self._tasks is None or info is None or not lite.bound_topic(info):
+            raise Refused(ResponseCode.SYSTEM_BUSY, "the leader or the consumer group has just changed: try again")
+        if (group := self._groups.get(info.gid)) is None:
+            group = LiteGroup(self._replica, info, self.waits, self._revive, self.directory, self._bulk_work)
+            self._groups[info.gid] = group
+            self._revive.lite_listeners[info.gid] = group.left_flight
+            self._tasks.start_soon(group.run)
+        return group
+
+    async def group(self, name: str) -> LiteGroup:
+        """Return the `LiteGroup` of a bound consumer group. Raises `Refused`."""
+        await self._peers.raise_level(LEVEL_6, "lite topics")
+        if self._tasks is None:
+            await self._started.wait()
+        while not (group := self._group(name)).loaded.is_set():
+            await group.loaded.wait()  # meanwhile the group may be deleted, or the term may end
+        return group
+
+    @on_queues_changed
+    def queues_changed(self, touched: Mapping[int, int]) -> None:
+        if self._groups:
+            topics = self._state.topics.by_id
+            changed = {topic.name for key in touched if (topic := topics.get(tid_of(key))) is not None}
+            for group in self._groups.values():
+                if group.backlog.topic in changed or names.retry_topic(group.backlog.group) in changed:
+                    group.wake()
+
+    @on_accounts_changed
+    def accounts_changed(self) -> None:
+        """End the held pops, so that their clients retry and are authorized again."""
+        self._respond_all("accounts changed")
+
+    @on_role_change
+    def role_changed(self, event: RoleEvent) -> None:
+        if not self._admission.admitting:
+            self._respond_all("the leader changed", leader_ext(event.leader))
+
+    def _respond_all(self, remark: str, ext: Mapping[str, str] | None = None) -> None:
+        for wait in self.waits.take_all():
+            wait.reply.send(self._responses.empty(wait, ResponseCode.POLLING_TIMEOUT, remark, ext))
+
+    # --- requests
+
+    def parent(self, name: str) -> Topic:
+        """Return a parent topic. Raises `Refused` if it does not exist or does not support lite topics."""
+        topic = topic_of(self._admission.view, name)
+        if reason := no_lite_topics(name, topic):
+            raise Refused(ResponseCode.INVALID_PARAMETER, reason)
+        return topic
+
+    async def _bind(self, name: str, topic: str, client_id: str) -> LiteGroup:
+        """Validate a consumer's request, and bind its group if it is new. Raises `Refused`."""
+        try:
+            names.check_group(name)
+        except BadName as error:
+            raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+        if not 0 < len(client_id) <= CLIENT_ID_MAX:
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"clientId must have 1 to {CLIENT_ID_MAX} characters")
+        self.parent(topic)
+        await self._peers.raise_level(LEVEL_6, "lite topics")
+        info = self._admission.ensure_group(name)
+        if not settings_of(info.settings).consume_enable:
+            raise Refused(ResponseCode.NO_PERMISSION, f"subscription group no permission, {name}")
+        if lite.bound_topic(info) != topic:
+            check_binding(self._state, info, topic)
+            self._admission.put_ops([replace(info, settings={**info.settings, BIND_TOPIC: topic})])
+        self._subscriptions.ensure(name, topic, Usage("pop"), "first")
+        return await self.group(name)
+
+    @route(RequestCode.POP_LITE_MESSAGE, pool="client", right=CONSUME)
+    async def pop(self, request: Request) -> bytes | None:
+        """Pop the next message from each of several lite topics that the client subscribes to."""
+        header, reply = PopLiteHeader.from_ext(request.ext), request.reply
+        check_amount(
+            self._config.broker_name,
+            PopHeader(
+                consumer_group=header.consumer_group,
+                topic=header.topic,
+                queue_id=ANY_QUEUE,
+                max_msg_nums=header.max_msg_num,
+                invisible_time=header.invisible_time,
+                poll_time=header.poll_time,
+            ),
+        )
+        group = await self._bind(header.consumer_group, header.topic, header.client_id)
+        longest = FORWARDED_HOLD_MAX_S if isinstance(reply, ForwardReply) else HOLD_MAX_S
+        wait = LiteWait(
+            reply=reply,
+            opaque=request.command.opaque,
+            serialize=request.serialize,
+            group=header.consumer_group,
+            topic=header.topic,
+            filter=ALL,
+            deadline=trio.current_time() + min(max(0.0, header.poll_time / 1000), longest),
+            queue=ANY_QUEUE,
+            count=header.max_msg_num,
+            invisible_ms=header.invisible_time,
+            ordered=False,
+            attempt="",
+            init=INIT_MIN,
+            expanded_max=header.expanded_max,
+            client_id=header.client_id,
+        )
+        check_wait(self._config, self._admission, wait)
+        self._subscriptions.observe_lite(self._admission.ensure_group(wait.group), max(header.max_attempts, 0))
+        if not self.waits.add(wait):
+            return self._responses.empty(wait, ResponseCode.POLLING_FULL, self.waits.full)
+        group.members.seen(header.client_id)
+        group.wake()
+        return None
+
+    @route(RequestCode.LITE_SUBSCRIPTION_CTL, pool="relay", right=SUBSCRIBE_LITE)
+    async def subscribe(self, request: Request) -> bytes:
+        """Change clients' lite topic subscriptions, and respond once the changes are committed."""
+        changes = LiteSubscriptionRequest.from_json(request.command.body).subscriptionSet
+        if not changes:
+            raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
+        for change in changes:
+            _validate(change)
+        for change in changes:
+            if change.action != "COMPLETE_REMOVE":
+                await (await self._bind(change.group, change.topic, change.clientId)).change(change)
+            elif lite.bound_topic(self._admission.view.group(change.group)):
+                await (await self.group(change.group)).change(change)
+        await self._admission.settle()
+        return request.success()
+
+    @route(RequestCode.RELAY_LITE_REQUEST, pool="relay", needs=Needs.NOTHING, right=ACK)
+    async def relay(self, request: Request) -> bytes:
+        """Relay a request to another replica group. gRPC's lite simple consumers call only their topic's first one."""
+        header = RelayLiteHeader.from_ext(request.ext)
+        topic = lite.bound_topic(self._state.groups.get(header.consumer_group))
+        if header.relay_code not in _RELAYED or request.ext.get("topic") not in (
+            topic or None,
+            names.retry_topic(header.consumer_group),
+        ):
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, "only pops and acknowledgements of lite topics can be relayed"
+            )
+        command = structs.replace(request.command, code=header.relay_code)
+        return request.relay(await self._queues.owners.request(topic, header.relay_to, command))
+
+
+def _validate(change: LiteSubscription) -> None:
+    try:
+        for name in change.liteTopicSet:
+            if name != ALL_LITE_TOPICS:
+                check_lite_topic(name)
+    except BadName as error:
+        raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+    option = change.offsetOption
+    if option and (option.value < 0 or (option.type == "POLICY" and option.value > 2)):
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"offsetOption {option.type} {option.value} is out of range")
+    if option and (option.value or option.type != "POLICY") and ALL_LITE_TOPICS in change.liteTopicSet:
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER,
+            "this offsetOption requires named lite topics, not the wildcard: reset the consumer group instead",
+        )

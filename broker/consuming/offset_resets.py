@@ -1,0 +1,91 @@
+"""Offset resets, which move a consumer group while it is running.
+
+A reset is one op (6), which stores the new offsets and raises a *fence*. While the fence is up, commits of the old
+position are ignored, and any pull of that consumer group at another offset, including a held pull, gets "offset moved"
+with the new one. RocketMQ's clients in every language continue from there. The fence is lifted by the first pull or pop
+at the new offset, or after 60 s.
+
+trimq's clients are also notified (RESET_CONSUMER_CLIENT_OFFSET), so that they drop their prefetched messages
+immediately. With `useServerSideResetOffset=false` all members are notified, each in the format of its language, as in
+RocketMQ before 5.2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from broker.consuming.subscriptions import Usage
+from broker.feature import Feature, ReplicaContext
+from broker.metadata.clients import Consumer
+from broker.metadata.groups import GroupInfo
+from broker.metadata.ops import Reset, queue_of, tid_of
+from broker.server.client_calls import ClientReach
+from trimq.wire.body.fastjson import bare_keys
+from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.running import reset_body
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+from trimq.wire.headers.offset import ResetClientHeader
+
+__all__ = ["OffsetResets"]
+
+TRIMQ_LANGUAGE = "PYTHON"
+"""The language that trimq's clients report. They are always notified of a reset, and apply it without a pause."""
+
+
+class OffsetResets(Feature):
+    """Resets the offsets of consumer groups on the leader."""
+
+    def __init__(
+        self,
+        replica: ReplicaContext,
+        reach: ClientReach,
+        member_ids: Callable[[str], list[str]],
+        wake: Callable[[Mapping[int, int]], None],
+    ) -> None:
+        super().__init__(replica)
+        self._reach = reach
+        self.member_ids = member_ids
+        """Returns the client ids of a consumer group's members, on whichever replica they are connected."""
+        self._wake = wake
+
+    async def apply(self, group: GroupInfo, targets: Mapping[int, int], who: str, *, timestamp: int = -1) -> None:
+        """Set each queue's offset, by queue key, and wait until that is applied. Raises the errors of
+        `Admission.apply`.
+        """
+        if not targets:
+            return
+        rows = tuple((tid_of(key), queue_of(key), offset) for key, offset in targets.items())
+        for tid in dict.fromkeys(tid for tid, _, _ in rows):
+            if (known := self._admission.view.tables.topics.by_id.get(tid)) is not None:
+                self._subscriptions.ensure(group.name, known.name, Usage(), "client")
+        await self._admission.apply([Reset(group.gid, rows, who)])
+        self._wake(targets)
+        by_topic: dict[str, dict[MQ, int]] = {}
+        for tid, queue, offset in rows:
+            info = self._admission.state.topics.by_id.get(tid)
+            if info is not None:
+                name = self._queues.broker_name(info)
+                mq = MQ(brokerName=name, queueId=queue, topic=info.name)
+                by_topic.setdefault(info.name, {})[mq] = offset
+        for topic, table in by_topic.items():
+            self._notify(group.name, topic, table, timestamp)
+
+    def _notify(self, group: str, topic: str, table: Mapping[MQ, int], timestamp: int) -> None:
+        found = self._clients.consumer_group(group)
+        members = dict.fromkeys(self.member_ids(group))
+        for member in list(found.members.values()) if found is not None else []:
+            members.pop(member.client_id, None)
+            if self._config.server_side_reset and member.language != TRIMQ_LANGUAGE:
+                continue
+            self._reach.notify(member.client_id, _command(group, topic, table, timestamp, member), group=group)
+        for client_id in members:  # connected to another replica only
+            self._reach.notify(client_id, _command(group, topic, table, timestamp, None), group=group)
+
+
+def _command(group: str, topic: str, table: Mapping[MQ, int], timestamp: int, member: Consumer | None) -> Command:
+    header = ResetClientHeader(topic=topic, group=group, timestamp=timestamp)
+    body = reset_body(table, member.language if member is not None else TRIMQ_LANGUAGE)
+    if member is None or member.language == "JAVA":  # the Java, Go and trimq clients all read this format
+        body = bare_keys(body)
+    return Command(code=RequestCode.RESET_CONSUMER_CLIENT_OFFSET, ext=header.to_ext(), body=body)

@@ -1,0 +1,206 @@
+"""Offset commits: UPDATE_CONSUMER_OFFSET, and the commits that are piggybacked on pulls.
+
+The handlers are synchronous. The admission writes commits in batches and decides which ones count
+(`broker.log.offset_commits`). This module adds which connection made a consumer group's latest pull of each queue,
+because only that connection may move the offset backwards.
+
+The offset at which a member starts reading a queue is committed for its group, even if the queue is empty. RocketMQ's
+clients commit only what they have consumed, so a consumer that received nothing before a restart would otherwise skip
+the messages sent in the meantime.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from broker.auth.rights import CONSUME
+from broker.consuming.long_poll import HeldPull
+from broker.consuming.subscriptions import Usage
+from broker.feature import Feature, ReplicaContext
+from broker.log.requests import Refused
+from broker.metadata.ops import Reset, queue_of
+from broker.replication.base import NotLeading, Overloaded
+from broker.server.request import TypedRequest, client_of, later, success
+from broker.server.routes import Needs, hot_route
+from broker.topics.queue import Queue
+from trimq.remoting.server import Connection
+from trimq.wire.body.subscriptions import StartPolicy
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.offset import UpdateOffsetHeader
+from trimq.wire.headers.pull import PullFlag, PullHeader
+from trimq.wire.requests import decode_update_offset
+
+if TYPE_CHECKING:
+    from trimq.remoting.server import ReplyTo
+
+__all__ = ["OffsetCommits"]
+
+PULLERS_MAX = 262_144
+"""The number of (consumer group, topic, queue) triples whose latest puller is tracked. The oldest are evicted."""
+_STARTS: dict[str, StartPolicy] = {"CONSUME_FROM_FIRST_OFFSET": "first", "CONSUME_FROM_LAST_OFFSET": "last"}
+
+
+@dataclass(slots=True)
+class _Puller:
+    """The connection that made a consumer group's latest pull of a queue."""
+
+    peer: str
+    given: int = 0
+    """The offset after the messages that were delivered on this connection."""
+
+
+class OffsetCommits(Feature):
+    """Serves the offset commits of one replica."""
+
+    def __init__(self, replica: ReplicaContext) -> None:
+        super().__init__(replica)
+        self._newest: dict[tuple[str, str, int], _Puller] = {}
+
+    @hot_route(RequestCode.UPDATE_CONSUMER_OFFSET, decoder=decode_update_offset, needs=Needs.ADMITTING, right=CONSUME)
+    def update(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo) -> bytes | None:
+        """Commit an offset and respond once it is applied. A oneway commit gets no response."""
+        header = request.header
+        if header.commit_offset < 0:
+            return success(request)  # the client never read this queue, so there is nothing to store
+        topic = self._admission.view.topic(header.topic.encode())
+        queue = None
+        if topic is not None and 0 <= header.queue_id < topic.queue_count:
+            queue = self._queues.resolve(topic, header.queue_id)
+            if header.queue_uid and header.queue_uid != topic.queue_uid(self._store.log.lineage, queue.number):
+                raise Refused(
+                    ResponseCode.TOPIC_NOT_EXIST,
+                    f"this offset belongs to an earlier, deleted topic named {header.topic}",
+                )
+        key = (header.consumer_group, header.topic, header.queue_id)
+        self._counters.offsets_committed += 1
+        newest = self._newest.get(key)
+        newest_puller = newest is not None and newest.peer == (header.origin or reply.peer)
+        if (
+            queue is not None
+            and self._is_tool(request, reply)
+            and not newest_puller
+            and self._set(request, reply, queue)
+        ):
+            return None
+        self._admission.commit_offset(
+            header.consumer_group,
+            header.topic,
+            header.queue_id,
+            header.commit_offset,
+            newest_puller=newest_puller,
+            forced=header.set_back,
+            response=None if request.is_oneway else later(request, reply, success(request)),
+        )
+        self._subscribe(header.consumer_group, header.topic, reply)
+        return None
+
+    def _subscribe(self, group: str, topic: str, reply: ReplyTo) -> None:
+        """Create the subscription on a group's first commit in a topic."""
+        if not self._subscriptions.is_known(group, topic):
+            with suppress(Overloaded):  # the group's offsets then imply a subscription
+                self._subscriptions.ensure(group, topic, *self._declared(group, topic, reply))
+
+    def _declared(self, group: str, topic: str, reply: ReplyTo) -> tuple[Usage, StartPolicy]:
+        """Return the filter and start policy that the group's members declared in their heartbeats."""
+        live = self._clients.consumer_group(group)
+        member = None if live is None else live.members.get(reply) or live.newest
+        if live is None or member is None:
+            return Usage(), "client"
+        wanted = live.subscription(topic, reply)
+        usage = Usage() if wanted is None else Usage("pull", wanted.expression, wanted.expression_type)
+        return usage, _STARTS.get(member.from_where, "client")
+
+    def _observe(self, header: PullHeader, reply: ReplyTo) -> None:
+        usage, start = self._declared(header.consumer_group, header.topic, reply)
+        if header.sys_flag & PullFlag.SUBSCRIPTION:
+            usage = Usage("pull", header.subscription, header.expression_type)
+        self._subscriptions.check_unbound(header.consumer_group)
+        with suppress(Refused, Overloaded):  # the next pull retries
+            self._subscriptions.observe(header.consumer_group, header.topic, usage, start, spelled=header.subscription)
+
+    def _is_tool(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo) -> bool:
+        """Return whether the commit comes from a RocketMQ tool, which clones and resets offsets with plain updates.
+
+        A tool waits for the response, on a connection with no registered client. trimq's tools send `set=1` instead.
+        """
+        if request.is_oneway or client_of(reply) is not None or not isinstance(reply, Connection):
+            return False
+        return not request.header.origin and not self._clients.ids_of(reply)
+
+    def _set(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo, queue: Queue) -> bool:
+        """Apply a tool's commit as a reset if it moves backwards or follows a reset. Return whether it was applied.
+
+        Such a commit would be ignored if it came from a consumer.
+        """
+        header, key = request.header, queue.key
+        group = self._admission.view.group(header.consumer_group)
+        if group is None:
+            return False
+        known = self._admission.committed(group.gid, key)
+        if known is None or header.commit_offset > queue.pending_end():
+            return False
+        if header.commit_offset >= known and self._admission.moved_to(group.name, key) is None:
+            return False
+        reset = Reset(group.gid, [(queue.topic.tid, header.queue_id, header.commit_offset)], reply.peer)
+        self._admission.put_ops([reset], responses=[later(request, reply, success(request))])
+        return True
+
+    def pulled(self, header: PullHeader, reply: ReplyTo) -> None:
+        """Record which connection made a pull, and apply any piggybacked commit."""
+        if (
+            not self._subscriptions.is_current(header.consumer_group, header.topic, "pull", header.subscription)
+            and self._admission.admitting
+            and self._is_member(header)
+        ):
+            self._observe(header, reply)
+        key = (header.consumer_group, header.topic, header.queue_id)
+        newest, peer = self._newest.get(key), header.origin or reply.peer
+        if newest is None or newest.peer != peer:
+            if len(self._newest) >= PULLERS_MAX and newest is None:
+                del self._newest[next(iter(self._newest))]
+            self._newest[key] = _Puller(peer)
+            if self._is_member(header):
+                self._commit(header, reply, header.queue_offset, first_poll=True)
+        if self._admission.fenced:
+            self._admission.note_pull(header.consumer_group, header.topic, header.queue_id, header.queue_offset)
+        if header.sys_flag & PullFlag.COMMIT_OFFSET and header.commit_offset >= 0:
+            self._commit(header, reply, header.commit_offset, first_poll=False)
+
+    def given(self, pull: HeldPull, end: int) -> None:
+        """Record that a pull received the messages before `end`."""
+        newest = self._newest.get((pull.group, pull.topic, queue_of(pull.key)))
+        if newest is not None and newest.peer == pull.reply.peer:
+            newest.given = end
+
+    def pulled_to(self, group: str, topic: str, queue: int) -> int:
+        """Return the offset up to which a connected member has received a queue's messages, consumed or not, or 0."""
+        newest = self._newest.get((group, topic, queue))
+        if newest is None or all(link.peer != newest.peer for link in self._clients.links(group)):
+            return 0
+        return newest.given
+
+    def _is_member(self, header: PullHeader) -> bool:
+        """Return whether a pull is from a group that shares messages, not from a tool reading arbitrary offsets."""
+        group = self._clients.consumer_group(header.consumer_group)
+        newest = group.newest if group is not None else None
+        if group is None or newest is None or group.broadcast:
+            return False
+        return newest.consume_type == "CONSUME_PASSIVELY" or bool(header.sys_flag & PullFlag.LITE_PULL)
+
+    def _commit(self, header: PullHeader, reply: ReplyTo, offset: int, *, first_poll: bool) -> None:
+        try:
+            self._admission.commit_offset(
+                header.consumer_group,
+                header.topic,
+                header.queue_id,
+                offset,
+                newest_puller=not first_poll,
+                first_poll=first_poll,
+            )
+        except (Refused, NotLeading, Overloaded):
+            # This commit was not acknowledged, and the client's next one supersedes it.
+            return
+        self._subscribe(header.consumer_group, header.topic, reply)
+        self._counters.offsets_committed += not first_poll

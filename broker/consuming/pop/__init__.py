@@ -1,0 +1,1 @@
+"""Pop consumption, which leases individual messages."""

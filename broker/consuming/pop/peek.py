@@ -1,0 +1,75 @@
+"""Read-only pop requests: peek, and the number of held pops."""
+
+from __future__ import annotations
+
+from broker.auth.rights import CONSUME, see_progress
+from broker.consuming.pop.checks import COUNT_MAX, check_wait, topic_of
+from broker.consuming.pop.selector import PopSelector
+from broker.consuming.pop.waits import PopWait, PopWaits
+from broker.feature import Feature, ReplicaContext
+from broker.filter.selection import ALL
+from broker.server.request import Request
+from broker.server.routes import route
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.pop import (
+    INIT_MIN,
+    PeekHeader,
+    PollingInfoHeader,
+    PollingInfoResponse,
+    PopResponse,
+)
+
+__all__ = ["PopQueries"]
+
+
+class PopQueries(Feature):
+    """Serves the read-only pop requests of one replica."""
+
+    def __init__(self, replica: ReplicaContext, selector: PopSelector, waits: PopWaits) -> None:
+        super().__init__(replica)
+        self._selector = selector
+        self._waits = waits
+
+    @route(RequestCode.PEEK_MESSAGE, pool="query", right=CONSUME)
+    async def peek(self, request: Request) -> bytes:
+        """Return the messages that a pop would get now, without making them invisible."""
+        header = PeekHeader.from_ext(request.ext)
+        wait = PopWait(
+            reply=request.reply,
+            opaque=request.command.opaque,
+            serialize=request.serialize,
+            group=header.consumer_group,
+            topic=header.topic,
+            queue=header.queue_id,
+            count=min(max(1, header.max_msg_nums), COUNT_MAX),
+            invisible_ms=0,
+            ordered=False,
+            attempt="",
+            filter=ALL,
+            init=INIT_MIN,
+            deadline=0.0,
+        )
+        check_wait(self._config, self._admission, wait)
+        parts: list[bytes | memoryview] = []
+        rest, left = 0, wait.count
+        gid = self._admission.ensure_group(wait.group).gid
+        for _, queue in list(self._selector.queues(wait)):
+            start = self._selector.start(wait, gid, queue)
+            rest += queue.count_from(start)
+            if left and start < queue.bounds()[1]:
+                found = await queue.fetch(wait, ALL, start, left, self._config.hot_bytes, counted=False)
+                parts += found.parts
+                left -= found.count
+        ext = PopResponse(rest_num=rest).to_ext()
+        if not parts:
+            return request.respond(ResponseCode.PULL_NOT_FOUND, "NO_MESSAGE_IN_QUEUE", ext)
+        return request.success(ext, body=b"".join(parts), remark="FOUND")
+
+    @route(RequestCode.POLLING_INFO, pool="query", right=see_progress("consumerGroup"))
+    async def polling_info(self, request: Request) -> bytes:
+        """Return the number of pops that are held for a queue. Queue -1 counts the pops for any queue."""
+        header = PollingInfoHeader.from_ext(request.ext)
+        topic_of(self._admission.view, header.topic)
+        held = self._waits.waiting((header.consumer_group, header.topic))
+        count = sum(wait.queue == header.queue_id and not wait.query_only for wait in held)
+        return request.success(PollingInfoResponse(polling_num=count).to_ext())

@@ -1,0 +1,187 @@
+"""Moves pop retries that no pop will read to the retry topic that their subscription does read.
+
+This applies to a subscription that has switched to pull, and to retries that earlier releases stored under the name
+`%RETRY%group_topic`. The leader watches the retry topics that have unread messages, and sleeps while there are none.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.consuming.subscriptions import Usage
+from broker.deferred.quarantine import Copier, PendingCopy
+from broker.feature import Feature, ReplicaContext
+from broker.hooks import leader_task
+from broker.log.requests import PutMessage
+from broker.metadata import retry_topics
+from broker.metadata.ops import PopTake, key_of
+from broker.metadata.retry_topics import RetryOwner
+from broker.store.errors import StoreError
+from broker.topics.copies import retry_of
+from broker.topics.delivery import Redeliver
+from trimq.message import properties
+from trimq.message.record import Record, unpack_records
+
+if TYPE_CHECKING:
+    from broker.consuming.pop.revive import PopRevive
+    from broker.metadata.topics import Topic
+    from broker.topics.queue import Queue
+
+__all__ = ["StrandedRetries"]
+
+log = logging.getLogger(__name__)
+
+CHECK_S: Final = 0.5
+BUSY_S: Final = 0.01
+"""The pause while there is more to move."""
+BATCH_MAX: Final = 64
+
+
+class StrandedRetries(Feature):
+    """Moves the stranded retries of one replica group while this replica is the leader."""
+
+    def __init__(self, replica: ReplicaContext, revive: PopRevive) -> None:
+        super().__init__(replica)
+        self._revive = revive
+        self._copier = Copier(replica, "pop retry")
+        self._keys: frozenset[int] = frozenset()
+        """The queues of all topics that can hold pop retries."""
+        self._wake = trio.Event()
+        self._changed = True
+        self._state.on_topics.append(self._names_changed)
+        self._state.on_groups.append(self._names_changed)
+        self._state.on_touched.append(self._touched)
+
+    def _names_changed(self) -> None:
+        self._changed = True
+        self._wake.set()
+
+    def _touched(self, touched: Mapping[int, int]) -> None:
+        if self._keys and not self._keys.isdisjoint(touched):
+            self._wake.set()
+
+    @leader_task
+    async def run_term(self) -> None:
+        """Move retries until cancelled."""
+        topics: list[Topic] = []
+        self._changed = True
+        while True:
+            self._wake = trio.Event()
+            if self._changed:
+                self._changed = False
+                topics = [each for each in self._state.topics.all() if self._holds_pop_retries(each.name)]
+                self._keys = frozenset(
+                    key_of(each.tid, number) for each in topics for number in range(each.read_queues)
+                )
+            pauses = [pause for topic in topics if (pause := await self._check(topic)) is not None]
+            await trio.sleep(min(pauses, default=CHECK_S))
+            if not pauses:
+                await self._wake.wait()
+
+    def _holds_pop_retries(self, name: str) -> bool:
+        return retry_topics.is_retry(name) and any(
+            each.topic for each in retry_topics.possible_owners(self._state.tables, name)
+        )
+
+    async def _check(self, topic: Topic) -> float | None:
+        """Move a batch of a topic's stranded retries. Return the time until the next check, if one is needed."""
+        queues = [queue for queue in self._queues.served(topic) if queue.count_from(0)]
+        if not queues or self._admission.view.topic(topic.name.encode()) is not topic:
+            return None
+        named = retry_topics.named_owner(topic.name)
+        if named.topic:
+            return self._hand_to_pullers(named, queues)
+        try:
+            return await self._migrate(topic.name, queues)
+        except (OSError, StoreError) as error:
+            log.warning("cannot read retries, will try again", extra={"topic": topic.name, "error": str(error)})
+            return CHECK_S
+
+    def _unread(self, gid: int, queue: Queue) -> int:
+        """Return the first offset that the group has neither finished nor leased."""
+        in_flight = self._admission.view.tables.pop.queue(gid, queue.key)
+        following = 0 if in_flight is None else in_flight.next
+        return max(queue.bounds()[0], following, self._admission.committed(gid, queue.key) or 0)
+
+    def _hand_to_pullers(self, owner: RetryOwner, queues: Sequence[Queue]) -> float | None:
+        view, members = self._admission.view, self._clients.consumer_group(owner.group)
+        group = view.group(owner.group)
+        unread = [queue for queue in queues if group is not None and queue.count_from(self._unread(group.gid, queue))]
+        if group is None or not unread:
+            return None
+        subscription = view.tables.subscriptions.get(group.gid, owner.topic)
+        if subscription is None or members is None or not members.has_push_members:
+            return CHECK_S
+        if subscription.mode != "pull":
+            topic = view.topic(owner.topic.encode())
+            reads = members.pushes(owner.topic) or self._subscriptions.by_pattern(group, owner.topic) is not None
+            # the queues moved, so no pull arrives here
+            if reads and topic is not None and not self._queues.served(topic):
+                usage = Usage("pull", subscription.expression, subscription.expression_type)
+                self._subscriptions.observe(owner.group, owner.topic, usage, "client")
+            return CHECK_S
+        for queue in unread:
+            self._revive.adopt(group.gid, queue.key)
+        return BUSY_S
+
+    # --- the retry topic name of earlier releases
+
+    async def _migrate(self, name: str, queues: Sequence[Queue]) -> float | None:
+        tables = self._admission.view.tables
+        shared = tables.groups.get(retry_topics.named_owner(name).group) is not None
+        owners = retry_topics.legacy_owners(tables, name) if shared else retry_topics.legacy_subscribers(tables, name)
+        if not owners:
+            return None if shared else CHECK_S  # a restore sets the offsets after the messages
+        moved = [await self._move(owner, owners, queue, shared=shared) for owner in owners for queue in queues]
+        return BUSY_S if any(moved) else None
+
+    async def _move(self, owner: RetryOwner, owners: Sequence[RetryOwner], queue: Queue, *, shared: bool) -> bool:
+        """Copy a batch of a subscription's retries and log its offset in the same entry. Return False if none is
+        unread.
+
+        `shared` means that the topic is also the retry topic of a consumer group named `group_topic`.
+        """
+        group = self._admission.view.group(owner.group)
+        if group is None or not queue.count_from(start := self._unread(group.gid, queue)):
+            return False
+        await self._replicator.capacity()
+        found = await queue.fetch_stored(group.name, start, BATCH_MAX, self._copier.batch_bytes)
+        copies = [
+            PendingCopy(record, partial(self._copy, owner), group.name)
+            for record in [record for part in found.parts for record in unpack_records(part)]
+            if not (shared and properties.get(record.properties, b"RETRY_TOPIC"))
+            and (len(owners) == 1 or owner in await self._owners_of(record, owners))
+        ]
+        view = self._admission.view
+        if (
+            view.group(owner.group) is group
+            and self._queues.find(queue.key)
+            and self._unread(group.gid, queue) == start
+        ):
+            now, end = self._admission.log_time(), max(found.next_offset, start + 1)
+            self._copier.put(copies, [PopTake(group.gid, queue.topic.tid, queue.number, end, now, now, ())])
+        return True
+
+    async def _owners_of(self, retry: Record, owners: Sequence[RetryOwner]) -> list[RetryOwner]:
+        """Among subscriptions that shared a name, return the one whose topic has the original, or else the oldest."""
+        unique = properties.get(retry.properties, b"UNIQ_KEY")
+        since_ms: dict[RetryOwner, int] = {}
+        for owner in owners:
+            group, topic = self._state.groups.get(owner.group), self._state.topics.get(owner.topic.encode())
+            if group is None or topic is None:
+                continue
+            if unique and await self._store.query_key(topic.tid, unique, 0, retry.store_ms, 1):
+                return [owner]
+            if (subscription := self._subscriptions.get(group, topic)) is not None:
+                since_ms[owner] = subscription.since_ms
+        return [owner for owner, since in since_ms.items() if since == min(since_ms.values())]
+
+    def _copy(self, owner: RetryOwner, record: Record) -> PutMessage:
+        topic = retry_topics.retry_destination(self._admission.view.tables, *owner, record.topic.decode())
+        state = Redeliver(record.reconsume_times, None)
+        return retry_of(record, topic, owner.topic.encode(), state, self._clock.wall_ms())

@@ -1,0 +1,61 @@
+"""Records which dead letters were redriven out of order.
+
+A redrive of all dead letters stores its progress as a consumer offset. Dead letters that were redriven individually may
+be past that offset. They are listed here, in one row per consumer group and queue, until the offset or retention passes
+them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.auth.rights import REDRIVE_MARKS
+from broker.feature import Feature
+from broker.metadata import redrive_marks
+from broker.server.request import Refused, Request
+from broker.server.routes import route
+from trimq.message.names import DLQ_PREFIX
+from trimq.wire.body.base import I64, decode_body, encode_body
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.offset import QueryOffsetHeader
+
+__all__ = ["MARKS_MAX", "RedriveMarks"]
+
+MARKS_MAX: Final = 10_000
+"""The maximum number of marks in one queue."""
+
+
+class RedriveMarks(Feature):
+    """Stores and returns redrive marks. Requires a ready leader."""
+
+    @route(RequestCode.MARK_REDRIVEN, pool="client", right=REDRIVE_MARKS)
+    async def mark(self, request: Request) -> bytes:
+        """Mark the offsets in the body, if any, and return all marked offsets. Raises `Refused`."""
+        header = QueryOffsetHeader.from_ext(request.ext)
+        added = decode_body(request.command.body or b"[]", list[I64])
+        view = self._admission.view
+        topic = view.topic(header.topic.encode())
+        if topic is None or not topic.name.startswith(DLQ_PREFIX) or not 0 <= header.queue_id < topic.read_queues:
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"{header.topic} has no dead-letter queue {header.queue_id}")
+        if not added and view.group(header.consumer_group) is None:
+            return request.success(body=encode_body([]))  # a read must not create the group
+        queue, gid = (
+            self._queues.resolve(topic, header.queue_id),
+            self._admission.ensure_group(header.consumer_group).gid,
+        )
+        first, end = queue.bounds()
+        if not all(0 <= offset < end for offset in added):
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"offset is out of range: {topic.name} has only offsets below {end}"
+            )
+        floor = max(first, view.offset(gid, queue.key) or 0)
+        known = redrive_marks.get(view.tables, gid, queue.key)
+        marks = sorted(offset for offset in {*known, *added} if offset >= floor)
+        if len(marks) > MARKS_MAX:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"at most {MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
+            )
+        if added:
+            await self._admission.apply([redrive_marks.op(gid, queue.key, marks)])
+        return request.success(body=encode_body(marks))

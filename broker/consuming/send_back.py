@@ -1,0 +1,151 @@
+"""Send-back: a message that a consumer could not process is redelivered later, or becomes a dead letter.
+
+The message is read from the log by its position, and `broker.topics.delivery` decides its next state. A retry is a copy
+that waits at a delay level or in the timing wheel, and then enters the consumer group's retry topic. The response is
+sent when the copy is committed.
+"""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_left
+
+from broker.accounts import SUB
+from broker.auth.rights import use_group
+from broker.deferred.delay_routing import DelayRouter, Wheel
+from broker.deferred.quarantine import log_quarantined
+from broker.feature import Feature, ReplicaContext
+from broker.log.requests import PutMessage
+from broker.metadata.groups import retry_policy, settings_of
+from broker.producing.send import MAX_RECONSUME_VERSION
+from broker.server.request import Refused, Request
+from broker.server.routes import Needs, route
+from broker.server.statistics import Statistics
+from broker.store.errors import StoreError, TierError
+from broker.topics.copies import dead_letter, origin_topic, retry_of
+from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, consumer_policy, transition
+from trimq.errors import RecordError
+from trimq.message import names, properties
+from trimq.message.ids import offset_message_id
+from trimq.message.record import Record, unpack_record
+from trimq.message.retry import Failure
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.send import SendBackHeader
+
+__all__ = ["SendBackProcessor"]
+
+FIRST_RETRY_LEVEL = 3
+"""The delay level of the first retry, 10 s by default. Each further attempt uses the next level."""
+
+
+class SendBackProcessor(Feature):
+    """Serves send-backs. Requires a leader that admits writes."""
+
+    def __init__(self, replica: ReplicaContext, statistics: Statistics, rng: random.Random) -> None:
+        super().__init__(replica)
+        self._statistics = statistics
+        self._rng = rng
+        self._delays = DelayRouter(replica, Wheel(self._config.timer_roll_s * 1000))
+
+    @route(RequestCode.CONSUMER_SEND_MSG_BACK, pool="client", needs=Needs.ADMITTING, right=use_group("group"))
+    async def send_back(self, request: Request) -> bytes | None:
+        """Read a failed message and store its copy. The admission sends the response. Raises `Refused`."""
+        header = SendBackHeader.from_ext(request.ext)
+        return await self.take(request, header)
+
+    async def has(self, header: SendBackHeader) -> bool:
+        """Return whether this replica group's log has the requested message at the given position."""
+        try:
+            record = await self._read(header.offset)
+        except Refused:
+            return False
+        found = properties.parse(record.properties)
+        ids = found.get("UNIQ_KEY"), offset_message_id(record.store_host, record.position)
+        topics = record.topic.decode(), found.get(properties.RETRY_TOPIC)
+        return header.origin_msg_id in ids and header.origin_topic in topics
+
+    async def take(self, request: Request, header: SendBackHeader) -> bytes | None:
+        """Serve a send-back for a message that is stored in this replica group."""
+        info = self._admission.view.group(header.group)
+        if info is None:
+            raise Refused(
+                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+                f"consumer group {header.group} does not exist on this broker: send a heartbeat to create it",
+            )
+        if not self._config.permission & 2:
+            raise Refused(ResponseCode.NO_PERMISSION, f"broker {self._config.broker_name} is read-only")
+        record = await self._read(header.offset)
+        self._access.require(request, SUB, record.topic.decode())
+        own_limit = header.max_reconsume_times if request.command.version >= MAX_RECONSUME_VERSION else None
+        policy = consumer_policy(retry_policy(info.settings), own_limit)
+        queues = settings_of(info.settings).retry_queue_nums
+        state = transition(
+            DeliveryEvent.REJECTED if header.delay_level < 0 else DeliveryEvent.FAILED,
+            max(record.reconsume_times + 1, header.attempt),
+            policy if queues > 0 else policy.limited_to(1),
+            Failure(header.reason, header.error_type),
+        )
+        topic = origin_topic(record, header.group)
+        if self._admission.view.tables.topics.deleted_after(topic, record.position):
+            return request.success()
+        if isinstance(state, Dead):
+            message = self._dead_letter(record, topic, header.group, state)
+        else:
+            message = self._retry(record, topic, header, state, queues)
+        self._admission.sends.put(message, request.later(request.success()))
+        self._counters.send_backs += 1
+        self._statistics.sent_back(topic.decode(errors="replace"), header.group)
+        return None
+
+    async def _read(self, position: int) -> Record:
+        """Return the committed message at a log position."""
+        missing = Refused(
+            ResponseCode.SYSTEM_ERROR,
+            f"no message at position {position}: it expired or belongs to another replica group",
+        )
+        if not 0 <= position < self._replicator.visible():
+            raise missing
+        try:
+            return unpack_record(await self._store.read_record(position))
+        except TierError as error:
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot read the message: {error}") from None
+        except (RecordError, StoreError, OSError):
+            raise missing from None
+
+    def _dead_letter(self, record: Record, topic: bytes, group: str, state: Dead) -> PutMessage:
+        message = dead_letter(record, group, topic, state, self._clock.wall_ms())
+        self._admission.ensure_topic(message.topic)
+        self._counters.add("dead_letters", 1, topic.decode(errors="replace"), group)
+        return message
+
+    def _retry(self, record: Record, topic: bytes, header: SendBackHeader, state: Redeliver, queues: int) -> PutMessage:
+        """Return the delayed copy for the next attempt, or a dead letter if the retry's properties do not fit."""
+        message = retry_of(record, names.retry_topic(header.group), topic, state, self._clock.wall_ms())
+        # In the group's retry topic, only this property identifies the original topic, so it must not be omitted.
+        message.properties = properties.updated(message.properties, {b"RETRY_TOPIC": topic})
+        info = self._admission.ensure_topic(message.topic)
+        message.queue_id = self._rng.randrange(max(1, min(queues, info.write_queues)))
+        try:
+            self._delays.place(message, self._delay(header.delay_level, state))
+        except Refused as refusal:
+            if refusal.code != ResponseCode.MESSAGE_ILLEGAL:
+                raise
+        else:
+            if len(message.properties) <= properties.MAX_BYTES:
+                return message
+        cause = Failure("retry: the properties are too long")
+        self._counters.quarantined_messages += 1
+        log_quarantined(record, header.group, topic, cause.reason)
+        return self._dead_letter(record, topic, header.group, Dead(state.attempts, cause))
+
+    def _delay(self, requested_level: int, state: Redeliver) -> dict[str, str]:
+        """Return the delay as properties: the consumer's level, else the policy's delay, else one level per attempt."""
+        config = self._config
+        if requested_level or state.delay_s is None:
+            return {"DELAY": str(requested_level or FIRST_RETRY_LEVEL + state.attempts - 1)}
+        delay_ms = round(state.delay_s * 1000)
+        if not delay_ms:
+            return {}
+        if config.timers and delay_ms not in config.delay_levels_ms and state.delay_s <= config.timer_max_delay_s:
+            return {"TIMER_DELAY_MS": str(delay_ms)}
+        return {"DELAY": str(bisect_left(config.delay_levels_ms, delay_ms) + 1)}

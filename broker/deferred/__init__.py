@@ -1,0 +1,1 @@
+"""Messages that wait before they are delivered: delay levels, timers, cron schedules and transactions."""

@@ -1,0 +1,285 @@
+"""Cron schedules, which send a message repeatedly.
+
+A schedule is two rows in the progress table of the broker's services: its definition, and the time of its next
+occurrence. The leader delivers occurrences like timed messages (`DeliveryLoop`), and writes the following time in the
+same entry as the message. Each occurrence is therefore stored exactly once, even across a failover. Nothing waits in
+the timing wheel, so a schedule keeps no segment from being deleted, and changing it needs no recall.
+
+Of the occurrences that are more than a minute late, only the newest is delivered, which avoids a burst after an outage.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+from zlib import crc32
+from zoneinfo import ZoneInfo
+
+import cbor2
+import trio
+
+from broker.accounts import TOPIC
+from broker.auth.rights import LOGIN, READ, SEND
+from broker.deferred.cron import expand, next_time
+from broker.deferred.delay import IDLE_S, DeliveryLoop, addressed, transit_topic
+from broker.feature import ReplicaContext
+from broker.log.requests import NO_HOST, PutMessage
+from broker.metadata.ops import LEVEL_4, Op, ProgressDel, ProgressPut
+from broker.metadata.tables import Tables
+from broker.metadata.topic_rules import Use, conflict
+from broker.metadata.topics import Topic
+from broker.peers import Peers
+from broker.producing.pipeline import OCCURRENCE, SCHEDULE, Pipeline, RequestKind
+from broker.replication.base import ReplicatorError
+from broker.server.request import Refused, Request
+from broker.server.routes import route
+from trimq.message import names, properties
+from trimq.wire.body.base import encode_body
+from trimq.wire.body.timers import ScheduleRow
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.base import I32, Header
+
+__all__ = ["CronSchedules", "cron_schedules_of", "occurrence"]
+
+log = logging.getLogger(__name__)
+
+DEFINED: Final = "schedule"
+DUE: Final = "schedule due"
+"""The two row kinds. Both are keyed by `topic id:name`."""
+LATE_MS: Final = 60_000
+SCHEDULES_MAX: Final = 1_000
+MESSAGE_BYTES_MAX: Final = 16 << 10
+"""The size limit for body and properties together, which are kept in memory and in every snapshot."""
+CRON_MAX: Final = 256
+
+_OF_ONE_SEND: Final = (*properties.BROKER_OWNED, b"UNIQ_KEY", b"traceparent", b"tracestate")
+
+
+def occurrence(cron: str, zone: str, from_ms: int, *, back: bool = False) -> int:
+    """Return a schedule's first time after `from_ms`, or with `back` its last time before it. Raises `Refused`."""
+    try:
+        tz = ZoneInfo(zone)
+    except (KeyError, ValueError, OSError):
+        raise _bad(f"unknown time zone {zone[:64]!r}: use a name such as UTC or Europe/Berlin") from None
+    try:
+        found = next_time(cron, tz, from_ms, back=back)
+    except ValueError as error:
+        raise _bad(f"invalid cron expression {cron!r}: {error}") from None
+    if found is None:
+        raise _bad(f"cron expression {cron!r} never matches any date")
+    return found
+
+
+class _CronSchedule(NamedTuple):
+    """A schedule as it is stored in the log, in a CBOR array."""
+
+    tid: int
+    name: str
+    cron: str
+    zone: str
+    body: bytes
+    properties: bytes
+    flag: int
+
+    @classmethod
+    def find(cls, tables: Tables, key: int | str) -> _CronSchedule | None:
+        stored = tables.progress.get(DEFINED, key)
+        return cls(*cbor2.loads(stored)) if isinstance(stored, bytes) else None
+
+    def message(self, topic: Topic, due_ms: int) -> PutMessage:
+        """Build the message for one occurrence. All go to the same queue, so they stay in order."""
+        unique = hashlib.sha256(f"{topic.name} {self.name} {due_ms}".encode())
+        raw = properties.updated(
+            self.properties,
+            {
+                b"UNIQ_KEY": unique.hexdigest()[:32].upper().encode(),
+                b"SCHEDULE": self.name.encode(),
+                b"SCHEDULED_FOR": datetime.fromtimestamp(due_ms / 1000, UTC).isoformat().encode(),
+            },
+        )
+        queue = topic.any_queue(crc32(self.name.encode()))
+        return PutMessage(topic.name.encode(), queue, self.body, raw, self.flag, 0, due_ms, NO_HOST, 0, own=True)
+
+
+def cron_schedules_of(tables: Tables) -> Iterator[ScheduleRow]:
+    """Yield all schedules of a replica group, except those whose topics were deleted."""
+    for key, due in tables.progress.of_kind(DUE).items():
+        found = _CronSchedule.find(tables, key)
+        if found is not None and (topic := tables.topics.by_id.get(found.tid)) is not None:
+            yield ScheduleRow(topic=topic.name, name=found.name, cron=found.cron, zone=found.zone, dueMs=int(due))
+
+
+class _ScheduleHeader(Header, frozen=True, kw_only=True):
+    topic: str
+    name: str
+    cron: str = ""
+    zone: str = "UTC"
+    properties: str = ""
+    flag: I32 = 0
+
+
+class CronSchedules(DeliveryLoop):
+    """Stores the schedules of one replica group, and sends their messages while this replica is the ready leader."""
+
+    def __init__(self, replica: ReplicaContext, pipeline: Pipeline, peers: Peers) -> None:
+        super().__init__(replica, "schedules")
+        self._pipeline = pipeline
+        self._peers = peers
+        self._stuck: set[int | str] = set()  # membership only
+        """The schedules whose failure to send has already been logged."""
+
+    # --- requests
+
+    @route(RequestCode.PUT_SCHEDULE, pool="client", right=SEND)
+    async def declare(self, request: Request) -> bytes:
+        """Create or replace a schedule. If its expression and time zone are unchanged, keep its next occurrence."""
+        header, body = _ScheduleHeader.from_ext(request.ext), bytes(request.command.body)
+        raw = properties.without(header.properties.encode(errors="replace"), *_OF_ONE_SEND)
+        if properties.get(raw, properties.EXPIRES.encode()):
+            raise _bad("a schedule's message cannot have a time to live: check SCHEDULED_FOR in the consumer instead")
+        self._check(header, len(body) + len(raw))
+        self._validate(SCHEDULE, PutMessage(header.topic.encode(), 0, body, raw, header.flag))
+        await self._peers.raise_level(LEVEL_4, "cron schedules")
+        tables, tid = self._admission.view.tables, self._topic(header.topic).tid
+        key = f"{tid}:{header.name}"
+        known = _CronSchedule.find(tables, key)
+        if known is None and len(tables.progress.of_kind(DUE)) >= SCHEDULES_MAX:
+            raise _bad(
+                f"{self._config.broker_name} has reached the limit of {SCHEDULES_MAX} schedules: cancel some first"
+            )
+        # Store the expanded form, because an older broker that becomes leader cannot parse shorthands.
+        wanted = _CronSchedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
+        ops = [ProgressPut(DEFINED, key, cbor2.dumps(list(wanted)))]
+        if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
+            ops.append(ProgressPut(DUE, key, occurrence(wanted.cron, wanted.zone, self._admission.log_time())))
+        await self._admission.apply(ops)
+        self._wake.set()
+        return request.success()
+
+    def _check(self, header: _ScheduleHeader, size: int) -> None:
+        if not self._config.timers:
+            raise _bad(f"broker {self._config.broker_name} does not accept timed messages (timerWheelEnable)")
+        try:
+            names.check_name(header.name, "schedule")
+        except names.BadName as error:
+            raise _bad(str(error)) from None
+        most = min(MESSAGE_BYTES_MAX, self._config.max_message_bytes)
+        if size > most:
+            raise _bad(f"a schedule's message may have at most {most} bytes including its properties, got {size}")
+        if len(header.cron) + len(header.zone) > CRON_MAX:
+            raise _bad(f"a cron expression and its time zone may have at most {CRON_MAX} characters together")
+        occurrence(header.cron, header.zone, self._clock.wall_ms())
+        self._topic(header.topic)
+
+    def _topic(self, name: str) -> Topic:
+        """Return a topic. Raises `Refused` unless it exists and supports schedules."""
+        info, config = self._admission.view.topic(name.encode()), self._config
+        if info is None:
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {name} does not exist on this broker: create it first")
+        if reason := conflict(info, Use.SCHEDULE):
+            raise _bad(reason)
+        if not names.is_users_topic(name, config.cluster_name, config.broker_name):
+            raise _bad(f"topic {name} is a system topic: send to another topic")
+        return info
+
+    def _validate(self, entrance: RequestKind, message: PutMessage) -> None:
+        try:
+            self._pipeline.validate(entrance, message)
+            if message.refusal is not None:
+                raise message.refusal
+        except Refused as refusal:
+            # Replace the codes for a read-only topic or a full disk, which would make a client try another leader or
+            # account.
+            raise refusal if refusal.code == ResponseCode.MESSAGE_ILLEGAL else _bad(refusal.remark) from None
+
+    @route(RequestCode.DELETE_SCHEDULE, pool="client", right=SEND)
+    async def cancel(self, request: Request) -> bytes:
+        """Cancel a schedule. No occurrence is stored after the response."""
+        header = _ScheduleHeader.from_ext(request.ext)
+        topic = self._admission.view.topic(header.topic.encode())
+        if topic is not None and self._state.settings.feature_level >= LEVEL_4:
+            await self._admission.apply(_ending(f"{topic.tid}:{header.name}"))
+        return request.success()
+
+    @route(RequestCode.LIST_SCHEDULES, pool="client", right=LOGIN)
+    async def list_all(self, request: Request) -> bytes:
+        """List the schedules of one topic, or of all topics that the account may see."""
+        await self._replicator.barrier()
+        wanted = request.ext.get("topic", "")
+        rows = [row for row in cron_schedules_of(self._state.tables) if wanted in ("", row.topic)]
+        return request.success(body=encode_body([row for row in rows if self._access.sees(request, TOPIC, row.topic)]))
+
+    @route(RequestCode.GET_SCHEDULE, pool="client", right=READ)
+    async def get(self, request: Request) -> bytes:
+        """Return one schedule with its message, for a backup. The response is empty if it does not exist."""
+        header = _ScheduleHeader.from_ext(request.ext)
+        await self._replicator.barrier()
+        topic = self._state.topics.get(header.topic.encode())
+        found = _CronSchedule.find(self._state.tables, f"{topic.tid}:{header.name}") if topic is not None else None
+        if found is None:
+            return request.success()
+        ext = {"cron": found.cron, "zone": found.zone, "flag": str(found.flag)}
+        return request.success(ext | {"properties": found.properties.decode(errors="replace")}, body=found.body)
+
+    # --- the loop
+
+    def _begin(self, topic: Topic) -> None:
+        self._stuck.clear()
+
+    async def _deliver_due(self) -> float:
+        tables, soonest = self._admission.view.tables, self._clock.wall_ms() + int(IDLE_S * 1000)
+        for key, due in tables.progress.of_kind(DUE).items():
+            if int(str(key).partition(":")[0]) not in tables.topics.by_id:
+                self._log(_ending(key))
+            elif int(due) > self._clock.wall_ms():
+                soonest = min(soonest, int(due))
+            else:
+                await trio.lowlevel.checkpoint()
+                await self._replicator.capacity()
+                try:
+                    soonest = min(soonest, self._deliver(key))
+                    self._stuck.discard(key)
+                except ReplicatorError:
+                    raise
+                except Exception as error:  # the schedule stays due, and the others continue
+                    if key not in self._stuck:
+                        self._stuck.add(key)
+                        self._counters.task_failures += not isinstance(error, Refused)
+                        log.warning(
+                            "cannot send a schedule's message, will retry", extra={"schedule": key, "error": str(error)}
+                        )
+        return (soonest - self._clock.wall_ms()) / 1000
+
+    def _deliver(self, key: int | str) -> int:
+        """Store one occurrence if it is still due, and return when to check again. Raises `Refused`."""
+        tables, now = self._admission.view.tables, self._clock.wall_ms()
+        schedule, due = _CronSchedule.find(tables, key), int(tables.progress.get(DUE, key) or 0)
+        if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
+            return now
+        topic = self._topic(tables.topics.by_id[schedule.tid].name)
+        if due < now - LATE_MS:
+            log.warning("a schedule's message is late", extra={"schedule": key, "seconds": (now - due) // 1000})
+            due = max(due, occurrence(schedule.cron, schedule.zone, now - LATE_MS, back=True))
+        following = occurrence(schedule.cron, schedule.zone, due)
+        message = schedule.message(topic, due)
+        self._validate(OCCURRENCE, message)
+        self._pipeline.prepare(OCCURRENCE, message)
+        if topic.physical(message.queue_id) is None and (ops := transit_topic(tables)):
+            self._log(ops)
+        if not addressed(message, self._admission.view.topic) or not self._log(
+            [ProgressPut(DUE, key, following)], [message]
+        ):
+            return now
+        self._counters.timers_delivered += 1
+        return following
+
+
+def _ending(key: int | str) -> list[Op]:
+    return [ProgressDel(DEFINED, key), ProgressDel(DUE, key)]
+
+
+def _bad(text: str) -> Refused:
+    return Refused(ResponseCode.INVALID_PARAMETER, text)

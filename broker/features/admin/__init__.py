@@ -1,1 +1,0 @@
-"""Administrative requests, one module per area."""

@@ -1,1 +1,0 @@
-"""Lite topics: many ordered channels under one parent topic. The model is `broker.queues.lite`."""

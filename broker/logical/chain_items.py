@@ -1,0 +1,89 @@
+"""Serves reads of a locally stored mapping item for the owner of its logical queue.
+
+The owner uses ordinary client request codes, with `lo=false`, the item's generation, and physical queue numbers and
+offsets (`broker.topics.chained`).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from broker.consuming.pull import PullProcessor
+from broker.feature import Feature, ReplicaContext
+from broker.server.request import Refused, Request
+from broker.topics.queue import LocalQueue
+from trimq.remoting.listening import BACKPRESSURE_BYTES
+from trimq.wire.codes import RequestCode as Code
+from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.offset import GetMinOffsetHeader, SearchOffsetHeader
+from trimq.wire.headers.pull import PullHeader, PullResponse
+from trimq.wire.headers.route import LogicalHeader
+
+__all__ = ["ChainItems"]
+
+
+class _Reader(NamedTuple):
+    group: str
+    topic: str
+
+
+class ChainItems(Feature):
+    """Serves mapping items. Only the leader responds, so the owner never mistakes a lagging replica's end for an
+    item's.
+    """
+
+    def __init__(self, replica: ReplicaContext, pulls: PullProcessor) -> None:
+        super().__init__(replica)
+        self._pulls = pulls
+
+    async def pull(self, request: Request) -> bytes:
+        """Serve a pull without long polling. Even an empty result is SUCCESS and includes the bounds."""
+        header, owners = PullHeader.from_ext(request.ext), self._queues.owners
+        self._pulls.readable_topic(header)
+        if not self._replicator.admitting:
+            own = self._config.broker_name
+            return request.relay(await owners.forward(request.command, request.reply.peer, header.topic, own))
+        queue = await self._item(request)
+        first, end = queue.bounds()
+        offset, body = max(header.queue_offset, first), b""
+        if offset < end:
+            reader, wanted = _Reader(header.consumer_group, header.topic), self._pulls.selection(header)
+            count, size = self._pulls.limits(header, is_trimq=True)
+            found = queue.read(reader, wanted, offset, count, size, counted=False)
+            if found is None:
+                found = await queue.fetch(reader, wanted, offset, count, size, counted=False)
+            offset, body = found.next_offset, b"".join(found.parts)
+        if getattr(request.reply, "queued", 0) > BACKPRESSURE_BYTES:
+            raise Refused(
+                ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier responses have not been read yet: retry the pull"
+            )
+        ext = PullResponse(next_begin_offset=offset, min_offset=first, max_offset=end).to_ext()
+        return request.success(ext, body=body)
+
+    async def query(self, request: Request) -> bytes:
+        """Serve a query for the item's bounds, store times or default start offset."""
+        await self._replicator.barrier()
+        queue = await self._item(request)
+        match request.command.code:
+            case Code.GET_MIN_OFFSET:
+                found = {"offset": queue.bounds()[0]}
+            case Code.GET_MAX_OFFSET:
+                found = {"offset": queue.bounds()[1], "timestamp": await queue.latest_time()}
+            case Code.SEARCH_OFFSET_BY_TIMESTAMP:
+                found = {"offset": await queue.offset_at(SearchOffsetHeader.from_ext(request.ext).timestamp)}
+            case Code.GET_EARLIEST_MSG_STORETIME:
+                found = {"timestamp": await queue.earliest_time()}
+            case _:
+                found = {"offset": 0 if await queue.is_young(request.ext.get("consumerGroup", "")) else -1}
+        return request.success({name: str(value) for name, value in found.items()})
+
+    async def _item(self, request: Request) -> LocalQueue:
+        named = GetMinOffsetHeader.from_ext(request.ext)
+        topic = await self._queues.owners.topic(named.topic)
+        _, item = topic.mapping.items.get(named.queue_id, (0, None))
+        if item is None or item.generation != LogicalHeader.from_ext(request.ext).generation:
+            raise Refused(
+                ResponseCode.SYSTEM_ERROR,
+                f"{topic.mapping.group} does not have this mapping item of topic {topic.name}",
+            )
+        return self._queues.physical(topic, item.queue)

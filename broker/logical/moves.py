@@ -1,0 +1,517 @@
+"""Creation of logical queues, and their moves between replica groups.
+
+The queue's owner carries out a move, no matter which tool requested it:
+
+1. It *seals* the queue with one entry, which names the new owner. From that entry on, it accepts no messages, offsets
+   or locks for the queue.
+2. It *hands over* the chain and the consumers' offsets, locks and in-flight messages. The new owner stores them and
+   starts serving the queue.
+3. It records that the queue has arrived.
+
+A queue therefore never has two owners. Between steps 1 and 3, every leader of the old owner retries step 2, which the
+new owner deduplicates by generation, so a move completes even if a process crashes. No message is copied.
+
+mqadmin sends three requests. The first goes to the new owner, which only reserves the physical queue. The second goes
+to the old owner, which runs the steps above. The third gives the new owner the logical offset to continue at. If it
+never arrives, the new owner chooses that offset itself.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Annotated, Any
+
+import msgspec
+import trio
+
+from broker.auth.rights import CREATE_TOPIC, INSPECT
+from broker.cluster.registration import Registration
+from broker.consuming.backlog import Backlog, Unprocessed
+from broker.consuming.consumer_groups import Leases
+from broker.deferred.cron_schedules import cron_schedules_of
+from broker.feature import Feature, ReplicaContext
+from broker.filter.selection import EXPIRING
+from broker.hooks import leader_task
+from broker.logical.handover import MovedInFlight, export_in_flight, forget_in_flight, import_in_flight
+from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
+from broker.metadata.ops import LEVEL_5, LEVEL_OF, LocksPut, LogicalTopicPut, OffsetsPut, Op, ProgressPut, Reset, key_of
+from broker.metadata.queue_mapping import (
+    UNDECIDED,
+    Chain,
+    ChainItem,
+    QueueMapping,
+    continued,
+    decided,
+    read_chain,
+    with_uid,
+)
+from broker.metadata.topic_rules import Use, change_conflict, conflict
+from broker.metadata.topics import LogicalTopic, topic_of
+from broker.peers import Peers
+from broker.replication.base import ReplicatorError
+from broker.replication.master_slave.rules import RAFT
+from broker.server.request import Refused, Request
+from broker.server.routes import Needs, route
+from broker.topics.owners import AGAIN_S, Owners, succeeded
+from trimq.errors import BadName
+from trimq.message import names
+from trimq.message.imports import REDRIVE_PREFIX
+from trimq.plural import plural
+from trimq.wire.body.base import Body, encode_body
+from trimq.wire.body.route import GLOBAL_SCOPE, MappingDetail, MappingItem
+from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.admin import CreateTopicHeader
+from trimq.wire.headers.base import Header
+
+__all__ = ["Moves"]
+
+log = logging.getLogger(__name__)
+
+ITEMS_MAX = 16_384
+"""The maximum number of mapping items of one topic in one replica group. Every change rewrites all of them."""
+IN_FLIGHT_BYTES_MAX = 1 << 20
+"""The size limit on the in-flight message ops of one handover. Consumer groups over it restart at their offsets."""
+CLEANUP_S = 10.0
+DECIDE_MS = 20_000
+"""How long mqadmin has to set the logical offset at which a moved queue continues."""
+DECIDE_UNREAD_MS = 120_000
+"""The same limit while no consumer is waiting for the queue."""
+
+
+class _Reader(Body, frozen=True, kw_only=True):
+    """A consumer group's state in one queue."""
+
+    offset: Annotated[int, msgspec.Meta(ge=0, le=I64_MAX)] | None
+    reset: bool
+    """Whether an operator has reset the offset and no consumer has picked that up yet."""
+    owner: str
+    inFlight: MovedInFlight | None = None
+
+
+class _HandOver(Body, frozen=True, kw_only=True):
+    """The body of a HAND_OVER_QUEUES request."""
+
+    topic: str
+    chains: dict[int, list[Any]]  # validated by `read_chain`
+    readers: dict[int, dict[str, _Reader]]
+    settings: dict[str, dict[str, int | str]]
+    """The consumer groups' settings, in case the new owner does not have these groups yet."""
+    expiring: bool = False
+    """Whether the topic has messages with a time to live, which must also apply to their retries at the new owner."""
+
+
+class _ReleaseHeader(Header, frozen=True, kw_only=True):
+    """The header of a RELEASE_ITEMS request."""
+
+    topic: str
+    group: str
+    preview: bool = False
+
+
+def _bad(remark: str) -> Refused:
+    return Refused(ResponseCode.INVALID_PARAMETER, remark)
+
+
+class Moves(Feature):
+    """Creates and moves the logical queues of one replica group. Requires a ready leader."""
+
+    def __init__(
+        self,
+        replica: ReplicaContext,
+        owners: Owners,
+        backlog: Backlog,
+        leases: Leases,
+        peers: Peers,
+        registration: Registration,
+    ) -> None:
+        super().__init__(replica)
+        self._owners = owners
+        self._backlog = backlog
+        self._leases = leases
+        self._peers = peers
+        self._registration = registration
+        self._name = self._config.broker_name
+
+    # --- administrative requests
+
+    @route(RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, right=CREATE_TOPIC)
+    async def put(self, request: Request) -> bytes:
+        """Apply mqadmin's mapping of a static topic to this replica group. It cannot undo anything already stored."""
+        header, detail = CreateTopicHeader.from_ext(request.ext), MappingDetail.from_json(request.command.body)
+        self._check(header, detail)
+        await self._peers.raise_level(LEVEL_OF[LogicalTopicPut.code], "logical queues")
+        info = self._known(header, detail)
+        mapping = replace(info.mapping, epoch=detail.epoch, total=detail.totalQueues)
+        away: dict[int, ChainItem] = {}
+        for queue, items in sorted(detail.hostedQueues.items()):
+            last, chain = items[-1], mapping.owned.get(queue)
+            if chain is not None and last.bname != self._name:
+                away[queue] = ChainItem(last.gen, last.bname, last.queueId, UNDECIDED)
+            elif chain is not None:
+                mapping = mapping.with_chains({queue: _started(queue, chain, last)})
+            elif last.gen == 0 and last.bname == self._name:
+                grows = info.mapping.total <= queue and info.write_queues <= last.queueId < header.write_queue_nums
+                if not grows or last.queueId in mapping.items:
+                    raise _bad(f"queue {queue} of topic {info.name}, or its physical queue {last.queueId}, is not new")
+                mapping = mapping.with_chains({queue: (ChainItem(0, self._name, last.queueId, 0),)})
+        await self._admission.apply([info.changed(mapping, header.write_queue_nums)])
+        await self._move(info.name, away, gap=True)
+        return request.success()
+
+    def _check(self, header: CreateTopicHeader, detail: MappingDetail) -> None:
+        name = header.topic
+        try:
+            names.check_topic(name)
+        except BadName as error:
+            raise _bad(f"invalid topic name: {error}") from None
+        if names.is_reserved(name) or names.is_system_topic(name) or names.is_derived(name):
+            raise _bad(f"topic {name} is a system topic and cannot have logical queues")
+        if self._replicator.strategy != RAFT:
+            raise _bad(
+                f"logical queues require Raft: {self._name} uses master-slave replication, which may lose a move"
+            )
+        if (detail.topic, detail.bname, detail.scope) != (name, self._name, GLOBAL_SCOPE):
+            raise _bad(f"the mapping must specify topic {name}, broker {self._name} and scope {GLOBAL_SCOPE}")
+        if not 0 < detail.totalQueues <= LOGICAL_QUEUES_MAX:
+            raise _bad(f"the number of logical queues must be 1 to {LOGICAL_QUEUES_MAX}, got {detail.totalQueues}")
+        if not 0 <= header.write_queue_nums <= QUEUE_MAX or not 0 <= header.perm <= 7:
+            raise _bad(f"the number of physical queues must be 0 to {QUEUE_MAX}, and perm must be 2, 4 or 6")
+        for queue, items in detail.hostedQueues.items():
+            if not (0 <= queue < detail.totalQueues and items and 0 <= items[-1].queueId <= QUEUE_MAX):
+                raise _bad(f"logical queue {queue} is out of range or has no valid physical queue")
+
+    def _known(self, header: CreateTopicHeader, detail: MappingDetail) -> LogicalTopic:
+        """Return the topic that this request may change, or a new topic without queues."""
+        view = self._admission.view
+        mapping = QueueMapping(self._name, 0, 0)
+        new = topic_of(
+            LogicalTopicPut(view.tables.topics.highest + 1, header.topic, 0, 0, header.perm, mapping=mapping)
+        )
+        info = view.topic(header.topic.encode()) or new
+        if not isinstance(info, LogicalTopic):
+            raise _bad(change_conflict(info, new))
+        if detail.epoch < info.mapping.epoch:
+            raise _bad(f"epoch {detail.epoch} is older than {info.mapping.epoch}: run the command again")
+        if detail.totalQueues < info.mapping.total:
+            raise _bad(f"topic {info.name} has {info.mapping.total} logical queues, and their number cannot be reduced")
+        return info
+
+    @route(RequestCode.MOVE_QUEUES)
+    async def move(self, request: Request) -> bytes:
+        """Move queues to another replica group, with no gap in their offsets. Respond once they have arrived."""
+        requested = MoveQueues.from_json(request.command.body)
+        owned = (await self._owners.topic(requested.topic)).mapping.owned
+        if requested.to == self._name or not owned.keys() >= set(requested.queues):
+            raise _bad(
+                f"{self._name} can move only its own queues {list(owned)} of topic {requested.topic}, and only to "
+                "another replica group"
+            )
+        away = {
+            queue: ChainItem(owned[queue][-1].generation + 1, requested.to, 0, UNDECIDED) for queue in requested.queues
+        }
+        await self._move(requested.topic, away, gap=False)
+        return request.success()
+
+    @route(RequestCode.RELEASE_ITEMS, destructive=True)
+    async def release(self, request: Request) -> bytes:
+        """Drop the sealed mapping items in one replica group, provided that every consumer group has read them.
+
+        The response gives the number of unread messages in them, and the consumer groups that have not read them.
+        """
+        header = _ReleaseHeader.from_ext(request.ext)
+        info = await self._owners.topic(header.topic)
+        await self._admission.settle()
+        going = {
+            number: items
+            for number, chain in info.mapping.owned.items()
+            if (items := [item for item in chain[:-1] if item.group == header.group])
+        }
+        spans = [
+            (queue, item.start, item.end)
+            for number, items in going.items()
+            if (queue := self._queues.find(key_of(info.tid, number))) is not None
+            for item in items
+        ]
+        unread = await self._backlog.unprocessed(info, spans)
+        if await self._owners.topic(header.topic) is not info:
+            return await self.release(request)
+        if going and not unread.messages and not header.preview:
+            owned = info.mapping.owned
+            chains = {
+                number: tuple(each for each in decided(owned[number]) if each not in items)
+                for number, items in going.items()
+            }
+            await self._admission.apply([info.changed(info.mapping.with_chains(chains))])
+        return request.success({"unread": str(unread.messages), "by": unread.by})
+
+    @route(RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE, needs=Needs.NOTHING, destructive=True)
+    async def tidy(self, request: Request) -> bytes:
+        """Drop the mapping items whose messages have expired, without waiting for the periodic cleanup."""
+        topics = list(self._state.topics.logical) if self._replicator.is_ready else []
+        shorter = sum([await self._drop_expired(topic) for topic in topics])
+        if not shorter:
+            return request.success(remark="nothing to do: the index is cleaned up automatically")
+        return request.success(remark=f"logical queues whose expired mapping items were dropped: {shorter}")
+
+    @route(RequestCode.LIST_LEFTOVERS, right=INSPECT)
+    async def leftovers(self, request: Request) -> bytes:
+        """Describe what removing this replica group would lose, apart from sealed mapping items, as a list of
+        sentences.
+        """
+        await self._replicator.barrier()
+        left: list[str] = []
+        # Check deferred messages first, because they move from there into the topics.
+        if [oldest for oldest in self._store.waiting if await oldest() is not None]:
+            left.append("delayed messages, retries or undecided transactions are pending")
+        for info in list(self._state.topics.all()):
+            if isinstance(info, LogicalTopic):
+                if count := len(info.mapping.owned) + len(info.mapping.leaving):
+                    left.append(f"{info.name}: logical queues not moved yet: {count}")
+            elif reason := conflict(info, Use.DRAIN):
+                left.append(reason)
+            elif names.holds_work(info.name, self._config.cluster_name, self._name):
+                queues = [self._queues.resolve(info, number) for number in range(info.queue_count)]
+                unread = await self._backlog.unprocessed(info, [(queue, *queue.bounds()) for queue in queues])
+                if unread.messages:
+                    left.append(_describe_unread(info.name, unread))
+        for row in cron_schedules_of(self._state.tables):
+            left.append(
+                f"{row.topic}: schedule {row.name} is stored in this replica group; cancel it and declare it again"
+            )
+        return request.success(body=encode_body(left))
+
+    # --- the old owner
+
+    async def _move(self, topic: str, away: Mapping[int, ChainItem], *, gap: bool) -> None:
+        for group in sorted({item.group for item in away.values()}):
+            await self._check_target(topic, group, max(away))
+        info = await self._owners.topic(topic)
+        chains: dict[int, Chain] = {}
+        for queue, item in away.items():
+            chain = info.mapping.owned.get(queue)
+            if chain is None or item.generation != chain[-1].generation + 1:
+                raise _bad(f"queue {queue} of topic {topic} was moved in the meantime: run the command again")
+            size = self._admission.view.next_offset(info.open_key(queue))
+            sealed = continued(chain, size, self._admission.log_time(), item.group, item.queue, gap=gap)
+            chains[queue] = with_uid(sealed, info.queue_uid(self._store.log.lineage, queue))
+        if chains:
+            mapping = replace(info.mapping.with_chains(chains), leaving=info.mapping.leaving.union(chains))
+            if sum(map(len, mapping.chains.values())) > ITEMS_MAX:
+                raise _bad(
+                    f"topic {topic} has reached the limit of {ITEMS_MAX} mapping items in this replica group: wait "
+                    "until old messages have expired"
+                )
+            await self._admission.apply([info.changed(mapping)])
+            log.info("logical queues sealed", extra={"topic": topic, "queues": sorted(chains)})
+        for queue in chains:
+            await self._owners.after_handover(topic, queue)
+        await self._registration.published()
+
+    async def _check_target(self, topic: str, group: str, highest: int) -> None:
+        """Check that the target responds, authorizes this broker and has capacity, because a seal cannot be undone."""
+        nothing = _HandOver(topic=topic, chains={}, readers={}, settings={}).to_json()
+        response = await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=nothing))
+        ext = succeeded(response).ext
+        if int(ext["logical"]) <= highest or int(ext["physical"]) + LOGICAL_QUEUES_MAX > QUEUE_MAX:
+            raise _bad(
+                f"{group} has no queue {highest} in its mapping of topic {topic}, or has run out of physical queues"
+            )
+
+    @leader_task
+    async def run_term(self) -> None:
+        """Hand over sealed queues and clean up the chains, for the duration of one leader term."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run_cleanup)
+            busy: set[tuple[str, str]] = set()  # membership only
+            while True:
+                changed = self._owners.changed
+                for info in self._state.topics.logical.values():
+                    for group in sorted({info.mapping.chains[queue][-1].group for queue in info.mapping.leaving}):
+                        if (info.name, group) not in busy:
+                            busy.add((info.name, group))
+                            nursery.start_soon(self._keep_handing_over, info.name, group, busy)
+                await changed.wait()
+
+    async def _keep_handing_over(self, topic: str, group: str, busy: set[tuple[str, str]]) -> None:
+        logged = False
+        while topic in self._state.topics.logical:
+            try:
+                if not await self._hand_over(topic, group):
+                    break
+            except (Refused, ReplicatorError) as error:
+                if not logged:
+                    extra = {"topic": topic, "to": group, "error": str(error)}
+                    log.warning("cannot hand over logical queues to their new replica group, retrying", extra=extra)
+                logged = True
+                await trio.sleep(AGAIN_S)
+        busy.remove((topic, group))
+
+    async def _hand_over(self, topic: str, group: str) -> bool:
+        """Run steps 2 and 3 for all queues that are moving to `group`. Return False if there are none."""
+        info = await self._owners.topic(topic)
+        leaving = {queue: info.mapping.chains[queue] for queue in sorted(info.mapping.leaving)}
+        chains = {queue: chain for queue, chain in leaving.items() if chain[-1].group == group}
+        if not chains:
+            return False
+        tables = self._admission.view.tables
+        rows, expiring = {q: list(chain) for q, chain in chains.items()}, tables.progress.get(EXPIRING, topic)
+        body = _HandOver(topic=topic, chains=rows, readers={}, settings={}, expiring=expiring is not None)
+        capacity = min(IN_FLIGHT_BYTES_MAX, self._config.segment_bytes // 4)
+        for consumers in tables.groups.all():
+            for queue in chains:
+                key = key_of(info.tid, queue)
+                offset, owner = self._admission.committed(consumers.gid, key), self._leases.holder(consumers.gid, key)
+                if offset is not None or owner:
+                    reset = self._admission.moved_to(consumers.name, key) is not None
+                    in_flight = export_in_flight(tables.pop, consumers.gid, key, self._admission.log_time())
+                    if in_flight is not None and in_flight.op_bytes > capacity:
+                        log.warning(
+                            "too many in-flight messages to move with their queue, so they will be redelivered",
+                            extra={"topic": topic, "queue": queue, "group": consumers.name},
+                        )
+                        in_flight = None
+                    capacity -= in_flight.op_bytes if in_flight is not None else 0
+                    body.readers.setdefault(queue, {})[consumers.name] = _Reader(
+                        offset=offset, reset=reset, owner=owner, inFlight=in_flight
+                    )
+                    body.settings[consumers.name] = {
+                        name: value for name, value in consumers.settings.items() if not isinstance(value, bytes)
+                    }
+        succeeded(
+            await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=body.to_json()))
+        )
+        info = await self._owners.topic(topic)
+        arrived = {queue for queue, chain in chains.items() if info.mapping.chains.get(queue) == chain}
+        mapping = replace(info.mapping, leaving=info.mapping.leaving - arrived)
+        await self._admission.apply([info.changed(mapping), *self._forget_in_flight(info, arrived)])
+        return True
+
+    def _forget_in_flight(self, info: LogicalTopic, queues: Collection[int]) -> list[Op]:
+        pop, keys = self._admission.view.tables.pop, {key_of(info.tid, queue) for queue in queues}
+        places = sorted(place for place in {*pop.places(), *pop.batches()} if place[1] in keys)
+        return [op for gid, key in places for op in forget_in_flight(pop, gid, key)]
+
+    # --- the new owner
+
+    @route(RequestCode.HAND_OVER_QUEUES)
+    async def take_over(self, request: Request) -> bytes:
+        """Take over queues from their old owner. Queues that have already arrived are left unchanged."""
+        body = _HandOver.from_json(request.command.body)
+        if any(reader.inFlight for readers in body.readers.values() for reader in readers.values()):
+            with suppress(Refused):  # redelivering the in-flight messages is better than blocking the queue
+                await self._peers.raise_level(LEVEL_5, "pop on logical queues")
+        await self._replicator.barrier()
+        info = await self._owners.topic(body.topic)
+        mapping, physical = info.mapping, info.write_queues
+        ops: list[Op] = []
+        for queue, rows in sorted(body.chains.items()):
+            *sealed, last = self._arriving(info, queue, rows)
+            known = mapping.chains.get(queue)
+            if known is not None and known[-1].generation >= last.generation:
+                continue
+            used = last.queue in mapping.items or self._admission.view.next_offset(key_of(info.tid, last.queue))
+            if last.start != UNDECIDED or used or last.queue >= physical:  # otherwise mqadmin has reserved it
+                last, physical = last._replace(queue=physical), physical + 1
+            mapping = replace(mapping.with_chains({queue: (*sealed, last)}), leaving=mapping.leaving - {queue})
+            ops += self._forget_in_flight(info, [queue])  # the queue may return before its departure is recorded
+            ops += self._readers(info, queue, body)
+        if mapping is not info.mapping:
+            ops += [ProgressPut(EXPIRING, each, 1) for each in (info.name, names.RETRY_PREFIX) if body.expiring]
+            await self._admission.apply([info.changed(mapping, physical), *ops])
+            log.info("logical queues taken over", extra={"topic": info.name, "queues": sorted(body.chains)})
+        return request.success({"logical": str(mapping.total), "physical": str(physical)})
+
+    def _arriving(self, info: LogicalTopic, queue: int, rows: list[Any]) -> Chain:
+        try:
+            chain = read_chain(rows)
+        except (TypeError, ValueError) as error:
+            raise _bad(f"queue {queue}: {error}") from None
+        if not 0 <= queue < info.mapping.total or chain[-1].group != self._name:
+            raise _bad(f"queue {queue} of topic {info.name} does not exist or is not assigned to {self._name}")
+        return chain
+
+    def _readers(self, info: LogicalTopic, queue: int, body: _HandOver) -> list[Op]:
+        """Return the ops that store a queue's offsets, leases and locks. Create missing consumer groups immediately."""
+        ops: list[Op] = []
+        for name, reader in body.readers.get(queue, {}).items():
+            if self._admission.view.group(name) is None:
+                self._admission.put_ops(self._admission.group_ops(name, body.settings.get(name)))
+            gid = self._admission.ensure_group(name).gid
+            if reader.offset is not None and reader.reset:
+                ops.append(Reset(gid, [(info.tid, queue, reader.offset)]))
+            elif reader.offset is not None:
+                ops.append(OffsetsPut([(gid, info.tid, queue, reader.offset)]))
+            if reader.inFlight is not None and self._admission.view.tables.settings.feature_level >= LEVEL_5:
+                ops += import_in_flight(reader.inFlight, gid, key_of(info.tid, queue), self._admission.log_time())
+            ops.append(LocksPut(gid, reader.owner, [(info.tid, queue)]))
+            self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
+        return ops
+
+    async def _run_cleanup(self) -> None:
+        while True:
+            await trio.sleep(CLEANUP_S)
+            for topic in list(self._state.topics.logical):
+                try:
+                    await self._decide(topic)
+                    await self._drop_expired(topic)
+                except (Refused, ReplicatorError) as error:
+                    log.debug(
+                        "cannot clean up the chains of logical queues", extra={"topic": topic, "error": str(error)}
+                    )
+
+    async def _decide(self, topic: str) -> None:
+        """Choose the logical start offsets that an interrupted mqadmin did not set in time."""
+        info = await self._owners.topic(topic)
+        patience_ms = DECIDE_MS if self._is_awaited(info) else DECIDE_UNREAD_MS
+        overdue = {
+            queue: decided(chain)
+            for queue, chain in info.mapping.owned.items()
+            if chain[-1].start == UNDECIDED and abs(self._clock.wall_ms() - chain[-2].sealed_ms) >= patience_ms
+        }
+        if overdue:
+            await self._admission.apply([info.changed(info.mapping.with_chains(overdue))])
+
+    def _is_awaited(self, info: LogicalTopic) -> bool:
+        groups = self._clients.consumer_groups().values()
+        return info.tid in self._queues.requested or any(info.name in each.subscriptions() for each in groups)
+
+    async def _drop_expired(self, topic: str) -> int:
+        """Drop the mapping items before the first that still has a message. Return the number of chains shortened."""
+        info = await self._owners.topic(topic)
+        shorter: dict[int, Chain] = {}
+        for queue, chain in info.mapping.owned.items():
+            served = self._queues.chained(info, queue)
+            if served is None or served.chain != chain:
+                return 0
+            gone = chain.index((await served.first_item())[0])
+            if any(item.size for item in chain[:gone]):  # otherwise nothing has expired, and the queue may be young
+                shorter[queue] = chain[gone:]
+        if not shorter or await self._owners.topic(topic) is not info:
+            return 0
+        await self._admission.apply([info.changed(info.mapping.with_chains(shorter))])
+        return len(shorter)
+
+
+def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:
+    """Return the chain with the start offset that mqadmin set for its last mapping item."""
+    last = chain[-1]
+    if item.gen == last.generation and item.logicOffset in (UNDECIDED, last.start):
+        return chain
+    if item.gen != last.generation or last.start != UNDECIDED or item.logicOffset < chain[-2].end:
+        raise _bad(f"the mapping of queue {queue} conflicts with the stored one: run the command again")
+    return decided(chain, item.logicOffset)
+
+
+def _describe_unread(topic: str, unread: Unprocessed) -> str:
+    group = topic.removeprefix(names.DLQ_PREFIX)
+    if group == topic or not all(each.startswith(REDRIVE_PREFIX) for each in unread.groups):
+        return f"{topic}: {plural(unread.messages, 'message')} not consumed by {unread.by}"
+    return (
+        f"{topic}: {plural(unread.messages, 'dead letter')} not redriven (`trimq dlq redrive {group} --all` sends"
+        f" them again, `trimq dlq purge {group}` discards them in all replica groups)"
+    )

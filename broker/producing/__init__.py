@@ -1,0 +1,1 @@
+"""Getting messages in: the produce pipeline, sends and replies."""

@@ -1,0 +1,1 @@
+"""Topics and their queues: reading, keys, copies of messages, compaction and retention."""

@@ -1,0 +1,216 @@
+"""Queue selection by order key, for clients that leave it to the server (gRPC's FIFO message groups).
+
+The rule is the one that trimq's producers use (`trimq.message.keys`). It covers the queues of all replica groups, so
+the broker needs the topic's route. This module is sans-I/O: the caller fetches routes.
+
+Earlier versions chose by CRC-32 among the queues of whichever replica group the client had picked. Moving a key to
+another queue while older messages are pending would break its order, so a topic from those versions keeps the old rule
+until `broker.logical.message_groups` finds it idle and fully consumed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+from zlib import crc32
+
+from broker.metadata.ops import Op, ProgressPut
+from broker.metadata.tables import Tables
+from broker.metadata.topics import LogicalTopic, Topic
+from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, pins_keys
+from trimq.message.names import DEFAULT_TOPIC
+from trimq.wire.body.route import TopicRouteData
+
+__all__ = [
+    "KeyRouter",
+    "adopt_key_rule",
+    "has_old_key_rule",
+    "implied_key",
+    "mark_old_topics",
+    "may_adopt_key_rule",
+    "route_flags",
+]
+
+REFRESH_S: Final = 1.0
+"""A route of this age is refreshed in the background."""
+EXPIRED_S: Final = 5.0
+"""A route of this age is not used: the send waits for a new one."""
+ROUTES_MAX: Final = 4_096
+
+_RULE: Final = "key rule"
+"""The progress kind (op 11) that holds `_HIGHEST` and the ids of old topics that have adopted the new rule."""
+_HIGHEST: Final = "highest"
+"""The highest topic id assigned by a version with the old rule."""
+_WRITE: Final = 2
+
+
+def mark_old_topics(tables: Tables) -> list[Op]:
+    """Return the op that records which topics use the old rule, unless it is already in the log."""
+    return [ProgressPut(_RULE, _HIGHEST, tables.topics.highest)] if tables.progress.get(_RULE, _HIGHEST) is None else []
+
+
+def is_old_topic(tables: Tables, topic: Topic | None) -> bool:
+    """Return whether a version with the old rules created the topic. Pass None for a topic that does not exist yet."""
+    highest = tables.progress.get(_RULE, _HIGHEST)
+    return highest is None or (topic is not None and topic.tid <= int(highest))
+
+
+def has_old_key_rule(tables: Tables, topic: Topic | None) -> bool:
+    """Return whether the topic's message groups are still placed by CRC-32.
+
+    A logical topic never uses the old rule, because it accepted no gRPC sends in those versions.
+    """
+    if isinstance(topic, LogicalTopic) or not is_old_topic(tables, topic):
+        return False
+    return topic is None or tables.progress.get(_RULE, topic.tid) is None
+
+
+def may_adopt_key_rule(tables: Tables, topic: Topic) -> bool:
+    """Return whether the topic may switch to the new rule. The keys of a compacted topic never change queues."""
+    return not topic.compacted and has_old_key_rule(tables, topic)
+
+
+def route_flags(tables: Tables, topic: Topic) -> int:
+    """Return the system flags for a topic's route, from which producers derive how keys map to queues."""
+    flags = topic.sys_flag & ~(COMPACTED_FLAG | OLD_KEYS_FLAG)
+    if topic.compacted:
+        flags |= COMPACTED_FLAG | (OLD_KEYS_FLAG if is_old_topic(tables, topic) else 0)
+    return flags
+
+
+def implied_key(topic: Topic | None, keys: Sequence[str]) -> str | None:
+    """Return the default order key. In a compacted topic it is the message's keys, so each key stays in one queue."""
+    return " ".join(keys) if keys and topic is not None and topic.compacted else None
+
+
+def adopt_key_rule(topic: Topic) -> Op:
+    return ProgressPut(_RULE, topic.tid, 1)
+
+
+@dataclass(slots=True)
+class _Placement:
+    """The cached route of one topic."""
+
+    tid: int = 0
+    """The topic's local id when the route was fetched, or 0 if this replica group did not have the topic."""
+    local: tuple[int, int, int] = (0, 0, 0)
+    """The topic's local id, writable queue count and permission. A change here usually means one in other groups."""
+    requested: float = -math.inf
+    learned: float = -math.inf
+    groups: dict[str, tuple[int, float]] = field(default_factory=dict)
+    """Replica group → its writable queue count, and when it disappeared from the route (infinity if present)."""
+    queues: Sequence[tuple[str, int]] = ()
+    """The sorted candidate queues, valid while this replica group has `own` queues."""
+    own: int | None = None
+
+
+class KeyRouter:
+    """Maps order keys to queues, for one replica. Times are in seconds on a monotonic clock."""
+
+    def __init__(self, broker_name: str, tables: Tables, queues_of_new: int) -> None:
+        """`queues_of_new` is the queue count of an auto-created topic, capped at that of the template topic."""
+        self._name = broker_name
+        self._tables = tables
+        self._queues_of_new = queues_of_new
+        self._placements: dict[str, _Placement] = {}
+
+    def needs_route(self, name: str, now: float) -> bool:
+        """Return whether `learn` must be called before `choose`."""
+        placement = self._placements.get(name)
+        outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local != self._local(name)
+        return outdated and self._uses_route(name)
+
+    def _local(self, name: str) -> tuple[int, int, int]:
+        topic = self._tables.topics.get(name.encode())
+        return (0, 0, 0) if topic is None else (topic.tid, topic.write_count, topic.perm)
+
+    def claim_refresh(self, name: str, now: float) -> bool:
+        """Return whether the caller should refresh the route in the background. True at most once per `REFRESH_S`."""
+        placement = self._placements.get(name)
+        if placement is None or now - placement.requested < REFRESH_S or not self._uses_route(name):
+            return False
+        placement.requested = now
+        return True
+
+    def _uses_route(self, name: str) -> bool:
+        return not isinstance(self._tables.topics.get(name.encode()), LogicalTopic)
+
+    def learn(self, name: str, route: TopicRouteData, now: float) -> None:
+        """Cache a fetched route.
+
+        As with trimq's producers, a replica group that has disappeared from the route keeps its keys for `KEYED_S`.
+        """
+        placement = self._placement(name, now)
+        if placement.tid not in (0, tid := placement.local[0]):
+            placement.groups = {}  # the topic was deleted
+        placement.tid = tid
+        there = {
+            each.brokerName: each.writeQueueNums if each.perm & _WRITE or pins_keys(each.topicSysFlag) else 0
+            for each in route.queueDatas
+        }
+        missing = {group: (count, min(since, now)) for group, (count, since) in placement.groups.items()}
+        placement.groups = {group: row for group, row in missing.items() if now - row[1] < KEYED_S}
+        placement.groups |= {group: (count, math.inf) for group, count in there.items()}
+        placement.own = None
+
+    def learn_unknown(self, name: str, template: TopicRouteData, now: float) -> None:
+        """Record that no replica group has the topic.
+
+        Its first FIFO message creates it in one replica group, which every broker chooses in the same way.
+        """
+        self.learn(name, TopicRouteData(), now)
+        placement = self._placements[name]
+        creators = sorted((each.brokerName, each.writeQueueNums) for each in template.queueDatas if each.perm & _WRITE)
+        if creators and not placement.groups and not placement.tid:
+            group, count = pick_by_key(creators, name)
+            placement.groups[group] = min(count, self._queues_of_new), math.inf
+
+    def keep(self, name: str, now: float) -> bool:
+        """Keep using the cached route when no name server responds. Return False if there is none."""
+        if name not in self._placements:
+            return False
+        self._placement(name, now)
+        return True
+
+    def _placement(self, name: str, now: float) -> _Placement:
+        placement = self._placements[name] = self._placements.pop(name, _Placement())
+        placement.requested = placement.learned = now
+        placement.local = self._local(name)
+        if len(self._placements) > ROUTES_MAX:
+            del self._placements[next(iter(self._placements))]
+        return placement
+
+    def choose(self, name: str, key: str) -> tuple[str, int]:
+        """Return the replica group and the queue for an order key."""
+        topic = self._tables.topics.get(name.encode())
+        if isinstance(topic, LogicalTopic):
+            return self._name, pick_by_key(range(topic.write_count), key)  # sends are forwarded to the queue's owner
+        placement = self._placements.get(name) or _Placement()
+        # Prefer the local queue count, because the route lags behind local changes.
+        own = None if topic is None else topic.write_count if self._takes_keys(topic) else 0
+        if own is None or own != placement.own:
+            counts = {group: count for group, (count, _) in placement.groups.items()}
+            counts |= {} if own is None else {self._name: own}
+            placement.queues = [(group, number) for group, count in sorted(counts.items()) for number in range(count)]
+            placement.own = own
+        if not placement.queues:
+            return self._name, pick_by_key(range(self._local_count(topic)), key)
+        return pick_by_key(placement.queues, key)
+
+    def _takes_keys(self, topic: Topic) -> bool:
+        return bool(topic.perm & _WRITE) or pins_keys(route_flags(self._tables, topic))
+
+    def by_old_rule(self, name: str, message_group: str) -> int | None:
+        """Return the queue in this replica group if the topic uses the old rule, else None."""
+        topic = self._tables.topics.get(name.encode())
+        if not has_old_key_rule(self._tables, topic):
+            return None
+        return crc32(message_group.encode()) % self._local_count(topic)
+
+    def _local_count(self, topic: Topic | None) -> int:
+        if topic is not None:
+            return max(1, topic.write_count)
+        template = self._tables.topics.get(DEFAULT_TOPIC.encode())
+        return max(1, min(self._queues_of_new, self._queues_of_new if template is None else template.write_count))

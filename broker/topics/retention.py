@@ -1,0 +1,186 @@
+"""The leader's management of disk space: per-topic retention limits, purging, and the disk reserve.
+
+**Topics.** All topics share one log, so a topic's messages are deleted in two steps. The leader advances the first
+offsets of its queues (op 40), after which no replica serves them. Their bytes are freed with their segment
+(`broker.store.retention`).
+
+**The reserve.** A log that cannot grow also cannot store offsets, acknowledgements or deletions, so the backlog could
+never be worked off. Sends are therefore rejected a little before the disk is full. That is unnecessary while the other
+replicas form a majority with free space, because a leader with a full disk hands over leadership.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from broker.auth.rights import DELETE_TOPIC
+from broker.feature import Feature, ReplicaContext
+from broker.hooks import background_task, leader_task
+from broker.log.requests import OutcomeUnknown
+from broker.metadata.ops import LEVEL_4, TRIM_LEVEL, Trim, key_of, queue_of, tid_of
+from broker.metadata.retention_limits import RetentionLimits
+from broker.metadata.topic_rules import Use, conflict
+from broker.metadata.topics import Topic
+from broker.peers import Peers
+from broker.server.request import Refused, Request
+from broker.server.routes import route
+from broker.store.errors import StoreError
+from trimq import typed_values
+from trimq.message import names
+from trimq.wire.body.topic_config import KEEP_TIME
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.admin import PurgeTopicHeader
+
+__all__ = ["DiskReserve", "TopicRetention"]
+
+log = logging.getLogger(__name__)
+
+TRIM_EVERY_S: Final = 10.0
+MEASURE_EVERY_S: Final = 1.0
+
+
+class TopicRetention(Feature):
+    """Deletes the oldest messages of individual topics."""
+
+    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
+        super().__init__(replica)
+        self._peers = peers
+
+    async def allow(self, topic: str, age_ms: int = 0) -> None:
+        """Check that messages may be deleted from a topic, now or at `age_ms`, and raise the feature level.
+
+        Raises `Refused`.
+        """
+        if names.is_system_topic(topic) or names.is_reserved(topic):
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"topic {topic} is a system topic, and its messages cannot be deleted"
+            )
+        kept_ms = self._store.config.retention.reserved_ms
+        if age_ms > kept_ms:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"{KEEP_TIME} of {age_ms / 3_600_000:g} hours exceeds the log's retention of "
+                f"{kept_ms / 3_600_000:g} hours: raise fileReservedTime first",
+            )
+        await self._peers.raise_level(TRIM_LEVEL, "per-topic retention")
+
+    async def allow_compaction(self, topic: str) -> None:
+        """Check that a topic may be compacted, and raise the feature level. Raises `Refused`."""
+        if names.is_system_topic(topic) or names.is_derived(topic):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} is a system topic and cannot be compacted")
+        await self._peers.raise_level(LEVEL_4, "compaction")
+
+    @route(RequestCode.PURGE_TOPIC, right=DELETE_TOPIC, destructive=True)
+    async def purge(self, request: Request) -> bytes:
+        """Delete all of a topic's messages, or those stored before a time. Its queues and offsets are kept."""
+        header = PurgeTopicHeader.from_ext(request.ext)
+        info = self._admission.view.topic(header.topic.encode())
+        if info is None:
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {header.topic} does not exist on this broker")
+        if reason := conflict(info, Use.PURGE):
+            raise Refused(ResponseCode.INVALID_PARAMETER, reason)
+        await self.allow(info.name)
+        await self._admission.settle()
+        queues, before = self._store.queues, header.before
+        keys = [key for key in queues.keys() if tid_of(key) == info.tid]  # noqa: SIM118  (no dict)
+        try:
+            firsts = {
+                key: queues.next_offset(key) if before is None else await self._since(key, before) for key in keys
+            }
+        except (StoreError, OSError) as error:
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"nothing was deleted: {error}") from None
+        return request.success({"deleted": str(await self._trim(info, firsts))})
+
+    @leader_task
+    async def run_term(self) -> None:
+        """Enforce the topics' retention limits until cancelled."""
+        for info in self._state.topics.all():
+            try:
+                RetentionLimits.of(info.attributes)
+            except typed_values.ConfigError as error:
+                log.warning(
+                    "ignoring a topic's invalid retention limits", extra={"topic": info.name, "error": str(error)}
+                )
+        while True:
+            await trio.sleep(TRIM_EVERY_S)
+            if self._state.settings.feature_level < TRIM_LEVEL:
+                continue
+            for info in [each for each in self._state.topics.all() if any(each.limits)]:
+                try:
+                    await self._limit(info)
+                except (LookupError, StoreError, OSError, OutcomeUnknown) as error:
+                    log.warning("cannot trim a topic, will retry", extra={"topic": info.name, "error": str(error)})
+
+    async def _limit(self, info: Topic) -> None:
+        age_ms, size = info.limits
+        firsts: dict[int, int] = {}
+        for queue in range(max(info.read_queues, info.write_queues)):
+            await trio.lowlevel.checkpoint()
+            key = key_of(info.tid, queue)
+            firsts[key] = max(
+                await self._since(key, self._clock.wall_ms() - age_ms) if age_ms else 0,
+                await self._store.queues.offset_by_size(key, size) if size else 0,
+            )
+        if self._admission.view.topic(info.name.encode()) == info:  # the limits have not changed in the meantime
+            await self._trim(info, firsts)
+
+    async def _since(self, key: int, time_ms: int) -> int:
+        """Return the first offset that was stored at or after a time. Raises `StoreError`."""
+        store, low = self._store, self._store.queues.first_offset(key)
+        if await store.store_time(key, low) >= time_ms:
+            return low
+        first = await store.offset_by_time(key, time_ms)
+        # The search treats unreadable messages as old, which must not cause their deletion.
+        if first > low and not 0 < await store.store_time(key, first - 1) < time_ms:
+            raise StoreError(f"cannot read the store time of message {first - 1} in queue {queue_of(key)}")
+        return first
+
+    async def _trim(self, info: Topic, firsts: Mapping[int, int]) -> int:
+        """Advance the queues' first offsets. Return the number of messages that this deletes."""
+        lows = {key: low for key, first in firsts.items() if (low := self._store.queues.first_offset(key)) < first}
+        if lows:
+            await self._admission.apply([Trim(info.tid, [(queue_of(key), firsts[key]) for key in lows])])
+        count = sum(firsts[key] - low for key, low in lows.items())
+        self._counters.trimmed_messages += count
+        return count
+
+
+class DiskReserve(Feature):
+    """Measures a replica's free disk space, and rejects sends while it leads and is down to the reserve."""
+
+    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
+        super().__init__(replica)
+        self._peers = peers
+
+    @background_task
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Measure the free space until cancelled."""
+        task_status.started()
+        store = self._store
+        while True:
+            with suppress(OSError):  # the log's writer reports a broken disk
+                store.space = await store.fs.space()
+            closed = store.on_reserve and self._replicator.admitting and not await self._others_have_space()
+            if closed != store.closed_to_producers:
+                store.closed_to_producers = closed
+                phrase = (
+                    "disk is nearly full, rejecting sends"
+                    if closed
+                    else "no longer rejecting sends for lack of disk space"
+                )
+                log.warning(phrase, extra={"group": self._config.broker_name, "free": store.space[0]})
+            await trio.sleep(MEASURE_EVERY_S)
+
+    async def _others_have_space(self) -> bool:
+        """Return whether the other replicas can keep the group writable when this disk is full."""
+        status, voters = self._replicator.status(), dict(self._replicator.replicas.voters)
+        if status.strategy != "raft":
+            return False
+        others = [voters[peer.node_id] for peer in status.peers if peer.connected and peer.node_id in voters]
+        responses = [await self._peers.hello(address) for address in others]
+        return sum(response is None or "onReserve" not in response.ext for response in responses) > len(voters) // 2
