@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Runs the checks and tests. Needs only Python 3.11+, and installs everything else. The times are for two cores.
 #
-#   tests/run.sh --fast     the linter, mypy, and the tests that need no broker                 (about a minute)
-#   tests/run.sh            what CI runs: all checks, and all tests but the long ones           (about 12 minutes)
-#   tests/run.sh --all      also the long drills, fresh seeds, other platforms' types, and other versions
+#   tests/run.sh --fast     the linter, mypy, and the tests that need no broker                 (1 to 2 minutes)
+#   tests/run.sh            what CI runs: all checks, and all tests but the long ones           (10 to 12 minutes)
+#   tests/run.sh --all      also the long tests, fresh seeds, other platforms and other versions (about 30 minutes)
 #   tests/run.sh --interop  the third-party clients, each installed from its package registry
 #
 # Further arguments are passed to pytest. With a path, only its tests run: tests/run.sh --fast tests/store -k torn
