@@ -14,6 +14,7 @@ import trio
 
 import trimq.blocking
 from broker.config import BrokerConfig
+from broker.metadata.topics import Topics
 from broker.producing.pipeline import Pipeline
 from tests.backup.support import bodies, record, run, write_topic
 from trimq.backup import archive
@@ -57,16 +58,27 @@ def test_a_repeated_restore_compares_every_message(new: str, tmp_path: Path) -> 
     assert "not from this backup" in run("restore", tmp_path / "right", "-n", new, status=1).stderr
 
 
-@pytest.mark.parametrize("live", [[7], [7, 8], [0, 1, 7]], ids=["other", "as many", "further"])
-@pytest.mark.parametrize("perm", [4, 2])
-def test_a_refused_restore_changes_nothing(new: str, tmp_path: Path, live: list[int], perm: int) -> None:
+@pytest.mark.parametrize(
+    ("live", "second_queue"), [([7], [2]), ([7, 8], []), ([0, 1, 7], [2])], ids=["other", "as many", "further"]
+)
+@pytest.mark.parametrize(("perm", "why"), [(4, "not from this backup"), (2, "cannot be read")])
+def test_a_refused_restore_changes_nothing(
+    new: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    live: list[int],
+    second_queue: list[int],
+    perm: int,
+    why: str,
+) -> None:
+    """Not even for a moment: consumers would read a topic that an operator has closed."""
     write_topic(tmp_path / "live", topic(perm=perm), [numbered(live)])
-    write_topic(tmp_path / "b", topic(read=2, write=2), [numbered([0, 1]), numbered([2] * (len(live) % 2))])
+    write_topic(tmp_path / "b", topic(read=2, write=2), [numbered([0, 1]), numbered(second_queue)])
     run("restore", tmp_path / "live", "-n", new)
-    with trimq.blocking.connect(new) as mq:
-        before = mq.admin.topic_info("T").brokers
-        assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
-        assert mq.admin.topic_info("T").brokers == before
+    changed, put = list[str](), Topics.put
+    monkeypatch.setattr(Topics, "put", lambda self, op: changed.append(op.name) or put(self, op))
+    assert why in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+    assert "T" not in changed
 
 
 def test_a_restore_can_be_repeated_into_a_write_only_topic(new: str, tmp_path: Path) -> None:

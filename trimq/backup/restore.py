@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
@@ -74,8 +74,6 @@ OPTIONS = ProducerOptions(COPY_GROUP, max_in_flight=8192)
 READ_MAX = 4096
 PATIENCE_S = 600.0
 """The timeout for the destination to accept a batch."""
-UNDO_S = 30.0
-"""The longest time for which restoring a topic's settings delays a cancellation."""
 _FIRST_STORED = FIRST_STORED.encode()
 _STAMPS_BYTES = 512
 """Space for the properties that the destination adds."""
@@ -283,7 +281,7 @@ async def restore(
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
-    await _refuse_unrelated(mq, folder, destination, queues, delayed)
+    await _refuse_unrelated(mq, folder, destination, queues, manifest.expired, delayed)
     for name, broker in destination.layouts.items():
         await define(mq, name, broker)
     await put_entries(mq, [*catalog.entries, *destination.subscriptions], destination.layouts, left_out)
@@ -331,15 +329,29 @@ async def restore(
 
 
 async def _refuse_unrelated(
-    mq: trimq.Client, folder: Path, destination: Destination, queues: Sequence[QueueSpan], delayed: Container[Named]
+    mq: trimq.Client,
+    folder: Path,
+    destination: Destination,
+    queues: Sequence[QueueSpan],
+    expired: Mapping[str, int],
+    delayed: Container[Named],
 ) -> None:
-    """Raise `BadRequest` if a queue has other messages than an earlier run's, and leave the cluster as it was."""
+    """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed."""
     saved = {destination.queue(span.place): span for span in queues}
     if not saved:
         return
     brokers = await describe(mq, {queue.topic for queue in saved})
-    used = [there for there in await spans(mq, brokers) if there.end and there.place in saved]
-    async with _readable(mq, brokers, used), mq.pull() as reader:
+    existing = {there.place: there for there in await spans(mq, brokers) if there.end and there.place in saved}
+    hidden = {there.topic for there in existing.values() if not brokers[there.broker].is_readable(there)}
+    for queue, span in saved.items():  # a hidden topic that looks like a finished restore is compared during the copy
+        end = existing[queue].end if queue in existing else 0
+        is_complete = end == span.count - expired.get(str(span.place), 0)
+        if queue.topic in hidden and not (is_complete and await _has_last(mq, folder, span, queue.topic)):
+            raise BadRequest(
+                f"topic {queue.topic} has messages that cannot be read, so they cannot be compared with the backup",
+                advice="make all its queues readable, or delete the topic first",
+            )
+    async with mq.pull() as reader:
 
         async def verify(there: QueueSpan) -> None:
             span, count = saved[there.place], 0
@@ -350,27 +362,19 @@ async def _refuse_unrelated(
                     count += known
             await _delivered(reader, there.place, count, delayed)
 
+        used = [there for there in existing.values() if there.topic not in hidden]
         await map_concurrently(verify, used, most=QUEUES_AT_ONCE)
 
 
-@asynccontextmanager
-async def _readable(
-    mq: trimq.Client, brokers: Mapping[str, BrokerLayout], queues: Sequence[QueueSpan]
-) -> AsyncIterator[None]:
-    """Open the topics whose settings hide any of these queues, for the duration of the block."""
-    hidden: dict[str, BrokerLayout] = {}
-    for span in queues:
-        if not (broker := brokers[span.broker]).is_readable(span):
-            layout = hidden.setdefault(span.broker, BrokerLayout(cluster=broker.cluster))
-            layout.topics[span.topic] = broker.topics[span.topic]
-    try:
-        for name, layout in hidden.items():
-            await define(mq, name, layout)
-        yield
-    finally:
-        with anyio.move_on_after(UNDO_S, shield=True):
-            for name, layout in hidden.items():
-                await restrict(mq, name, layout)
+async def _has_last(mq: trimq.Client, folder: Path, span: QueueSpan, topic: str) -> bool:
+    """Return whether a topic has the last message of a saved queue. A query by id needs no read permission."""
+
+    def last_id() -> str:
+        chunks = deque(read_chunks(queue_file(folder, span)), maxlen=1) if span.count else ()
+        return unique_id(unpack_records(chunks[0].records)[-1]) if chunks else ""
+
+    wanted = await anyio.to_thread.run_sync(last_id)
+    return not wanted or bool(await mq.admin.find(topic, wanted, limit=1))
 
 
 async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
