@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from broker.cluster.wire_forms import ATTRIBUTES, group_scalars
 from broker.consuming.subscriptions import check_binding
@@ -17,10 +16,6 @@ from trimq.message import names
 from trimq.message.lite import BIND_TOPIC
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import ResponseCode
-
-if TYPE_CHECKING:
-    pass
-
 
 __all__ = ["check_config", "config_ops"]
 

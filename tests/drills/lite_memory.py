@@ -21,8 +21,9 @@ from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 
 ROOT = Path(broker.__file__).parent
+PACKAGES = ("admin", "logical", "cluster", "consuming", "deferred", "producing", "topics", "metadata")
 COUNTED = [
-    *(tracemalloc.Filter(True, f"{ROOT}/{package}/*") for package in ("consuming", "topics", "metadata")),
+    *(tracemalloc.Filter(True, f"{ROOT}/{package}/*") for package in PACKAGES),
     *(tracemalloc.Filter(False, f"{ROOT}/metadata/{module}.py") for module in ("id_window", "producers")),
 ]
 INVISIBLE_S = 10
