@@ -17,8 +17,10 @@ from broker.config import BrokerConfig
 from broker.metadata.topics import Topics
 from broker.producing.pipeline import Pipeline
 from tests.backup.support import bodies, record, run, write_topic
+from tests.spec.deployment import Deployment, Setup, simulated_tools
 from trimq.backup import archive
 from trimq.message.compression import compress
+from trimq.sim import Simulation, run_simulation
 from trimq.standalone import BrokerThread
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, TopicConfig
 
@@ -59,7 +61,9 @@ def test_a_repeated_restore_compares_every_message(new: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("live", "second_queue"), [([7], [2]), ([7, 8], []), ([0, 1, 7], [2])], ids=["other", "as many", "further"]
+    ("live", "second_queue"),
+    [([7], [2]), ([7, 8], []), ([7, 1], []), ([0, 1, 7], [2])],
+    ids=["other", "as many", "same end", "further"],
 )
 @pytest.mark.parametrize(("perm", "why"), [(4, "not from this backup"), (2, "cannot be read")])
 def test_a_refused_restore_changes_nothing(
@@ -85,6 +89,28 @@ def test_a_restore_can_be_repeated_into_a_write_only_topic(new: str, tmp_path: P
     write_topic(tmp_path, topic(perm=2), [numbered([0, 1])])
     run("restore", tmp_path, "-n", new)
     assert "2 already present" in run("restore", tmp_path, "-n", new).stdout
+
+
+def test_a_restore_can_be_repeated_into_a_closed_topic_after_its_delayed_message_has_arrived(tmp_path: Path) -> None:
+    async def scenario(sim: Simulation) -> None:
+        source = Deployment(sim, Setup())
+        target = await source.start_another(2)
+        async with source.connect() as mq:
+            await mq.admin.create_topic("T", queues=1, groups=["broker-a"])
+            await trio.sleep(0.5)
+            await mq.send("T", "now")
+            await mq.send("T", "later", delay=timedelta(seconds=5))
+        assert (await source.command("backup", tmp_path / "b")).ok
+        assert (await target.command("restore", tmp_path / "b")).ok
+        await trio.sleep(8)
+        async with target.connect() as mq:
+            await mq.admin.update_topic("T", perm=2)
+            again = await target.command("restore", tmp_path / "b")
+            assert again.ok, again.errors
+            assert [queue.end for queue in await mq.admin.topic_queues("T")] == [2]
+
+    with simulated_tools():
+        run_simulation(scenario, seed=1, settings=Setup().settings())
 
 
 def test_a_restore_can_be_repeated_while_a_message_of_it_is_left(new: str, fresh: Names, tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -281,7 +281,7 @@ async def restore(
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
-    await _refuse_unrelated(mq, folder, destination, queues, manifest.expired, delayed)
+    await _refuse_unrelated(mq, folder, destination, queues, delayed)
     for name, broker in destination.layouts.items():
         await define(mq, name, broker)
     await put_entries(mq, [*catalog.entries, *destination.subscriptions], destination.layouts, left_out)
@@ -329,32 +329,21 @@ async def restore(
 
 
 async def _refuse_unrelated(
-    mq: trimq.Client,
-    folder: Path,
-    destination: Destination,
-    queues: Sequence[QueueSpan],
-    expired: Mapping[str, int],
-    delayed: Container[Named],
+    mq: trimq.Client, folder: Path, destination: Destination, queues: Sequence[QueueSpan], delayed: Collection[Named]
 ) -> None:
     """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed."""
     saved = {destination.queue(span.place): span for span in queues}
     if not saved:
         return
     brokers = await describe(mq, {queue.topic for queue in saved})
-    existing = {there.place: there for there in await spans(mq, brokers) if there.end and there.place in saved}
-    hidden = {there.topic for there in existing.values() if not brokers[there.broker].is_readable(there)}
-    for queue, span in saved.items():  # a hidden topic that looks like a finished restore is compared during the copy
-        end = existing[queue].end if queue in existing else 0
-        is_complete = end == span.count - expired.get(str(span.place), 0)
-        if queue.topic in hidden and not (is_complete and await _has_last(mq, folder, span, queue.topic)):
-            raise BadRequest(
-                f"topic {queue.topic} has messages that cannot be read, so they cannot be compared with the backup",
-                advice="make all its queues readable, or delete the topic first",
-            )
+    used = [there for there in await spans(mq, brokers) if there.end and there.place in saved]
     async with mq.pull() as reader:
 
         async def verify(there: QueueSpan) -> None:
             span, count = saved[there.place], 0
+            if not brokers[there.broker].is_readable(there):
+                await _compare_by_id(mq, folder, span, there, delayed)
+                return
             async with aclosing(_compared(reader, folder, span, there.place, (there.first, there.end))) as batches:
                 async for records, known in batches:
                     if known < len(records):
@@ -362,19 +351,39 @@ async def _refuse_unrelated(
                     count += known
             await _delivered(reader, there.place, count, delayed)
 
-        used = [there for there in existing.values() if there.topic not in hidden]
         await map_concurrently(verify, used, most=QUEUES_AT_ONCE)
 
 
-async def _has_last(mq: trimq.Client, folder: Path, span: QueueSpan, topic: str) -> bool:
-    """Return whether a topic has the last message of a saved queue. A query by id needs no read permission."""
+async def _compare_by_id(
+    mq: trimq.Client, folder: Path, span: QueueSpan, there: QueueSpan, delayed: Collection[Named]
+) -> None:
+    """Verify a queue that cannot be read, with one query for each message. Opening it would let consumers in."""
+    if 0 < min(there.end, span.count) <= there.first:
+        raise _unverifiable(there.place)
 
-    def last_id() -> str:
-        chunks = deque(read_chunks(queue_file(folder, span)), maxlen=1) if span.count else ()
-        return unique_id(unpack_records(chunks[0].records)[-1]) if chunks else ""
+    async def is_stored(numbered: tuple[int, Record]) -> bool:
+        offset, record = numbered
+        found = await mq.admin.find(there.topic, unique_id(record))
+        return any((each.offset, each.body) == (offset, body_of(record)) for each in found)
 
-    wanted = await anyio.to_thread.run_sync(last_id)
-    return not wanted or bool(await mq.admin.find(topic, wanted, limit=1))
+    unreadable = BadRequest(
+        f"topic {there.topic} has messages that cannot be read, and that do not seem to be from this backup",
+        advice="make all its queues readable to compare them in full, or delete the topic first",
+    )
+    count = 0
+    with closing(read_chunks(queue_file(folder, span))) as chunks:
+        while (chunk := await anyio.to_thread.run_sync(next, chunks, None)) is not None:
+            records = unpack_records(chunk.records)
+            present = [each for each in enumerate(records, count) if there.first <= each[0] < there.end]
+            if not all(await map_concurrently(is_stored, present, most=QUEUES_AT_ONCE)):
+                raise unreadable
+            count += len(records)
+    further = set(range(max(count, there.first), there.end))
+    for queue, message_id in delayed:
+        if further and queue == there.place:
+            further -= {each.offset for each in await mq.admin.find(there.topic, message_id)}
+    if further:
+        raise unreadable
 
 
 async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
