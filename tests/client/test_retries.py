@@ -15,6 +15,7 @@ from trimq.client.admin import TrackKind
 from trimq.errors import BadRequest
 from trimq.message.retry import REASON_MAX
 from trimq.sim import SimSettings, simulate
+from trimq.sim.cluster import CLIENT_IP
 from trimq.wire.codes import RequestCode
 
 every_consumer = pytest.mark.parametrize("kind", CONSUMERS)
@@ -192,6 +193,21 @@ async def test_a_release_uses_no_attempt(sim, kind):
             assert found[1][2] - found[0][2] == pytest.approx(2, abs=0.1)
             assert attempts(found + await take(consumer, 2, within=3)) == [(b"x", 1)] * 3
         assert await letters_of(mq) == []
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, beat_ms=500, election_ms=2_000, broker={"admin_allow": (CLIENT_IP,)}))
+async def test_a_deleted_topic_that_was_passed_over_holds_up_no_other(sim):
+    async with sim.client() as mq:
+        for topic in ("a-x", "a-y"):
+            await one_queue(mq, topic=topic)
+        async with mq.pop("a-*", group="g", start=Start.FIRST, invisible=120) as consumer:
+            assert await consumer.receive(wait=1) == []
+            await mq.send("a-x", "nobody takes this")
+            await mq.admin.delete_topic("a-x")
+            await trio.sleep(90)
+            await mq.send("a-y", "wanted")
+            found = [message.text for _ in range(5) for message in await consumer.receive(wait=0.03)]
+            assert found == ["wanted"]
 
 
 @pytest.mark.parametrize("kind", ["pop", "ordered pop"])

@@ -672,8 +672,9 @@ class PopConsumer:
             await self._offered.demand.wait()
             if not passed_over:
                 return
-            is_first = place == next(iter(passed_over))
-            await anyio.sleep(0 if is_first else HEAD_START_S)  # the other pollers must still see who is first
+            first = next(iter(passed_over))
+            await anyio.sleep(0 if place == first else HEAD_START_S)  # the other pollers must still see who is first
+            passed_over.pop(first, None)  # it has had its turn, even if its poller is busy or gone
             if self._offered.demand.is_set():
                 passed_over.pop(place, None)
                 return
