@@ -85,6 +85,23 @@ def test_a_refused_restore_changes_nothing(
     assert "T" not in changed
 
 
+def test_a_restore_into_a_closed_topic_compares_the_queues_too(new: str, tmp_path: Path) -> None:
+    closed = topic(read=2, write=2, perm=2)
+    write_topic(tmp_path / "swapped", closed, [numbered([1]), numbered([0])])
+    write_topic(tmp_path / "right", closed, [numbered([0]), numbered([1])])
+    run("restore", tmp_path / "swapped", "-n", new)
+    assert "cannot be read" in run("restore", tmp_path / "right", "-n", new, status=1).stderr
+
+
+@pytest.mark.parametrize("perm", [0, 4])
+def test_a_restore_continues_in_a_topic_that_is_not_writable(new: str, tmp_path: Path, perm: int) -> None:
+    write_topic(tmp_path / "part", topic(perm=perm), [numbered([0])])
+    write_topic(tmp_path / "whole", topic(), [numbered([0, 1, 2])])
+    run("restore", tmp_path / "part", "-n", new)
+    run("restore", tmp_path / "whole", "-n", new)
+    assert bodies(new, "T") == [b"0", b"1", b"2"]
+
+
 def test_a_restore_can_be_repeated_into_a_write_only_topic(new: str, tmp_path: Path) -> None:
     write_topic(tmp_path, topic(perm=2), [numbered([0, 1])])
     run("restore", tmp_path, "-n", new)

@@ -26,6 +26,7 @@ import anyio
 import anyio.to_thread
 
 import trimq
+from trimq.admin.messages import LIMIT_MAX
 from trimq.admin.waiting import LEVELS_TOPIC, Waiting
 from trimq.admin.waiting import destination as due_in
 from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
@@ -284,6 +285,8 @@ async def restore(
     await _refuse_unrelated(mq, folder, destination, queues, delayed)
     for name, broker in destination.layouts.items():
         await define(mq, name, broker)
+    routes = mq.instance.routes  # the comparison has cached those of topics that were not writable then
+    await map_concurrently(routes.refresh, sorted(filter(routes.known, names)), most=QUEUES_AT_ONCE)
     await put_entries(mq, [*catalog.entries, *destination.subscriptions], destination.layouts, left_out)
     moved = begin(sum(span.count for span in queues) - expired + delayed.total())
     async with mq.pull() as reader, open_copy_producers(mq) as producers:
@@ -361,10 +364,13 @@ async def _compare_by_id(
     if 0 < min(there.end, span.count) <= there.first:
         raise _unverifiable(there.place)
 
+    async def bodies_by_offset(message_id: str) -> dict[int, bytes]:
+        found = await mq.admin.find(there.topic, message_id, limit=LIMIT_MAX)
+        return {each.offset: each.body for each in found if each.queue == there.place}
+
     async def is_stored(numbered: tuple[int, Record]) -> bool:
         offset, record = numbered
-        found = await mq.admin.find(there.topic, unique_id(record))
-        return any((each.offset, each.body) == (offset, body_of(record)) for each in found)
+        return (await bodies_by_offset(unique_id(record))).get(offset) == body_of(record)
 
     unreadable = BadRequest(
         f"topic {there.topic} has messages that cannot be read, and that do not seem to be from this backup",
@@ -381,7 +387,7 @@ async def _compare_by_id(
     further = set(range(max(count, there.first), there.end))
     for queue, message_id in delayed:
         if further and queue == there.place:
-            further -= {each.offset for each in await mq.admin.find(there.topic, message_id)}
+            further.difference_update(await bodies_by_offset(message_id))
     if further:
         raise unreadable
 
