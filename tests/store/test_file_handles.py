@@ -8,6 +8,7 @@ import resource
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -138,10 +139,15 @@ def _not_cached(*_: object) -> int:
 
 
 def _held() -> set[str | int]:
-    """Return this process's descriptors and threads, apart from Trio's worker threads, which come and go."""
+    """Return the descriptors and threads that a file can hold. Sockets and Trio's worker threads come and go."""
     tasks = {int(task) for task in os.listdir("/proc/self/task")}
     others = {each.native_id for each in threading.enumerate() if not each.name.startswith("disk ")}
-    return {*os.listdir("/proc/self/fd"), *(tasks - others)}
+    files = set()
+    for descriptor in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{descriptor}").startswith(("/", "anon_inode:[eventfd]")):
+                files.add(descriptor)
+    return {*files, *(tasks - others)}
 
 
 @pytest.mark.trio

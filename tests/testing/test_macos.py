@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -50,16 +51,30 @@ async def test_the_disk_thread_reports_every_write_through_a_pipe(thread, count,
     monkeypatch.setattr(fs, "DiskThread", thread)
     for name in ("eventfd", "posix_fallocate"):
         monkeypatch.delattr(os, name)
-    descriptors = len(os.listdir("/dev/fd"))
+    pipes, open_pipe = [], platform.open_counter
+    monkeypatch.setattr(platform, "open_counter", lambda: pipes.append(open_pipe()) or pipes[-1])
     file = await fs.RealFileSystem(tmp_path).open("log", create=True)
     assert not await file.allocate(0, 4096)
     results = []
     for at in range(count):
         file.begin_write(at, [b"x"], results.append, sync=at == count - 1)
+    own = {(found.st_dev, found.st_ino) for found in map(os.stat, (tmp_path / "log", *pipes[0]))}
+    assert own <= open_files()
     with trio.fail_after(60):
         await file.aclose()
     assert (results, (tmp_path / "log").read_bytes()) == ([None] * count, b"x" * count)
-    assert len(os.listdir("/dev/fd")) <= descriptors
+    assert len(pipes) == 1
+    assert own.isdisjoint(open_files())
+
+
+def open_files():
+    """Return what this process has open. A count would include what other threads open meanwhile."""
+    found = set()
+    for descriptor in os.listdir("/dev/fd"):
+        with suppress(OSError):
+            status = os.fstat(int(descriptor))
+            found.add((status.st_dev, status.st_ino))
+    return found
 
 
 @pytest.mark.parametrize("proc", ["/proc", "/no/proc"])
