@@ -8,10 +8,12 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from broker.feature import Feature, ReplicaContext
+from broker.hooks import leader_task
+from broker.log.requests import OutcomeUnknown
 from broker.metadata import ops
 from broker.server.request import Refused
 from trimq.errors import TrimqError
-from trimq.wire.body.group import Hello
+from trimq.wire.body.group import FEATURE_OF_LEVEL, Hello
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
@@ -20,8 +22,9 @@ __all__ = ["Peers"]
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 2.0
-_FEATURE_OF_LEVEL = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5", 6: "level-6"}
-"""The HELLO feature by which a broker declares support for each feature level."""
+FIRST_PAUSE_S = 0.02
+LONGEST_PAUSE_S = 5.0
+"""The bounds of the pause between two checks whether all replicas support the newest level."""
 
 
 class Peers(Feature):
@@ -30,6 +33,45 @@ class Peers(Feature):
     def __init__(self, replica: ReplicaContext, invoke: Callable[[str, Command], Awaitable[Command]]) -> None:
         super().__init__(replica)
         self._invoke = invoke
+
+    @leader_task
+    async def rise(self) -> None:
+        """Raise the group to the newest level as soon as all replicas support it."""
+        level, held_at = self._state.settings.feature_level, self._config.max_feature_level
+        if level > held_at:
+            log.warning(
+                "maxFeatureLevel has no effect, because the replica group is already at a higher level",
+                extra={"feature_level": level, "maxFeatureLevel": held_at},
+            )
+        if held_at < ops.LEVEL_7:
+            return
+        await self._wait_for_dormant_limits()
+        pause_s = FIRST_PAUSE_S
+        while True:
+            try:
+                await self.raise_level(ops.LEVEL_7, "feature level 7")
+            except (Refused, OutcomeUnknown) as error:
+                log.debug("the feature level cannot rise yet", extra={"error": str(error)})
+            else:
+                return
+            await trio.sleep(pause_s)
+            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+
+    async def _wait_for_dormant_limits(self) -> None:
+        """Wait while a topic has a retention limit that release 0.1 stored and ignored. An upgrade deletes nothing."""
+        warned = False
+        while self._state.settings.feature_level < ops.TRIM_LEVEL:
+            limited = [topic.name for topic in self._state.topics.all() if any(topic.limits)]
+            if not limited:
+                return
+            if not warned:
+                log.warning(
+                    "the feature level does not rise, because a topic's unused retention limit would start deleting "
+                    "messages: set or remove the limit with `trimq topic retention`",
+                    extra={"topic": limited[0]},
+                )
+                warned = True
+            await trio.sleep(LONGEST_PAUSE_S)
 
     async def raise_level(self, level: int, brings: str) -> None:
         """Allow the leader to write the ops of a feature level. Raises `Refused` unless every replica supports them."""
@@ -40,7 +82,7 @@ class Peers(Feature):
             if node == self._replicator.node_id:
                 continue
             response = await self.hello(address)
-            if response is None or _FEATURE_OF_LEVEL[level] not in Hello.from_json(response.body).features:
+            if response is None or FEATURE_OF_LEVEL[level] not in Hello.from_json(response.body).features:
                 raise Refused(
                     ResponseCode.SYSTEM_ERROR,
                     f"{node} ({address or 'address unknown'}) is down or runs a version without {brings}: start "

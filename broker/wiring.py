@@ -157,7 +157,7 @@ class Wiring:
     def build(self, grpc: GrpcClients) -> Wired:
         add, replicator = self._add, self.replicator
         replica = self._context()
-        peers = Peers(replica, self.client.invoke)
+        peers = add(Peers(replica, self.client.invoke))
         accounts = self._catalog(replica, peers)
         for pool in replica.pools.all():
             add(pool)

@@ -31,7 +31,7 @@ from trimq.errors import BadName
 from trimq.message import names
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.group import FEATURES, Hello
+from trimq.wire.body.group import FEATURES, Hello, features_up_to
 from trimq.wire.body.heartbeat import (
     ALL_SUBSCRIPTIONS_MAX,
     FILTER_TEXT_MAX,
@@ -243,10 +243,13 @@ class ClientProcessor(Feature):
         if hasattr(reply, "data"):
             features = frozenset(each for each in (*_HELLO_WORDS, *FEATURES) if each in offered)
             reply.data = ClientIdentity(hello.clientId or request.header.client, features)
-        own = Hello.of_trimq(
-            cluster=self._config.cluster_name, group=self._config.broker_name, node_id=self._replicator.node_id
+        own = Hello(
+            clusterName=self._config.cluster_name,
+            features=features_up_to(self._config.max_feature_level),
+            group=self._config.broker_name,
+            nodeId=self._replicator.node_id,
         )
-        ext = {"features": ",".join((*_HELLO_WORDS, *FEATURES))}
+        ext = {"features": ",".join((*_HELLO_WORDS, *own.features))}
         if self._store.on_reserve:
             ext["onReserve"] = "true"
         return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=own.to_json())

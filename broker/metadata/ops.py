@@ -53,6 +53,7 @@ __all__ = [
     "LEVEL_4",
     "LEVEL_5",
     "LEVEL_6",
+    "LEVEL_7",
     "LEVEL_OF",
     "TRIM_LEVEL",
     "Compacted",
@@ -498,6 +499,8 @@ LEVEL_5 = 5
 """Set by the first pop of a logical queue, whose leases an older leader would look up in a physical queue."""
 LEVEL_6 = 6
 """Set by the first parent of lite topics, whose waiting messages an older leader would move to a retry topic."""
+LEVEL_7 = 7
+"""Set as soon as every replica supports it, unless `maxFeatureLevel` holds one of them back."""
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),

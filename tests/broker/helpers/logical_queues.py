@@ -57,7 +57,9 @@ class Site:
         await self.request(group, RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, header.to_ext(), detail.to_json())
 
 
-def run(test: Callable[[Site], Awaitable[None]], nodes: int = 1, account: Credentials | None = None) -> None:
+def run(
+    test: Callable[[Site], Awaitable[None]], nodes: int = 1, account: Credentials | None = None, **keys: object
+) -> None:
     async def scenario(sim: Simulation) -> None:
         async with sim.client() as mq:
             site = Site(sim, mq, account)
@@ -72,7 +74,7 @@ def run(test: Callable[[Site], Awaitable[None]], nodes: int = 1, account: Creden
         nodes=nodes,
         beat_ms=250,
         election_ms=1000,
-        broker={"delay_levels_ms": (200,) * 18, "admin_allow": (CLIENT_IP,), "inner_account": account},
+        broker={"delay_levels_ms": (200,) * 18, "admin_allow": (CLIENT_IP,), "inner_account": account, **keys},
     )
     run_simulation(scenario, seed=1, settings=settings, limit_s=200)
 

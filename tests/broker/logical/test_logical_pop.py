@@ -170,7 +170,7 @@ def test_the_first_pop_waits_until_every_replica_can_keep_its_leases() -> None:
         assert replica is not None
         assert await site.sim.until(lambda: replica.state.settings.feature_level == LEVEL_5, 5)
 
-    run(test, nodes=3)
+    run(test, nodes=3, max_feature_level=6)
 
 
 @pytest.mark.parametrize("ordered", [False, True], ids=["unordered", "ordered"])

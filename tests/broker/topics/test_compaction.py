@@ -30,6 +30,7 @@ SEGMENT = 64 << 10
 SETTINGS = SimSettings(
     segment_bytes=SEGMENT, retention_s=4, broker={"admin_allow": (CLIENT_IP,), "property_filter": True}
 )
+AT_LEVEL_1 = replace(SETTINGS, broker={**SETTINGS.broker, "max_feature_level": 6})
 POLICY = "+cleanup.policy=COMPACTION"
 
 
@@ -209,7 +210,7 @@ async def test_operations_that_would_lose_a_keys_value_are_refused(sim: Simulati
         assert leader(sim).state.compacted == {}
 
 
-@simulate(1, settings=SETTINGS)
+@simulate(1, settings=AT_LEVEL_1)
 async def test_the_attribute_of_an_early_version_compacts_nothing(sim: Simulation) -> None:
     replica = leader(sim)
     async with sim.client() as mq:
@@ -224,11 +225,11 @@ async def test_the_attribute_of_an_early_version_compacts_nothing(sim: Simulatio
         assert (replica.state.compacted, replica.state.settings.feature_level) == ({}, 1)
 
 
-@simulate(1, settings=SETTINGS)
+@simulate(1, settings=AT_LEVEL_1)
 async def test_every_replica_must_support_compaction(sim: Simulation) -> None:
     async with sim.client() as mq:
         with (
-            patch.dict(peers._FEATURE_OF_LEVEL, {4: "unheard of"}),
+            patch.dict(peers.FEATURE_OF_LEVEL, {4: "unheard of"}),
             pytest.raises(TrimqError, match="without compaction"),
         ):
             await mq.admin.create_topic("T", compacted=True)

@@ -94,7 +94,7 @@ async def test_invalid_or_unauthorized_retention_limits_are_refused(autojump_clo
 
 
 async def test_a_purge_holds_on_every_replica_through_crashes_and_restarts(autojump_clock: object) -> None:
-    async with open_cluster(admin_allow=OPERATORS) as cluster:
+    async with open_cluster(admin_allow=OPERATORS, max_feature_level=6) as cluster:
         leader = await cluster.ready()
         async with open_user(cluster.world, leader.replica().address) as user:
             for _ in range(3):

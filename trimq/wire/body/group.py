@@ -7,7 +7,16 @@ from typing import Final, Self
 
 from trimq.wire.body.base import I32, I64, Body
 
-__all__ = ["FEATURES", "KEY_RULE", "GroupStatus", "Hello", "ReplicaStatus", "RoleChangeRow"]
+__all__ = [
+    "FEATURES",
+    "FEATURE_OF_LEVEL",
+    "KEY_RULE",
+    "GroupStatus",
+    "Hello",
+    "ReplicaStatus",
+    "RoleChangeRow",
+    "features_up_to",
+]
 
 KEY_RULE: Final = "key-rule"
 """The broker chooses the queue of a FIFO message group among all replica groups."""
@@ -21,12 +30,22 @@ FEATURES: Final = (
     KEY_RULE,
     "level-5",
     "level-6",
+    "level-7",
 )
 """The features of this release.
 
 The first four are CBOR headers; numbered sends (`pid pe ps pf`) and response codes from 9100; following `leaderAddr`;
 and, for a broker, accounts in its log.
 """
+
+FEATURE_OF_LEVEL: Final = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5", 6: "level-6", 7: "level-7"}
+"""The feature by which a broker declares support for each feature level."""
+
+
+def features_up_to(level: int) -> list[str]:
+    """Return the features of a broker that is held at this feature level."""
+    withheld = [feature for needed, feature in FEATURE_OF_LEVEL.items() if needed > level]
+    return [feature for feature in FEATURES if feature not in withheld]
 
 
 class Hello(Body, frozen=True, kw_only=True):
@@ -43,9 +62,9 @@ class Hello(Body, frozen=True, kw_only=True):
     """Incremented for changes that `features` cannot express."""
 
     @classmethod
-    def of_trimq(cls, client_id: str = "", *, cluster: str = "", group: str = "", node_id: str = "") -> Self:
-        """Return the hello of this release, for a client or a broker."""
-        return cls(clientId=client_id, clusterName=cluster, features=list(FEATURES), group=group, nodeId=node_id)
+    def of_trimq(cls, client_id: str = "", *, group: str = "") -> Self:
+        """Return a hello with all features of this release."""
+        return cls(clientId=client_id, features=list(FEATURES), group=group)
 
 
 class RoleChangeRow(Body, frozen=True, kw_only=True):

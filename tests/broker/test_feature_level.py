@@ -1,0 +1,58 @@
+"""The newest feature level rises by itself, but only when every replica supports it."""
+
+import logging
+from dataclasses import replace
+
+import trio
+
+from broker.metadata.ops import TopicPut
+from trimq.sim import SimSettings, simulate
+
+HELD = {"max_feature_level": 6}
+
+
+def levels(sim):
+    return [replica.state.settings.feature_level for node in sim.nodes for replica in node.replicas()]
+
+
+async def restart(sim, node, **keys):
+    await node.stop()
+    sim.settings = replace(sim.settings, broker=keys)
+    await node.start()
+
+
+@simulate(seeds=2)
+async def test_a_new_cluster_rises_to_the_newest_level(sim):
+    assert await sim.until(lambda: levels(sim) == [7, 7, 7], 1)
+
+
+@simulate(seeds=1, settings=SimSettings(broker=HELD))
+async def test_one_replica_holds_the_level_back(sim):
+    for node in sim.nodes:
+        await trio.sleep(12)
+        assert levels(sim) == [1, 1, 1]
+        await restart(sim, node)
+    assert await sim.until(lambda: levels(sim) == [7, 7, 7], 12)
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1))
+async def test_holding_back_too_late_is_reported(sim, caplog):
+    await sim.until(lambda: levels(sim) == [7], 1)
+    with caplog.at_level(logging.WARNING):
+        await restart(sim, sim.nodes[0], **HELD)
+        await trio.sleep(3)
+    assert "maxFeatureLevel has no effect" in caplog.text
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, broker=HELD))
+async def test_rising_does_not_turn_on_a_limit_that_the_first_release_ignored(sim, caplog):
+    (node,) = sim.nodes
+    (replica,) = node.replicas()
+    tid = replica.state.topics.highest + 1
+    await replica.admission.apply([TopicPut(tid, "ledger", 1, 1, attributes={"reserve.time": "1"})])
+    await restart(sim, node)
+    await trio.sleep(12)
+    assert levels(sim) == [1]
+    assert "would start deleting" in caplog.text
+    await node.replicas()[0].admission.apply([TopicPut(tid, "ledger", 1, 1)])
+    assert await sim.until(lambda: levels(sim) == [7], 12)
