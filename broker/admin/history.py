@@ -15,7 +15,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-import cbor2
 import trio
 
 from broker.accounts import TOPIC
@@ -25,6 +24,7 @@ from broker.feature import Feature, ReplicaContext
 from broker.metadata import ops
 from broker.metadata.op_fields import I64_MAX
 from broker.metadata.ops import key_of, queue_of, tid_of
+from broker.metadata.row_kinds import SAVEPOINT_ENDS, SAVEPOINTS
 from broker.metadata.topics import Topic
 from broker.peers import Peers
 from broker.server.request import Refused, Request
@@ -42,9 +42,6 @@ from trimq.wire.paging import Page
 
 __all__ = ["History"]
 
-SAVEPOINT: Final = "cut"
-ENDS: Final = "cut ends"
-"""The progress row kinds of a savepoint, keyed by its name: a `SavepointRow` as JSON, and {queue key: end} as CBOR."""
 SAVEPOINTS_MAX: Final = 100
 SAVEPOINT_QUEUES_MAX: Final = 50_000
 
@@ -268,10 +265,8 @@ class History(Feature):
                     ends[queue.key] = await queue.offset_at(row.atMs) if queue.bounds()[1] else 0
         tables = self._admission.view.tables
         if await self._has_savepoint(row.name, row.token):
-            known, stored = tables.progress.get(SAVEPOINT, row.name), tables.progress.get(ENDS, row.name)
-            assert isinstance(known, bytes)
-            assert isinstance(stored, bytes)
-            row, ends = SavepointRow.from_json(known), cbor2.loads(stored)
+            row = tables.rows.get(SAVEPOINTS, row.name) or row
+            ends = tables.rows.get(SAVEPOINT_ENDS, row.name) or {}
         infos = {info.name: info for info in tables.topics.all() if info.name in restored}
         tids = {info.tid for info in infos.values()}
         ends = {key: end for key, end in ends.items() if tid_of(key) not in tids}
@@ -290,9 +285,9 @@ class History(Feature):
         except names.BadName as error:
             raise _refused(str(error)) from None
         await self._peers.raise_level(ops.LEVEL_4, "savepoints")
-        savepoints = self._admission.view.tables.progress.of_kind(SAVEPOINT)
-        if isinstance(known := savepoints.get(name), bytes):
-            if SavepointRow.from_json(known).token != token:
+        savepoints = self._admission.view.tables.rows.all(SAVEPOINTS)
+        if name in savepoints:
+            if savepoints[name].token != token:
                 raise _refused(f"savepoint {name} already exists: delete it, or choose another name")
             return True
         if len(savepoints) >= SAVEPOINTS_MAX:
@@ -308,33 +303,27 @@ class History(Feature):
                 f"a savepoint can cover at most {SAVEPOINT_QUEUES_MAX} queues, but {len(ends)} have messages in this "
                 "replica group"
             )
-        await self._admission.apply(
-            [ops.ProgressPut(SAVEPOINT, row.name, row.to_json()), ops.ProgressPut(ENDS, row.name, cbor2.dumps(ends))]
-        )
+        await self._admission.apply([SAVEPOINTS.put(row.name, row), SAVEPOINT_ENDS.put(row.name, ends)])
 
     @route(RequestCode.DELETE_CUT, destructive=True)
     async def delete_savepoint(self, request: Request) -> bytes:
         """Delete a savepoint. Succeed if it does not exist."""
         name = _SavepointHeader.from_ext(request.ext).name
         if self._state.settings.feature_level >= ops.LEVEL_4:
-            await self._admission.apply([ops.ProgressDel(SAVEPOINT, name), ops.ProgressDel(ENDS, name)])
+            await self._admission.apply([SAVEPOINTS.delete(name), SAVEPOINT_ENDS.delete(name)])
         return request.success()
 
     @route(RequestCode.LIST_CUTS, right=INSPECT)
     async def list_savepoints(self, request: Request) -> bytes:
         """List the savepoints."""
         await self._replicator.barrier()
-        rows = self._state.progress.of_kind(SAVEPOINT).values()
-        return request.success(
-            body=encode_body([SavepointRow.from_json(row) for row in rows if isinstance(row, bytes)])
-        )
+        return request.success(body=encode_body(list(self._state.rows.all(SAVEPOINTS).values())))
 
     @route(RequestCode.READ_CUT, right=INSPECT)
     async def read_savepoint(self, request: Request) -> bytes:
         """Return all current topics, and a savepoint's offsets for the queues that had messages before it."""
         await self._replicator.barrier()
-        stored = self._state.progress.get(ENDS, _SavepointHeader.from_ext(request.ext).name)
-        ends = cbor2.loads(stored) if isinstance(stored, bytes) else {}
+        ends = self._state.rows.get(SAVEPOINT_ENDS, _SavepointHeader.from_ext(request.ext).name) or {}
         page = Page(request.ext)
         topics = page.names(info.name for info in self._state.topics.all() if self._counts(info))
         offsets = [] if page.after else self._rows(ends)  # at most `SAVEPOINT_QUEUES_MAX`

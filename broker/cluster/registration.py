@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -35,7 +35,8 @@ from broker.feature import Feature
 from broker.hooks import Component, background_task, leader_task, on_role_change
 from broker.log.admission import Admission
 from broker.log.metadata_ops import TEMPLATE_TOPIC, CreationRules
-from broker.metadata.ops import Op, ProgressPut, TopicPut
+from broker.metadata.ops import Op, TopicPut
+from broker.metadata.row_kinds import CATALOG_STATE, CatalogState
 from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic, topic_of
 from broker.replication.base import Replicator, RoleEvent
@@ -65,7 +66,6 @@ __all__ = [
     "Registration",
     "SystemTopics",
     "catalog_state",
-    "catalog_state_op",
     "create_system_topics",
     "resized_template",
 ]
@@ -86,10 +86,6 @@ TOOLS = (
 """The consumer groups that RocketMQ's and trimq's tools read with. They are created if auto-creation is off."""
 _TEMPLATE_PERM = 7
 """Read, write, and inherit (for the topics that are created from the template)."""
-
-CatalogState = Literal["new", "complete"] | int
-"""A number means that copying is incomplete, and is the log time since which the replica group has been serving."""
-_CATALOG_ROW = "catalog", "state"
 
 CALL_S = 3.0
 COALESCE_S = 0.02
@@ -144,8 +140,8 @@ async def create_system_topics(config: BrokerConfig, admission: Admission) -> No
             continue
         highest += 1
         ops.append(TopicPut(highest, name, queues, queues, perm))
-    if topics.get(DELAY_TOPIC.encode()) is None and admission.view.tables.progress.get(*_CATALOG_ROW) is None:
-        ops.append(catalog_state_op("new"))
+    if topics.get(DELAY_TOPIC.encode()) is None and admission.view.tables.rows.single(CATALOG_STATE) is None:
+        ops.append(CATALOG_STATE.put("new"))
     if ops:
         await admission.apply(ops)
         log.info("system topics created", extra={"topics": len(ops), "broker": config.broker_name})
@@ -157,14 +153,10 @@ async def create_system_topics(config: BrokerConfig, admission: Admission) -> No
 
 def catalog_state(state: GroupState) -> CatalogState:
     """Return how far a replica group has copied its cluster's catalog. One without system topics has not started."""
-    row = state.progress.get(*_CATALOG_ROW)
+    row = state.rows.single(CATALOG_STATE)
     if row is None:
         return "new" if state.topics.get(DELAY_TOPIC.encode()) is None else "complete"
-    return row if isinstance(row, int) else "new" if row == "new" else "complete"
-
-
-def catalog_state_op(value: CatalogState) -> Op:
-    return ProgressPut(*_CATALOG_ROW, value)
+    return row
 
 
 def resized_template(admission: Admission, queues: int) -> list[Op]:

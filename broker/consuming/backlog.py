@@ -20,7 +20,8 @@ from msgspec import structs
 
 from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
 from broker.filter.selection import FilterCache, FilterError
-from broker.metadata import redrive_marks, retry_topics
+from broker.metadata import retry_topics
+from broker.metadata.row_kinds import REDRIVEN
 from broker.metadata.subscriptions import Subscription
 from trimq.message import names, properties
 
@@ -233,7 +234,7 @@ class Backlog:
         )
 
     def _redriven(self, group: GroupInfo, queue: Queue) -> list[int]:
-        return redrive_marks.get(self._state.tables, group.gid, queue.key) if _holds_dead_letters(queue.topic) else []
+        return list(self._state.rows.get(REDRIVEN, (group.gid, queue.key)) or ())
 
     def _popped(self, gid: int, key: int, offset: int) -> tuple[int, set[int]]:
         """Return the offset after the popped messages, and the offsets of the unacknowledged ones.

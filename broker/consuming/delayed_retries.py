@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from broker.deferred.delay import DELAY_TOPIC, PROGRESS_KIND
+from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import TIMER_TOPIC, due_of
 from broker.metadata.ops import key_of
 from broker.metadata.retry_topics import is_retry
+from broker.metadata.row_kinds import DELAY_OFFSETS
 from broker.store.errors import StoreError
 from trimq.errors import RecordError
 from trimq.message import properties
@@ -74,7 +75,7 @@ class DelayedRetryCounts:
         return self._state.timers.waits(retry.queue, retry.due_ms, retry.offset)
 
     def _delivered(self, queue: int) -> int:
-        return int(self._state.progress.get(PROGRESS_KIND, queue + 1) or 0)
+        return self._state.rows.get(DELAY_OFFSETS, queue + 1) or 0
 
     async def refresh(self) -> None:
         """Read the delayed messages that were stored since the last call."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from broker.auth.rights import REDRIVE_MARKS
 from broker.feature import Feature
-from broker.metadata import redrive_marks
+from broker.metadata.row_kinds import REDRIVEN
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from trimq.message.names import DLQ_PREFIX
@@ -49,7 +49,7 @@ class RedriveMarks(Feature):
                 ResponseCode.INVALID_PARAMETER, f"offset is out of range: {topic.name} has only offsets below {end}"
             )
         floor = max(first, view.offset(gid, queue.key) or 0)
-        known = redrive_marks.get(view.tables, gid, queue.key)
+        known = view.tables.rows.get(REDRIVEN, (gid, queue.key)) or ()
         marks = sorted(offset for offset in {*known, *added} if offset >= floor)
         if len(marks) > MARKS_MAX:
             raise Refused(
@@ -57,5 +57,5 @@ class RedriveMarks(Feature):
                 f"at most {MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
             )
         if added:
-            await self._admission.apply([redrive_marks.op(gid, queue.key, marks)])
+            await self._admission.apply([REDRIVEN.put((gid, queue.key), marks)])
         return request.success(body=encode_body(marks))

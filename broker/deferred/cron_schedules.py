@@ -1,9 +1,9 @@
 """Cron schedules, which send a message repeatedly.
 
-A schedule is two rows in the progress table of the broker's services: its definition, and the time of its next
-occurrence. The leader delivers occurrences like timed messages (`DeliveryLoop`), and writes the following time in the
-same entry as the message. Each occurrence is therefore stored exactly once, even across a failover. Nothing waits in
-the timing wheel, so a schedule keeps no segment from being deleted, and changing it needs no recall.
+A schedule is two rows: its definition, and the time of its next occurrence. The leader delivers occurrences like timed
+messages (`DeliveryLoop`), and writes the following time in the same entry as the message. Each occurrence is therefore
+stored exactly once, even across a failover. Nothing waits in the timing wheel, so a schedule keeps no segment from
+being deleted, and changing it needs no recall.
 
 Of the occurrences that are more than a minute late, only the newest is delivered, which avoids a burst after an outage.
 """
@@ -14,11 +14,10 @@ import hashlib
 import logging
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import Final
 from zlib import crc32
 from zoneinfo import ZoneInfo
 
-import cbor2
 import trio
 
 from broker.accounts import TOPIC
@@ -27,7 +26,8 @@ from broker.deferred.cron import expand, next_time
 from broker.deferred.delay import IDLE_S, DeliveryLoop, addressed, transit_topic
 from broker.feature import ReplicaContext
 from broker.log.requests import NO_HOST, PutMessage
-from broker.metadata.ops import LEVEL_4, Op, ProgressDel, ProgressPut
+from broker.metadata.ops import LEVEL_4, Op
+from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE, CronSchedule
 from broker.metadata.tables import Tables
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
@@ -46,9 +46,6 @@ __all__ = ["CronSchedules", "cron_schedules_of", "occurrence"]
 
 log = logging.getLogger(__name__)
 
-DEFINED: Final = "schedule"
-DUE: Final = "schedule due"
-"""The two row kinds. Both are keyed by `topic id:name`."""
 LATE_MS: Final = 60_000
 SCHEDULES_MAX: Final = 1_000
 MESSAGE_BYTES_MAX: Final = 16 << 10
@@ -73,43 +70,27 @@ def occurrence(cron: str, zone: str, from_ms: int, *, back: bool = False) -> int
     return found
 
 
-class _CronSchedule(NamedTuple):
-    """A schedule as it is stored in the log, in a CBOR array."""
-
-    tid: int
-    name: str
-    cron: str
-    zone: str
-    body: bytes
-    properties: bytes
-    flag: int
-
-    @classmethod
-    def find(cls, tables: Tables, key: int | str) -> _CronSchedule | None:
-        stored = tables.progress.get(DEFINED, key)
-        return cls(*cbor2.loads(stored)) if isinstance(stored, bytes) else None
-
-    def message(self, topic: Topic, due_ms: int) -> PutMessage:
-        """Build the message for one occurrence. All go to the same queue, so they stay in order."""
-        unique = hashlib.sha256(f"{topic.name} {self.name} {due_ms}".encode())
-        raw = properties.updated(
-            self.properties,
-            {
-                b"UNIQ_KEY": unique.hexdigest()[:32].upper().encode(),
-                b"SCHEDULE": self.name.encode(),
-                b"SCHEDULED_FOR": datetime.fromtimestamp(due_ms / 1000, UTC).isoformat().encode(),
-            },
-        )
-        queue = topic.any_queue(crc32(self.name.encode()))
-        return PutMessage(topic.name.encode(), queue, self.body, raw, self.flag, 0, due_ms, NO_HOST, 0, own=True)
+def _message(schedule: CronSchedule, topic: Topic, due_ms: int) -> PutMessage:
+    """Build the message for one occurrence. All go to the same queue, so they stay in order."""
+    unique = hashlib.sha256(f"{topic.name} {schedule.name} {due_ms}".encode())
+    raw = properties.updated(
+        schedule.properties,
+        {
+            b"UNIQ_KEY": unique.hexdigest()[:32].upper().encode(),
+            b"SCHEDULE": schedule.name.encode(),
+            b"SCHEDULED_FOR": datetime.fromtimestamp(due_ms / 1000, UTC).isoformat().encode(),
+        },
+    )
+    queue = topic.any_queue(crc32(schedule.name.encode()))
+    return PutMessage(topic.name.encode(), queue, schedule.body, raw, schedule.flag, 0, due_ms, NO_HOST, 0, own=True)
 
 
 def cron_schedules_of(tables: Tables) -> Iterator[ScheduleRow]:
     """Yield all schedules of a replica group, except those whose topics were deleted."""
-    for key, due in tables.progress.of_kind(DUE).items():
-        found = _CronSchedule.find(tables, key)
+    for key, due in tables.rows.all(SCHEDULES_DUE).items():
+        found = tables.rows.get(SCHEDULES, key)
         if found is not None and (topic := tables.topics.by_id.get(found.tid)) is not None:
-            yield ScheduleRow(topic=topic.name, name=found.name, cron=found.cron, zone=found.zone, dueMs=int(due))
+            yield ScheduleRow(topic=topic.name, name=found.name, cron=found.cron, zone=found.zone, dueMs=due)
 
 
 class _ScheduleHeader(Header, frozen=True, kw_only=True):
@@ -128,7 +109,7 @@ class CronSchedules(DeliveryLoop):
         super().__init__(replica, "schedules")
         self._pipeline = pipeline
         self._peers = peers
-        self._stuck: set[int | str] = set()  # membership only
+        self._stuck: set[tuple[int, str]] = set()  # membership only
         """The schedules whose failure to send has already been logged."""
 
     # --- requests
@@ -144,17 +125,17 @@ class CronSchedules(DeliveryLoop):
         self._validate(SCHEDULE, PutMessage(header.topic.encode(), 0, body, raw, header.flag))
         await self._peers.raise_level(LEVEL_4, "cron schedules")
         tables, tid = self._admission.view.tables, self._topic(header.topic).tid
-        key = f"{tid}:{header.name}"
-        known = _CronSchedule.find(tables, key)
-        if known is None and len(tables.progress.of_kind(DUE)) >= SCHEDULES_MAX:
+        key = tid, header.name
+        known = tables.rows.get(SCHEDULES, key)
+        if known is None and len(tables.rows.all(SCHEDULES_DUE)) >= SCHEDULES_MAX:
             raise _bad(
                 f"{self._config.broker_name} has reached the limit of {SCHEDULES_MAX} schedules: cancel some first"
             )
         # Store the expanded form, because an older broker that becomes leader cannot parse shorthands.
-        wanted = _CronSchedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
-        ops = [ProgressPut(DEFINED, key, cbor2.dumps(list(wanted)))]
+        wanted = CronSchedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
+        ops = [SCHEDULES.put(key, wanted)]
         if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
-            ops.append(ProgressPut(DUE, key, occurrence(wanted.cron, wanted.zone, self._admission.log_time())))
+            ops.append(SCHEDULES_DUE.put(key, occurrence(wanted.cron, wanted.zone, self._admission.log_time())))
         await self._admission.apply(ops)
         self._wake.set()
         return request.success()
@@ -201,7 +182,7 @@ class CronSchedules(DeliveryLoop):
         header = _ScheduleHeader.from_ext(request.ext)
         topic = self._admission.view.topic(header.topic.encode())
         if topic is not None and self._state.settings.feature_level >= LEVEL_4:
-            await self._admission.apply(_ending(f"{topic.tid}:{header.name}"))
+            await self._admission.apply(_ending((topic.tid, header.name)))
         return request.success()
 
     @route(RequestCode.LIST_SCHEDULES, pool="client", right=LOGIN)
@@ -218,7 +199,7 @@ class CronSchedules(DeliveryLoop):
         header = _ScheduleHeader.from_ext(request.ext)
         await self._replicator.barrier()
         topic = self._state.topics.get(header.topic.encode())
-        found = _CronSchedule.find(self._state.tables, f"{topic.tid}:{header.name}") if topic is not None else None
+        found = self._state.rows.get(SCHEDULES, (topic.tid, header.name)) if topic is not None else None
         if found is None:
             return request.success()
         ext = {"cron": found.cron, "zone": found.zone, "flag": str(found.flag)}
@@ -231,11 +212,12 @@ class CronSchedules(DeliveryLoop):
 
     async def _deliver_due(self) -> float:
         tables, soonest = self._admission.view.tables, self._clock.wall_ms() + int(IDLE_S * 1000)
-        for key, due in tables.progress.of_kind(DUE).items():
-            if int(str(key).partition(":")[0]) not in tables.topics.by_id:
+        for key, due in tables.rows.all(SCHEDULES_DUE).items():
+            tid, name = key
+            if tid not in tables.topics.by_id:
                 self._log(_ending(key))
-            elif int(due) > self._clock.wall_ms():
-                soonest = min(soonest, int(due))
+            elif due > self._clock.wall_ms():
+                soonest = min(soonest, due)
             else:
                 await trio.lowlevel.checkpoint()
                 await self._replicator.capacity()
@@ -249,36 +231,40 @@ class CronSchedules(DeliveryLoop):
                         self._stuck.add(key)
                         self._counters.task_failures += not isinstance(error, Refused)
                         log.warning(
-                            "cannot send a schedule's message, will retry", extra={"schedule": key, "error": str(error)}
+                            "cannot send a schedule's message, will retry",
+                            extra={"schedule": f"{tid}:{name}", "error": str(error)},
                         )
         return (soonest - self._clock.wall_ms()) / 1000
 
-    def _deliver(self, key: int | str) -> int:
+    def _deliver(self, key: tuple[int, str]) -> int:
         """Store one occurrence if it is still due, and return when to check again. Raises `Refused`."""
         tables, now = self._admission.view.tables, self._clock.wall_ms()
-        schedule, due = _CronSchedule.find(tables, key), int(tables.progress.get(DUE, key) or 0)
+        schedule, due = tables.rows.get(SCHEDULES, key), tables.rows.get(SCHEDULES_DUE, key) or 0
         if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
             return now
         topic = self._topic(tables.topics.by_id[schedule.tid].name)
         if due < now - LATE_MS:
-            log.warning("a schedule's message is late", extra={"schedule": key, "seconds": (now - due) // 1000})
+            log.warning(
+                "a schedule's message is late",
+                extra={"schedule": f"{topic.tid}:{schedule.name}", "seconds": (now - due) // 1000},
+            )
             due = max(due, occurrence(schedule.cron, schedule.zone, now - LATE_MS, back=True))
         following = occurrence(schedule.cron, schedule.zone, due)
-        message = schedule.message(topic, due)
+        message = _message(schedule, topic, due)
         self._validate(OCCURRENCE, message)
         self._pipeline.prepare(OCCURRENCE, message)
         if topic.physical(message.queue_id) is None and (ops := transit_topic(tables)):
             self._log(ops)
         if not addressed(message, self._admission.view.topic) or not self._log(
-            [ProgressPut(DUE, key, following)], [message]
+            [SCHEDULES_DUE.put(key, following)], [message]
         ):
             return now
         self._counters.timers_delivered += 1
         return following
 
 
-def _ending(key: int | str) -> list[Op]:
-    return [ProgressDel(DEFINED, key), ProgressDel(DUE, key)]
+def _ending(key: tuple[int, str]) -> list[Op]:
+    return [SCHEDULES.delete(key), SCHEDULES_DUE.delete(key)]
 
 
 def _bad(text: str) -> Refused:

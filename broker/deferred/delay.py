@@ -21,7 +21,8 @@ from broker.deferred.quarantine import Copier, PendingCopy
 from broker.feature import Feature, ReplicaContext
 from broker.hooks import leader_task, on_stored, retains_log
 from broker.log.requests import PutMessage, Refused
-from broker.metadata.ops import Op, ProgressPut, Scalar, TopicPut, key_of, tid_of
+from broker.metadata.ops import Op, TopicPut, key_of, tid_of
+from broker.metadata.row_kinds import DELAY_OFFSETS
 from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
 from broker.replication.base import EntryFate, Overloaded, WriteOutcome
@@ -33,7 +34,6 @@ from trimq.wire.codes import ResponseCode
 
 __all__ = [
     "DELAY_TOPIC",
-    "PROGRESS_KIND",
     "DelayLevels",
     "DeliveryLoop",
     "addressed",
@@ -49,7 +49,6 @@ log = logging.getLogger(__name__)
 DELAY_TOPIC = "SCHEDULE_TOPIC_XXXX"
 """One queue per delay level; level 1 is queue 0."""
 
-PROGRESS_KIND = "delay"
 BATCH_MAX = 64
 """The maximum number of messages delivered in one entry."""
 FORMING_S = 0.05
@@ -229,7 +228,7 @@ class DelayLevels(DeliveryLoop):
             return {}
         return {
             number: (
-                _offset(self._state.progress.get(PROGRESS_KIND, number)),
+                self._state.rows.get(DELAY_OFFSETS, number) or 0,
                 self._store.queues.next_offset(key_of(topic.tid, number - 1)),
             )
             for number in range(1, topic.write_queues + 1)
@@ -244,7 +243,7 @@ class DelayLevels(DeliveryLoop):
             return None
         for number in range(1, topic.write_queues + 1):
             key, queues = key_of(topic.tid, number - 1), self._store.queues
-            first = max(_offset(self._state.progress.get(PROGRESS_KIND, number)), queues.first_offset(key))
+            first = max(self._state.rows.get(DELAY_OFFSETS, number) or 0, queues.first_offset(key))
             if first < queues.next_offset(key):
                 positions.append((await queues.units(key, first, 1))[0])
         return min(positions, default=None)
@@ -264,7 +263,7 @@ class DelayLevels(DeliveryLoop):
 
     def _placed(self, number: int) -> int:
         """Return a level's progress in the leader's view, so that deliveries in flight are not repeated."""
-        return _offset(self._admission.view.tables.progress.get(PROGRESS_KIND, number))
+        return self._admission.view.tables.rows.get(DELAY_OFFSETS, number) or 0
 
     async def _deliver_due(self) -> float:
         return min([await self._deliver_level(level) for level in self._levels], default=IDLE_S)
@@ -289,17 +288,13 @@ class DelayLevels(DeliveryLoop):
 
     def _deliver(self, level: _Level, records: Sequence[Record]) -> None:
         end = records[-1].queue_offset + 1
-        count = self._put(records, self._real, [ProgressPut(PROGRESS_KIND, level.number, end)])
+        count = self._put(records, self._real, [DELAY_OFFSETS.put(level.number, end)])
         if count is not None:
             level.next = end
             self._counters.delayed_delivered += count
 
     def _real(self, record: Record) -> PutMessage | None:
         return self._with_topic(real_message(record), record)
-
-
-def _offset(value: Scalar | None) -> int:
-    return value if isinstance(value, int) else 0
 
 
 def _due_count(records: Sequence[Record], stored_until: int) -> int:

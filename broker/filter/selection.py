@@ -26,7 +26,6 @@ from trimq.message.tags import ALL, FilterError, TagFilter, parse_tags, tags_cod
 
 __all__ = [
     "ALL",
-    "EXPIRING",
     "FilterCache",
     "FilterError",
     "Selection",
@@ -71,8 +70,6 @@ Selection: TypeAlias = "TagFilter | SqlFilter"
 """A filter. `codes` holds the matching tag hashes (None for all), and `test` is a predicate on properties, or None."""
 
 
-EXPIRING: Final = "expiring"
-"""The progress kind (op 11) keyed by the topics with expiring messages. `%RETRY%` stands for all retry topics."""
 _EXPIRES: Final = properties.EXPIRES.encode()
 
 

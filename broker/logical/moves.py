@@ -33,11 +33,10 @@ from broker.consuming.backlog import Backlog, Unprocessed
 from broker.consuming.consumer_groups import Leases
 from broker.deferred.cron_schedules import cron_schedules_of
 from broker.feature import Feature, ReplicaContext
-from broker.filter.selection import EXPIRING
 from broker.hooks import leader_task
 from broker.logical.handover import MovedInFlight, export_in_flight, forget_in_flight, import_in_flight
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
-from broker.metadata.ops import LEVEL_5, LEVEL_OF, LocksPut, LogicalTopicPut, OffsetsPut, Op, ProgressPut, Reset, key_of
+from broker.metadata.ops import LEVEL_5, LEVEL_OF, LocksPut, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
 from broker.metadata.queue_mapping import (
     UNDECIDED,
     Chain,
@@ -48,6 +47,7 @@ from broker.metadata.queue_mapping import (
     read_chain,
     with_uid,
 )
+from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.metadata.topic_rules import Use, change_conflict, conflict
 from broker.metadata.topics import LogicalTopic, topic_of
 from broker.peers import Peers
@@ -359,7 +359,7 @@ class Moves(Feature):
         if not chains:
             return False
         tables = self._admission.view.tables
-        rows, expiring = {q: list(chain) for q, chain in chains.items()}, tables.progress.get(EXPIRING, topic)
+        rows, expiring = {q: list(chain) for q, chain in chains.items()}, tables.rows.get(EXPIRING_TOPICS, topic)
         body = _HandOver(topic=topic, chains=rows, readers={}, settings={}, expiring=expiring is not None)
         capacity = min(IN_FLIGHT_BYTES_MAX, self._config.segment_bytes // 4)
         for consumers in tables.groups.all():
@@ -421,7 +421,8 @@ class Moves(Feature):
             ops += self._forget_in_flight(info, [queue])  # the queue may return before its departure is recorded
             ops += self._readers(info, queue, body)
         if mapping is not info.mapping:
-            ops += [ProgressPut(EXPIRING, each, 1) for each in (info.name, names.RETRY_PREFIX) if body.expiring]
+            if body.expiring:
+                ops += [EXPIRING_TOPICS.put(info.name, True), EXPIRING_RETRIES.put(True)]
             await self._admission.apply([info.changed(mapping, physical), *ops])
             log.info("logical queues taken over", extra={"topic": info.name, "queues": sorted(body.chains)})
         return request.success({"logical": str(mapping.total), "physical": str(physical)})

@@ -1,71 +1,65 @@
-"""The progress table: rows of op 11, in which services keep state that needs no operation of its own.
+"""The progress table, which stores rows as ops 11 and 60 write them: a kind's name, a key and a value.
 
-A service that moves messages (delay levels, timers, transactions) writes its cursor in the same entry as the messages
-that it delivered, so nothing is delivered twice or skipped after a failover. Cron schedules, savepoints and
-subscriptions are rows too. Op 60 deletes a row.
-
-A row has a kind, a key and a value, and the service that owns a kind defines the other two. A key that belongs to a
-consumer group starts with the group's id and a space. The table is indexed by kind and by that *owner*, so that listing
-some rows never scans the others.
+It does not interpret them. Other code declares, reads and writes rows through `rows.py`. The table is indexed by owner,
+so that listing some rows never scans the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from broker.metadata.ops import Scalar
 from broker.metadata.overlay import OverlayDict, Stamp
 
-__all__ = ["Progress", "ProgressOverlay", "ProgressTable"]
+__all__ = ["Key", "Owner", "Progress", "ProgressOverlay", "ProgressTable"]
 
 Key: TypeAlias = int | str
-
-
-def _owner_of(key: Key) -> str:
-    owner, space, _ = str(key).partition(" ")
-    return owner if space else ""
+Owner: TypeAlias = Hashable
+"""What a row is indexed under. All rows of a kind are listed under None."""
 
 
 class ProgressTable:
-    """The applied rows."""
+    """The applied rows. `owners_of` returns the owners of a row, given its kind and key."""
 
-    __slots__ = ("_index", "values")
+    __slots__ = ("_index", "owners_of", "values")
 
-    def __init__(self) -> None:
+    def __init__(self, owners_of: Callable[[str, Key], Sequence[Owner]]) -> None:
+        self.owners_of = owners_of
         self.values: dict[tuple[str, Key], Scalar] = {}
         """(kind, key) → value. Only `put` and `delete` change it."""
-        self._index: dict[str, dict[str, dict[Key, None]]] = {}
-        """Kind → owner → keys, in the order of their insertion."""
+        self._index: dict[Owner, dict[str, dict[Key, None]]] = {}
+        """Owner → kind → keys, in the order of their insertion."""
 
     def get(self, kind: str, key: Key) -> Scalar | None:
         return self.values.get((kind, key))
 
     def owners(self, kind: str) -> list[str]:
-        """Return the owners that have rows of a kind. Rows without an owner count under ""."""
-        return list(self._index.get(kind, ()))
+        """Return the owners of the rows of a kind that is not declared."""
+        return [owner for owner, kinds in self._index.items() if isinstance(owner, str) and kind in kinds]
 
-    def keys(self, kind: str, owner: str) -> list[Key]:
+    def keys(self, kind: str, owner: Owner) -> list[Key]:
         """Return the keys of one owner's rows of a kind."""
-        return list(self._index.get(kind, {}).get(owner, ()))
-
-    def of_kind(self, kind: str) -> dict[Key, Scalar]:
-        """Return a copy of all rows of a kind."""
-        return {key: self.values[kind, key] for keys in self._index.get(kind, {}).values() for key in keys}
+        return list(self._index.get(owner, {}).get(kind, ()))
 
     def put(self, kind: str, key: Key, value: Scalar) -> None:
         if (kind, key) not in self.values:
-            self._index.setdefault(kind, {}).setdefault(_owner_of(key), {})[key] = None
+            for owner in self.owners_of(kind, key):
+                self._index.setdefault(owner, {}).setdefault(kind, {})[key] = None
         self.values[kind, key] = value
 
     def delete(self, kind: str, key: Key) -> None:
         """Delete a row if it exists."""
         if (kind, key) not in self.values:
             return
-        owners, owner = self._index[kind], _owner_of(key)
-        del self.values[kind, key], owners[owner][key]
-        if not owners[owner]:
-            del owners[owner]
+        del self.values[kind, key]
+        for owner in set(self.owners_of(kind, key)):
+            kinds = self._index[owner]
+            del kinds[kind][key]
+            if not kinds[kind]:
+                del kinds[kind]
+            if not kinds:
+                del self._index[owner]
 
     def flat(self) -> dict[str, Any]:
         return {"values": dict(self.values)}
@@ -93,20 +87,13 @@ class ProgressOverlay:
     def get(self, kind: str, key: Key) -> Scalar | None:
         return self.values.find((kind, key))
 
-    def keys(self, kind: str, owner: str) -> list[Key]:
+    def keys(self, kind: str, owner: Owner) -> list[Key]:
         keys = self._base.keys(kind, owner)
-        changes = {key: value for key, value in self._changes(kind).items() if _owner_of(key) == owner}
-        if not changes:
+        pending = [key for of, key in self.values.changed_keys() if of == kind]
+        changed = [key for key in pending if owner in self._base.owners_of(kind, key)]
+        if not changed:
             return keys
-        return [key for key in keys if key not in changes] + [key for key in changes if changes[key] is not None]
-
-    def of_kind(self, kind: str) -> dict[Key, Scalar]:
-        rows = {**self._base.of_kind(kind), **self._changes(kind)}
-        return {key: value for key, value in rows.items() if value is not None}
-
-    def _changes(self, kind: str) -> dict[Key, Scalar | None]:
-        """Return the pending values of a kind. That of a deleted row is None."""
-        return {key: self.get(kind, key) for of, key in self.values.changed_keys() if of == kind}
+        return [key for key in dict.fromkeys(keys + changed) if (kind, key) in self.values]
 
     def put(self, kind: str, key: Key, value: Scalar) -> None:
         self.values[kind, key] = value

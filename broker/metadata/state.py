@@ -26,6 +26,7 @@ from broker.metadata.offsets import Offsets
 from broker.metadata.pop import PopTable
 from broker.metadata.producers import Producers, SequenceRun, pack_positions
 from broker.metadata.progress import ProgressTable
+from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.snapshot_encoding import decode_snapshot, encode_snapshot
 from broker.metadata.tables import Applied
@@ -125,6 +126,10 @@ class GroupState:
     @property
     def progress(self) -> ProgressTable:
         return self.tables.progress
+
+    @property
+    def rows(self) -> Rows:
+        return self.tables.rows
 
     @property
     def settings(self) -> SettingsTable:

@@ -1,4 +1,4 @@
-"""Subscriptions: one record for each consumer group and topic or pattern, stored as rows of op 11.
+"""Subscriptions: one record for each consumer group and topic or pattern, stored as rows.
 
 A row is keyed by the group's id and the topic's name, so it can exist before its topic does. It is deleted with the
 topic, and with the group's offsets.
@@ -10,19 +10,15 @@ therefore has an implied subscription, `Subscription()`. This is also how the st
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 from typing import Final
 
 import msgspec
 
 from broker.metadata.ops import ProgressPut
-from broker.metadata.progress import Progress
+from broker.metadata.rows import Part, RowKind, Rows, packed
 from trimq.wire.body.subscriptions import ConsumeMode, StartPolicy
 
-__all__ = ["SUBSCRIPTION", "Subscription", "SubscriptionTable"]
-
-SUBSCRIPTION: Final = "subscription"
-"""The kind of the subscription rows in the progress table."""
+__all__ = ["SUBSCRIPTIONS", "Subscription", "SubscriptionTable"]
 
 
 class Subscription(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -46,41 +42,36 @@ class Subscription(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def op(self, gid: int, topic: str) -> ProgressPut:
         """Return the op that stores this subscription."""
-        return ProgressPut(SUBSCRIPTION, _key(gid, topic), msgspec.msgpack.encode(self))
+        return SUBSCRIPTIONS.put((gid, topic), self)
+
+
+SUBSCRIPTIONS: Final = RowKind[tuple[int, str], Subscription](
+    "subscription", (Part.GROUP_OFFSETS, Part.TOPIC_NAME_OR_PATTERN), packed(Subscription)
+)
 
 
 class SubscriptionTable:
-    """A typed view of the progress table's subscription rows."""
+    """The rows of `SUBSCRIPTIONS`."""
 
     __slots__ = ("_rows",)
 
-    def __init__(self, rows: Progress) -> None:
+    def __init__(self, rows: Rows) -> None:
         self._rows = rows
 
     def get(self, gid: int, topic: str) -> Subscription | None:
         """Return the stored record, or None. Implied subscriptions are not returned."""
-        row = self._rows.get(SUBSCRIPTION, _key(gid, topic))
-        return _decode(row) if isinstance(row, bytes) else None
+        return self._rows.get(SUBSCRIPTIONS, (gid, topic))
 
     def topics(self, gid: int) -> list[str]:
         """Return the topics and patterns for which a group has a record."""
-        return [str(key).partition(" ")[2] for key in self._rows.keys(SUBSCRIPTION, str(gid))]
+        return [topic for _, topic in self._rows.keys_of_group(SUBSCRIPTIONS, gid)]
 
     def drop_topic(self, topic: str, gids: Iterable[int]) -> None:
         """Delete the subscriptions of these groups to a topic."""
         for gid in gids:
-            self._rows.delete(SUBSCRIPTION, _key(gid, topic))
+            self._rows.drop(SUBSCRIPTIONS, (gid, topic))
 
     def drop_group(self, gid: int) -> None:
         """Delete a group's subscriptions."""
-        for key in self._rows.keys(SUBSCRIPTION, str(gid)):
-            self._rows.delete(SUBSCRIPTION, key)
-
-
-def _key(gid: int, topic: str) -> str:
-    return f"{gid} {topic}"
-
-
-@lru_cache(maxsize=4_096)
-def _decode(row: bytes) -> Subscription:
-    return msgspec.msgpack.decode(row, type=Subscription)
+        for topic in self.topics(gid):
+            self._rows.drop(SUBSCRIPTIONS, (gid, topic))

@@ -41,6 +41,8 @@ from broker.metadata.ops import (
 from broker.metadata.overlay import OverlayDict, Stamp
 from broker.metadata.pop import PopOverlay, PopTable, PopView
 from broker.metadata.progress import Progress, ProgressOverlay, ProgressTable
+from broker.metadata.row_kinds import owners_of
+from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.subscriptions import SubscriptionTable
 from broker.metadata.timers import TimerCancel, TimerDone, Timers
@@ -61,6 +63,7 @@ class Tables:
         "offsets",
         "pop",
         "progress",
+        "rows",
         "settings",
         "subscriptions",
         "timers",
@@ -76,6 +79,7 @@ class Tables:
     locks: Locks
     pop: PopView
     progress: Progress
+    rows: Rows
     settings: SettingsTable
     subscriptions: SubscriptionTable
     timers: Timers
@@ -156,8 +160,9 @@ class Applied(Tables):
         self.members = Members()
         self.locks = Locks()
         self.pop = PopTable()
-        self.progress = ProgressTable()
-        self.subscriptions = SubscriptionTable(self.progress)
+        self.progress = ProgressTable(owners_of)
+        self.rows = Rows(self.progress)
+        self.subscriptions = SubscriptionTable(self.rows)
         self.settings = SettingsTable()
         self.timers = Timers()
         self.transactions = Transactions()
@@ -189,7 +194,8 @@ class Overlaid(Tables):
         self.locks = Locks(owners)
         self.pop = PopOverlay(base.pop, stamp)
         progress = self.progress = ProgressOverlay(base.progress, stamp)
-        self.subscriptions = SubscriptionTable(progress)
+        self.rows = Rows(progress)
+        self.subscriptions = SubscriptionTable(self.rows)
         settings = OverlayDict(base.settings.values, stamp)
         self.settings = SettingsTable(settings)
         halves = OverlayDict(base.transactions.open, stamp)

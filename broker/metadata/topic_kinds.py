@@ -1,21 +1,17 @@
-"""The kinds of non-plain topics in other replica groups, stored as rows of op 11 and keyed by topic name."""
+"""The kinds of non-plain topics in other replica groups, stored as rows."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
-import msgspec
-
-from broker.metadata.ops import LEVEL_4, Op, ProgressDel, ProgressPut, Scalar
+from broker.metadata.ops import LEVEL_4, Op
+from broker.metadata.row_kinds import KINDS_ELSEWHERE
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
 from trimq.wire.body.catalog import topic_kind
 from trimq.wire.body.topic_config import CLEANUP_POLICY
 
 __all__ = ["all_kinds_elsewhere", "kind_of", "kinds_elsewhere", "kinds_op"]
-
-_ROW: Final = "topic kind"
 
 
 def kind_of(topic: Topic) -> str:
@@ -26,20 +22,16 @@ def kind_of(topic: Topic) -> str:
 
 def kinds_elsewhere(tables: Tables, topic: str) -> dict[str, str]:
     """Return replica group → the topic's kind there, such as "compacted"."""
-    return _decode(tables.progress.get(_ROW, topic))
+    return tables.rows.get(KINDS_ELSEWHERE, topic) or {}
 
 
 def all_kinds_elsewhere(tables: Tables) -> dict[str, dict[str, str]]:
     """Return `kinds_elsewhere` for all topics, keyed by topic name."""
-    return {str(topic): _decode(row) for topic, row in tables.progress.of_kind(_ROW).items() if row}
+    return {topic: kinds for topic, kinds in tables.rows.all(KINDS_ELSEWHERE).items() if kinds}
 
 
 def kinds_op(tables: Tables, topic: str, kinds: Mapping[str, str]) -> Op:
     """Return the op that stores a topic's kinds. If the feature level cannot delete rows, an empty row remains."""
-    if kinds:
-        return ProgressPut(_ROW, topic, msgspec.msgpack.encode(kinds, order="sorted"))
-    return ProgressDel(_ROW, topic) if tables.settings.feature_level >= LEVEL_4 else ProgressPut(_ROW, topic, b"")
-
-
-def _decode(row: Scalar | None) -> dict[str, str]:
-    return msgspec.msgpack.decode(row, type=dict[str, str]) if row and isinstance(row, bytes) else {}
+    if kinds or tables.settings.feature_level < LEVEL_4:
+        return KINDS_ELSEWHERE.put(topic, dict(kinds))
+    return KINDS_ELSEWHERE.delete(topic)

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.config import BrokerConfig
-from broker.filter.selection import EXPIRING, expiry_ms
+from broker.filter.selection import expiry_ms
 from broker.log.admission import Admission
 from broker.log.requests import RECORD_BYTES, PutMessage, Refused, illegal
-from broker.metadata.ops import ProgressPut
+from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
 from broker.store.message_store import MessageStore
@@ -294,13 +294,13 @@ class Pipeline:
         if _EXPIRES not in (message.properties if batch is None else bytes(message.body)) or message.refusal:
             return
         admission, name = self._admission, message.topic.decode()
-        if name.startswith(names.DLQ_PREFIX) or admission.view.tables.progress.get(EXPIRING, name) is not None:
+        if name.startswith(names.DLQ_PREFIX) or admission.view.tables.rows.get(EXPIRING_TOPICS, name):
             return
         if any(expiry_ms(each.properties) for each in batch or (message,)):
             admission.ensure_topic(
                 message.topic, default_topic=message.default_topic, default_queues=message.default_queues
             )
-            admission.put_ops([ProgressPut(EXPIRING, each, 1) for each in (name, names.RETRY_PREFIX)])
+            admission.put_ops([EXPIRING_TOPICS.put(name, True), EXPIRING_RETRIES.put(True)])
 
     def _defer(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         """Turn the message into a half or delayed message if its properties request that."""

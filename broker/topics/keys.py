@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 from typing import Final
 from zlib import crc32
 
-from broker.metadata.ops import Op, ProgressPut
+from broker.metadata.ops import Op
+from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
 from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, pins_keys
@@ -39,22 +40,20 @@ EXPIRED_S: Final = 5.0
 """A route of this age is not used: the send waits for a new one."""
 ROUTES_MAX: Final = 4_096
 
-_RULE: Final = "key rule"
-"""The progress kind (op 11) that holds `_HIGHEST` and the ids of old topics that have adopted the new rule."""
-_HIGHEST: Final = "highest"
-"""The highest topic id assigned by a version with the old rule."""
 _WRITE: Final = 2
 
 
 def mark_old_topics(tables: Tables) -> list[Op]:
     """Return the op that records which topics use the old rule, unless it is already in the log."""
-    return [ProgressPut(_RULE, _HIGHEST, tables.topics.highest)] if tables.progress.get(_RULE, _HIGHEST) is None else []
+    if tables.rows.single(HIGHEST_OLD_TOPIC) is not None:
+        return []
+    return [HIGHEST_OLD_TOPIC.put(tables.topics.highest)]
 
 
 def is_old_topic(tables: Tables, topic: Topic | None) -> bool:
     """Return whether a version with the old rules created the topic. Pass None for a topic that does not exist yet."""
-    highest = tables.progress.get(_RULE, _HIGHEST)
-    return highest is None or (topic is not None and topic.tid <= int(highest))
+    highest = tables.rows.single(HIGHEST_OLD_TOPIC)
+    return highest is None or (topic is not None and topic.tid <= highest)
 
 
 def has_old_key_rule(tables: Tables, topic: Topic | None) -> bool:
@@ -64,7 +63,7 @@ def has_old_key_rule(tables: Tables, topic: Topic | None) -> bool:
     """
     if isinstance(topic, LogicalTopic) or not is_old_topic(tables, topic):
         return False
-    return topic is None or tables.progress.get(_RULE, topic.tid) is None
+    return topic is None or not tables.rows.get(ADOPTED_KEY_RULE, topic.tid)
 
 
 def may_adopt_key_rule(tables: Tables, topic: Topic) -> bool:
@@ -86,7 +85,7 @@ def implied_key(topic: Topic | None, keys: Sequence[str]) -> str | None:
 
 
 def adopt_key_rule(topic: Topic) -> Op:
-    return ProgressPut(_RULE, topic.tid, 1)
+    return ADOPTED_KEY_RULE.put(topic.tid, True)
 
 
 @dataclass(slots=True)

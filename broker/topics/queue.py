@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from broker.filter.selection import EXPIRING, Selection, Unexpired
+from broker.filter.selection import Selection, Unexpired
 from broker.metadata.ops import key_of
+from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.store.message_store import Found, NeedDisk
 from trimq.message.names import RETRY_PREFIX
 from trimq.message.record import iter_records, unpack_record
@@ -227,8 +228,8 @@ class LocalQueue(Queue):
 
     def _unexpired(self, reader: QueueReader, wanted: Selection) -> Selection | Unexpired:
         context, topic = self._context, reader.topic
-        noted = context.state.tables.progress.values
-        if (EXPIRING, RETRY_PREFIX) in noted and ((EXPIRING, topic) in noted or topic.startswith(RETRY_PREFIX)):
+        rows = context.state.tables.rows
+        if rows.single(EXPIRING_RETRIES) and (rows.get(EXPIRING_TOPICS, topic) or topic.startswith(RETRY_PREFIX)):
             count = partial(context.counters.add, "expired_messages", 1, topic, reader.group)
             return Unexpired(wanted, context.clock.wall_ms, count)
         return wanted

@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from broker.log.requests import Refused
-from broker.metadata.ops import Op, ProgressPut
+from broker.metadata.ops import Op
+from broker.metadata.row_kinds import WRITABLE_UNTIL
 from broker.metadata.topics import Topic
 from trimq.message import names
 from trimq.wire.codes import LanguageCode, ResponseCode
@@ -23,8 +24,6 @@ if TYPE_CHECKING:
 __all__ = ["grace_period", "is_read_only", "read_only"]
 
 GRACE_MS: Final = 35_000
-_WRITABLE_UNTIL: Final = "writable until"
-"""The progress kind (op 11) that maps a topic id to the end of its grace period, in log time."""
 
 
 def grace_period(admission: Admission, request: Command, topic: Topic | None, perm: int) -> list[Op]:
@@ -32,14 +31,14 @@ def grace_period(admission: Admission, request: Command, topic: Topic | None, pe
     is_drain = request.language != LanguageCode.PYTHON or request.ext.get("grace") == "true"
     if not is_drain or topic is None or not topic.perm & 2 or perm & 2:
         return []
-    return [ProgressPut(_WRITABLE_UNTIL, topic.tid, admission.log_time() + GRACE_MS)]
+    return [WRITABLE_UNTIL.put(topic.tid, admission.log_time() + GRACE_MS)]
 
 
 def is_read_only(admission: Admission, topic: Topic | None) -> bool:
     """Return whether a topic rejects new messages. Retry and dead-letter topics never do, or consumers would stall."""
     if topic is None or topic.perm & 2 or names.is_derived(topic.name):
         return False
-    return admission.log_time() >= int(admission.view.tables.progress.get(_WRITABLE_UNTIL, topic.tid) or 0)
+    return admission.log_time() >= (admission.view.tables.rows.get(WRITABLE_UNTIL, topic.tid) or 0)
 
 
 def read_only(topic: str, config: BrokerConfig) -> Refused:

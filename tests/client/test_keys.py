@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from broker.metadata.ops import ProgressPut
+from broker.metadata.row_kinds import HIGHEST_OLD_TOPIC
 from trimq import Message
 from trimq.errors import BadRequest
 from trimq.message.keys import pick_by_key
@@ -58,7 +58,7 @@ async def test_an_atomic_send_that_cannot_reach_a_keys_queue_is_refused_for_a_co
 async def test_atomic_sends_without_an_order_key_keep_their_queue_in_an_older_topic(sim: Simulation) -> None:
     async with sim.client() as mq, mq.producer() as producer:
         await trio.sleep(1)
-        await sim.replica(sim.leader(A), A).admission.apply([ProgressPut("key rule", "highest", 1 << 20)])
+        await sim.replica(sim.leader(A), A).admission.apply([HIGHEST_OLD_TOPIC.put(1 << 20)])
         await mq.admin.create_topic("prices", queues=3, compacted=True, groups=[A])
         receipts = await producer.send_atomic([Message(topic="prices", body=b"", keys=[key]) for key in KEYS])
         assert {each.queue.id for each in receipts} == {pick_by_key(range(3), "prices")}

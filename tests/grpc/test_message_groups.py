@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from broker.logical import message_groups
-from broker.metadata.ops import ProgressPut
+from broker.metadata.row_kinds import HIGHEST_OLD_TOPIC
 from broker.metadata.tables import Applied
 from broker.topics.keys import KeyRouter, mark_old_topics
 from tests.grpc.clients import Consumer
@@ -92,7 +92,7 @@ async def test_a_topic_of_an_earlier_version_keeps_its_rule_until_it_is_consumed
     async with sim.client() as mq:
         await mq.admin.create_topic("T", queues=3)
         replica = sim.replica(sim.leader(A), A)
-        await replica.admission.apply([ProgressPut("key rule", "highest", replica.state.topics.highest)])
+        await replica.admission.apply([HIGHEST_OLD_TOPIC.put(replica.state.topics.highest)])
         await trio.sleep(1)
         await send(sim, A, *((key, "1") for key in KEYS))
         node = sim.leader(A)

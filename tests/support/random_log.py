@@ -15,11 +15,11 @@ from broker.metadata.ops import (
     LocksPut,
     MembersPut,
     Op,
-    ProgressPut,
     Reset,
     TopicDel,
     key_of,
 )
+from broker.metadata.row_kinds import DELAY_OFFSETS, KINDS
 from broker.metadata.state import GroupState
 from tests.support.admission_bench import Replica, message
 from trimq.message.batch import BatchElement
@@ -97,7 +97,7 @@ class RandomWork:
             self.replica.admission.ensure_topic(topic)
         self.replica.admission.put_batch(
             [message(topic=topic, own=True, uniq=self._id()) for topic in topics],
-            ops=[ProgressPut("delay", self.rng.randrange(3), self.rng.randrange(100))],
+            ops=[DELAY_OFFSETS.put(self.rng.randrange(3), self.rng.randrange(100))],
         )
 
     def offset(self) -> None:
@@ -156,9 +156,10 @@ def assert_view_is(view: LeaderView, state: GroupState, ends: dict[int, int]) ->
     assert dict(tables.locks.owners) == dict(applied.locks.owners)
     assert dict(tables.members.sets) == dict(applied.members.sets)
     assert dict(tables.progress.values) == dict(applied.progress.values)
-    for kind in {kind for kind, _ in applied.progress.values}:
-        rows = {key: value for (of, key), value in applied.progress.values.items() if of == kind}
-        assert tables.progress.of_kind(kind) == applied.progress.of_kind(kind) == rows
+    for kind in KINDS:
+        rows = {key for name, key in applied.progress.values if name == kind.name}
+        assert tables.rows.all(kind) == applied.rows.all(kind)
+        assert {kind.encode_key(key) for key in applied.rows.all(kind)} == rows
     assert dict(tables.settings.values) == dict(applied.settings.values)
     keys = [key_of(info.tid, queue) for info in applied.topics.all() for queue in range(info.read_queues)]
     for key in keys:

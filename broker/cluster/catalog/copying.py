@@ -27,9 +27,10 @@ import trio
 from broker.cluster.accounts import ClusterAccounts
 from broker.cluster.catalog.entries import Catalog
 from broker.cluster.catalog.topic_kinds import TopicKinds
-from broker.cluster.registration import Registration, catalog_state, catalog_state_op
+from broker.cluster.registration import Registration, catalog_state
 from broker.feature import Feature, ReplicaContext
 from broker.hooks import leader_task
+from broker.metadata.row_kinds import CATALOG_STATE
 from broker.replication.base import Overloaded
 from broker.server.request import Refused
 from trimq.errors import BrokerError, TrimqError
@@ -128,11 +129,11 @@ class CatalogCopier(Feature):
                 self._registration.retry()
             self._attempted.set()
             if complete:
-                await self._admission.apply([catalog_state_op("complete")])
+                await self._admission.apply([CATALOG_STATE.put("complete")])
                 return
             if groups is not None and serving_since is None:
                 serving_since = self._admission.log_time()
-                await self._admission.apply([catalog_state_op(serving_since)])
+                await self._admission.apply([CATALOG_STATE.put(serving_since)])
             await trio.sleep(pause_s)
             if groups is not None:
                 pause_s = min(2 * pause_s, RETRY_MAX_S)

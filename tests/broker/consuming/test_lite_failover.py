@@ -41,10 +41,10 @@ async def stall_of_failover(groups: int, clients: int) -> int:
         await trio.sleep(0.1)
         with longest_stall() as stall:
             await leader.kill()
-            rows = (await cluster.ready()).replica().state.progress
-            assert len(rows.of_kind("lite subscription")) == groups * clients * 300
+            rows = (await cluster.ready()).replica().state.progress.values
+            assert sum(kind == "lite subscription" for kind, _ in rows) == groups * clients * 300
             await trio.sleep(8)
-        assert not rows.of_kind("lite subscription")
+        assert not any(kind == "lite subscription" for kind, _ in rows)
     return stall.calls
 
 

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from broker.deferred import cron_schedules
+from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE
 from broker.server.request import Refused
 from tests.auth.helpers.access import with_accounts
 from tests.broker.helpers.cron_schedules import CALM
@@ -135,10 +136,8 @@ async def test_there_is_one_schedule_however_often_and_wherever_it_is_declared(s
 
         await mq.instance.call("broker-b", Command(code=Code.DELETE_TOPIC_IN_BROKER, ext={"topic": "ticks"}))
         assert await mq.admin.schedules() == []
-        rows = sim.replica(sim.nodes[0], "broker-b").state.progress
-        assert await sim.until(
-            lambda: not (rows.of_kind(cron_schedules.DEFINED) or rows.of_kind(cron_schedules.DUE)), 5
-        )
+        rows = sim.replica(sim.nodes[0], "broker-b").state.rows
+        assert await sim.until(lambda: not (rows.all(SCHEDULES) or rows.all(SCHEDULES_DUE)), 5)
 
 
 @simulate(seeds=1, settings=CALM(nodes=1))

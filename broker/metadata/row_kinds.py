@@ -1,0 +1,168 @@
+"""Every kind of row (`rows.py`).
+
+Replicas must agree on who owns a row, so the list is fixed here and does not depend on what else was imported. Names,
+keys and values are a stored format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import cbor2
+import msgspec
+
+from broker.metadata.ops import Scalar
+from broker.metadata.progress import Key, Owner
+from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes
+from broker.metadata.subscriptions import SUBSCRIPTIONS
+from trimq.message.names import RETRY_PREFIX
+from trimq.wire.body.history import SavepointRow
+
+__all__ = [
+    "ADOPTED_KEY_RULE",
+    "CATALOG_STATE",
+    "DELAY_OFFSETS",
+    "EXPIRING_RETRIES",
+    "EXPIRING_TOPICS",
+    "HIGHEST_OLD_TOPIC",
+    "KINDS",
+    "KINDS_ELSEWHERE",
+    "REDRIVEN",
+    "SAVEPOINTS",
+    "SAVEPOINT_ENDS",
+    "SCHEDULES",
+    "SCHEDULES_DUE",
+    "SINGLE_ROWS",
+    "WRITABLE_UNTIL",
+    "CatalogState",
+    "CronSchedule",
+    "owners_of",
+]
+
+# --- topics
+
+WRITABLE_UNTIL: Final = RowKind[int, int]("writable until", (Part.TOPIC,), NUMBER)
+"""The log time until which a topic that has lost its write permission still accepts sends."""
+
+HIGHEST_OLD_TOPIC: Final = SingleRow("key rule", "highest", NUMBER)
+"""The highest topic id assigned by a version that placed message groups by CRC-32."""
+ADOPTED_KEY_RULE: Final = RowKind[int, bool]("key rule", (Part.TOPIC,), FLAG)
+"""The topics of those versions that have adopted the current rule."""
+
+EXPIRING_TOPICS: Final = RowKind[str, bool]("expiring", (Part.TOPIC_NAME,), FLAG)
+"""The topics that have had a message with a time to live. Only their reads check for expiry."""
+EXPIRING_RETRIES: Final = SingleRow("expiring", RETRY_PREFIX, FLAG)
+"""Set with the first of those, because any retry topic may then hold such a message."""
+
+# --- consumer groups
+
+
+def _join_offsets(offsets: Sequence[int]) -> str:
+    return " ".join(map(str, offsets))
+
+
+def _split_offsets(stored: Scalar) -> Sequence[int]:
+    return [int(offset) for offset in str(stored).split()]
+
+
+REDRIVEN: Final = RowKind[tuple[int, int], Sequence[int]](
+    "redriven", (Part.GROUP_OFFSETS, Part.QUEUE), Codec(_join_offsets, _split_offsets), separator=":"
+)
+"""The ascending offsets of the dead letters that were redriven individually. Some may be below the committed offset."""
+
+# --- deferred messages
+
+DELAY_OFFSETS: Final = RowKind[int, int]("delay", (Part.NUMBER,), NUMBER)
+"""Delay level → the offset of its next message. It is written in the same entry as the messages that were delivered."""
+
+
+class CronSchedule(NamedTuple):
+    """The definition of a cron schedule, stored as a CBOR array."""
+
+    tid: int
+    name: str
+    cron: str
+    zone: str
+    body: bytes
+    properties: bytes
+    flag: int
+
+
+SCHEDULES: Final = RowKind[tuple[int, str], CronSchedule](
+    "schedule",
+    (Part.TOPIC, Part.TEXT),
+    as_bytes(lambda schedule: cbor2.dumps(list(schedule)), lambda stored: CronSchedule(*cbor2.loads(stored))),
+    separator=":",
+)
+"""The cron schedules, by topic and name."""
+SCHEDULES_DUE: Final = RowKind[tuple[int, str], int]("schedule due", (Part.TOPIC, Part.TEXT), NUMBER, separator=":")
+"""The time of each schedule's next occurrence."""
+
+# --- savepoints
+
+SAVEPOINTS: Final = RowKind[str, SavepointRow](
+    "cut", (Part.TEXT,), as_bytes(SavepointRow.to_json, SavepointRow.from_json)
+)
+"""The savepoints, by name."""
+SAVEPOINT_ENDS: Final = RowKind[str, dict[int, int]]("cut ends", (Part.TEXT,), as_bytes(cbor2.dumps, cbor2.loads))
+"""For each savepoint, queue key → end offset."""
+
+# --- the cluster
+
+CatalogState: TypeAlias = Literal["new", "complete"] | int
+"""A number means that copying is incomplete, and is the log time since which the replica group has been serving."""
+
+
+def _read_catalog_state(stored: Scalar) -> CatalogState:
+    if isinstance(stored, int):
+        return stored
+    return "new" if stored == "new" else "complete"
+
+
+CATALOG_STATE: Final = SingleRow("catalog", "state", Codec[CatalogState](lambda state: state, _read_catalog_state))
+"""How far the replica group has copied its cluster's catalog."""
+
+
+def _pack_kinds(kinds: Mapping[str, str]) -> bytes:
+    return msgspec.msgpack.encode(kinds, order="sorted") if kinds else b""
+
+
+def _unpack_kinds(stored: bytes) -> dict[str, str]:
+    return msgspec.msgpack.decode(stored, type=dict[str, str]) if stored else {}
+
+
+KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,), as_bytes(_pack_kinds, _unpack_kinds))
+"""Topic name → replica group → the topic's kind there. A local topic of that name does not own the row."""
+
+# --- all of them
+
+KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types differ
+    ADOPTED_KEY_RULE,
+    DELAY_OFFSETS,
+    EXPIRING_TOPICS,
+    KINDS_ELSEWHERE,
+    REDRIVEN,
+    SAVEPOINTS,
+    SAVEPOINT_ENDS,
+    SCHEDULES,
+    SCHEDULES_DUE,
+    SUBSCRIPTIONS,
+    WRITABLE_UNTIL,
+)
+SINGLE_ROWS: Final = (CATALOG_STATE, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC)
+
+_BY_NAME: Final = {kind.name: kind for kind in KINDS}
+_SINGLE_KEYS: Final = {(row.name, row.key) for row in SINGLE_ROWS}
+
+
+def owners_of(name: str, key: Key) -> list[Owner]:
+    """Return the owners under which a stored row is indexed. Never raises, because the log is authoritative."""
+    if (name, key) in _SINGLE_KEYS:
+        return []
+    if name not in _BY_NAME:
+        return [str(key).partition(" ")[0]]  # the rows of `lite.py`, which start with a consumer group's id
+    try:
+        return [None, *_BY_NAME[name].owners(key)]
+    except ValueError:
+        return []
