@@ -214,7 +214,7 @@ class CronSchedules(DeliveryLoop):
         tables, soonest = self._admission.view.tables, self._clock.wall_ms() + int(IDLE_S * 1000)
         for key, due in tables.rows.all(SCHEDULES_DUE).items():
             tid, name = key
-            if tid not in tables.topics.by_id:
+            if tid not in tables.topics.by_id:  # below level 7, rows outlive their topic
                 self._log(_ending(key))
             elif due > self._clock.wall_ms():
                 soonest = min(soonest, due)

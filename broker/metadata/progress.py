@@ -42,6 +42,14 @@ class ProgressTable:
         """Return the keys of one owner's rows of a kind."""
         return list(self._index.get(owner, {}).get(kind, ()))
 
+    def owned_by(self, owner: Owner) -> list[tuple[str, Key]]:
+        """Return the kind and key of each row of an owner."""
+        return [(kind, key) for kind, keys in self._index.get(owner, {}).items() for key in keys]
+
+    def all_owners(self) -> list[Owner]:
+        """Return every owner that has a row."""
+        return list(self._index)
+
     def put(self, kind: str, key: Key, value: Scalar) -> None:
         if (kind, key) not in self.values:
             for owner in self.owners_of(kind, key):
@@ -94,6 +102,13 @@ class ProgressOverlay:
         if not changed:
             return keys
         return [key for key in dict.fromkeys(keys + changed) if (kind, key) in self.values]
+
+    def owned_by(self, owner: Owner) -> list[tuple[str, Key]]:
+        changed = [row for row in self.values.changed_keys() if owner in self._base.owners_of(*row)]
+        return [row for row in dict.fromkeys(self._base.owned_by(owner) + changed) if row in self.values]
+
+    def all_owners(self) -> list[Owner]:
+        return list(dict.fromkeys(owner for row in self.values for owner in self._base.owners_of(*row)))
 
     def put(self, kind: str, key: Key, value: Scalar) -> None:
         self.values[kind, key] = value

@@ -1,7 +1,8 @@
 """Every kind of row (`rows.py`).
 
 Replicas must agree on who owns a row, so the list is fixed here and does not depend on what else was imported. Names,
-keys and values are a stored format.
+keys, values and owners are a stored format: a new kind with an owner may be written only at a feature level whose every
+release lists it.
 """
 
 from __future__ import annotations

@@ -1,14 +1,15 @@
 """Rows: typed state that needs no log operation of its own.
 
 A `RowKind` declares a stored name, the parts of its key and the encoding of its value. It builds the ops that change
-its rows, and `Rows` reads them. The key's parts also determine which consumer group and topic own a row.
+its rows, and `Rows` reads them. The key's parts also determine which consumer group and topic own a row. From
+`LEVEL_7` on, a row is deleted with either of them.
 
 Every kind is listed in `row_kinds.py`, and its rows are stored in the progress table (`progress.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
@@ -16,8 +17,10 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
+from broker.metadata.groups import Groups
 from broker.metadata.ops import ProgressDel, ProgressPut, Scalar, tid_of
 from broker.metadata.progress import Key, Owner, Progress
+from broker.metadata.topics import Topic, Topics
 
 __all__ = ["FLAG", "NUMBER", "Codec", "Part", "RowKind", "Rows", "SingleRow", "as_bytes", "packed"]
 
@@ -173,6 +176,35 @@ class Rows:
     def drop(self, kind: RowKind[K, V], key: K) -> None:
         """Delete a row if it exists."""
         self._table.delete(kind.name, kind.encode_key(key))
+
+    def drop_topic(self, topic: Topic) -> None:
+        """Delete the rows that a topic owns."""
+        self._drop_owner((Part.TOPIC, topic.tid))
+        self._drop_owner((Part.TOPIC_NAME, topic.name))
+        self._drop_owner((Part.TOPIC_NAME_OR_PATTERN, topic.name))
+
+    def drop_group(self, gid: int, *, drop_offsets: bool) -> None:
+        """Delete the rows that a consumer group owns."""
+        self._drop_owner((Part.GROUP, gid))
+        if drop_offsets:
+            self._drop_owner((Part.GROUP_OFFSETS, gid))
+
+    def drop_orphans(self, topics: Topics, groups: Groups) -> None:
+        """Delete the rows of the topics and consumer groups that no longer exist."""
+        existing: dict[Part, Container[Key]] = {
+            Part.GROUP: groups.by_id,
+            Part.GROUP_OFFSETS: {*groups.by_id, *groups.retired.values()},
+            Part.TOPIC: topics.by_id,
+            Part.TOPIC_NAME: {topic.name for topic in topics.all()},
+        }
+        for owner in self._table.all_owners():
+            match owner:
+                case (part, value) if part in existing and value not in existing[part]:
+                    self._drop_owner(owner)
+
+    def _drop_owner(self, owner: Owner) -> None:
+        for kind, key in self._table.owned_by(owner):
+            self._table.delete(kind, key)
 
 
 def _group_owner(kind: RowKind[Any, Any], gid: int) -> Owner:  # Any: only the key's parts matter

@@ -13,6 +13,7 @@ from broker.metadata.groups import Groups
 from broker.metadata.locks import Locks, Members
 from broker.metadata.offsets import Offsets, OffsetsOverlay, OffsetsView
 from broker.metadata.ops import (
+    LEVEL_7,
     Compacted,
     ConfigPut,
     FeatureLevel,
@@ -46,7 +47,7 @@ from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.subscriptions import SubscriptionTable
 from broker.metadata.timers import TimerCancel, TimerDone, Timers
-from broker.metadata.topics import Topics
+from broker.metadata.topics import Topic, Topics
 from broker.metadata.transactions import Half, HalfChecked, HalfEnd, Transactions
 
 __all__ = ["Applied", "Overlaid", "Tables"]
@@ -97,7 +98,7 @@ class Tables:
                 self.topics.put(op)
             case TopicDel(tid=tid):
                 if (topic := self.topics.by_id.get(tid)) is not None:
-                    self.subscriptions.drop_topic(topic.name, [*self.groups.by_id, *self.groups.retired.values()])
+                    self._drop_rows_of_topic(topic)
                 self.topics.delete(tid, position)
                 self.offsets.drop_topic(tid)
                 self.locks.drop_topic(tid)
@@ -109,9 +110,9 @@ class Tables:
                 self.members.drop_group(gid)
                 self.locks.drop_group(gid)
                 self.pop.drop_group(gid)
+                self._drop_rows_of_group(gid, drop_offsets=drop)
                 if drop:
                     self.offsets.drop_group(gid)
-                    self.subscriptions.drop_group(gid)
             case Reset(gid=gid, offsets=resets):
                 self.offsets.expire(log_time)
                 for tid, queue, offset in resets:
@@ -130,6 +131,8 @@ class Tables:
             case InSyncPut():
                 self.settings.put_in_sync(op)
             case FeatureLevel(level=level):
+                if self.settings.feature_level < LEVEL_7 <= level:
+                    self.rows.drop_orphans(self.topics, self.groups)
                 self.settings.raise_feature(level)
             case TimerDone() | TimerCancel():
                 self.timers.apply(op)
@@ -141,6 +144,20 @@ class Tables:
                 pass  # applied with the entry's records
             case Trim() | Compacted():
                 pass  # the queue index holds the bounds (`GroupState.on_trimmed`)
+
+    # Below level 7, a replica of an earlier release may apply the same ops, and deletes only subscriptions.
+
+    def _drop_rows_of_topic(self, topic: Topic) -> None:
+        if self.settings.feature_level >= LEVEL_7:
+            self.rows.drop_topic(topic)
+        else:
+            self.subscriptions.drop_topic(topic.name, [*self.groups.by_id, *self.groups.retired.values()])
+
+    def _drop_rows_of_group(self, gid: int, *, drop_offsets: bool) -> None:
+        if self.settings.feature_level >= LEVEL_7:
+            self.rows.drop_group(gid, drop_offsets=drop_offsets)
+        elif drop_offsets:
+            self.subscriptions.drop_group(gid)
 
 
 class Applied(Tables):

@@ -10,7 +10,18 @@ import pytest
 
 import broker.metadata
 from broker.metadata import row_kinds as kinds
-from broker.metadata.ops import Op, ProgressPut, key_of
+from broker.metadata.ops import (
+    LEVEL_6,
+    LEVEL_7,
+    FeatureLevel,
+    GroupDel,
+    GroupPut,
+    Op,
+    ProgressPut,
+    TopicDel,
+    TopicPut,
+    key_of,
+)
 from broker.metadata.overlay import Stamp
 from broker.metadata.rows import RowKind, SingleRow
 from broker.metadata.state import GroupState
@@ -102,3 +113,59 @@ def test_a_row_of_an_unknown_kind_or_form_is_kept_but_not_listed() -> None:
     state = state_of(ProgressPut("redriven", "no key", 1), ProgressPut("from a later version", 1, 1))
     assert len(state.progress.values) == 2
     assert state.rows.all(kinds.REDRIVEN) == {}
+
+
+# --- deletion with the owner
+
+OWNERS = [TopicPut(3, "jobs", 2, 2), GroupPut(5, "workers", {})]
+OF_THE_TOPIC = [
+    kinds.ADOPTED_KEY_RULE.put(3, True),
+    kinds.EXPIRING_TOPICS.put("jobs", True),
+    kinds.SCHEDULES.put((3, "tick"), SCHEDULE),
+    kinds.SCHEDULES_DUE.put((3, "tick"), 60),
+    kinds.WRITABLE_UNTIL.put(3, 99),
+]
+REDRIVEN = kinds.REDRIVEN.put((5, QUEUE), [1])
+SUBSCRIBED = Subscription().op(5, "jobs")
+OF_THE_GROUP = [Subscription().op(5, "j*"), Subscription().op(5, "not-created-yet")]
+UNOWNED = [
+    kinds.DELAY_OFFSETS.put(3, 5),
+    kinds.EXPIRING_RETRIES.put(True),
+    kinds.HIGHEST_OLD_TOPIC.put(3),
+    kinds.KINDS_ELSEWHERE.put("jobs", {"b": "compacted"}),
+    kinds.SAVEPOINT_ENDS.put("jobs", {QUEUE: 1}),
+]
+EVERY_ROW = [*OF_THE_TOPIC, REDRIVEN, SUBSCRIBED, *OF_THE_GROUP, *UNOWNED]
+RISE = FeatureLevel(LEVEL_7)
+
+
+def rows_after(*ops: Op) -> list[ProgressPut]:
+    """Return the rows that remain, and check that the leader's view agrees wherever the applied state ends."""
+    expected = state_of(*ops).progress.values
+    for applied in range(len(ops)):
+        view = Overlaid(state_of(*ops[:applied]).tables, Stamp())
+        for op in ops[applied:]:
+            view.apply(op, 0)
+        assert dict(view.progress.values) == expected
+    return [ProgressPut(kind, key, value) for (kind, key), value in expected.items()]
+
+
+@pytest.mark.parametrize(
+    ("deletions", "left"),
+    [
+        ([], EVERY_ROW),
+        ([TopicDel(3)], [*OF_THE_GROUP, *UNOWNED]),
+        ([GroupDel(5, True)], [*OF_THE_TOPIC, *UNOWNED]),
+        ([GroupDel(5, False)], EVERY_ROW),
+        ([GroupDel(5, False), TopicDel(3)], [*OF_THE_GROUP, *UNOWNED]),
+        ([TopicDel(3), GroupDel(5, True)], UNOWNED),
+    ],
+)
+def test_rows_are_deleted_with_their_owner_or_when_the_level_rises(deletions: list[Op], left: list[Op]) -> None:
+    assert rows_after(RISE, *OWNERS, *EVERY_ROW, *deletions) == left
+    assert rows_after(*OWNERS, *EVERY_ROW, *deletions, RISE) == left
+
+
+def test_below_the_level_only_subscriptions_are_deleted_as_in_released_versions() -> None:
+    left = rows_after(FeatureLevel(LEVEL_6), *OWNERS, *EVERY_ROW, TopicDel(3), GroupDel(5, True))
+    assert left == [*OF_THE_TOPIC, REDRIVEN, *UNOWNED]
