@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from math import inf
 from typing import Generic, TypeVar
 
 import anyio
@@ -24,6 +25,7 @@ from trimq.client.options import PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
+from trimq.client.time_limit import TimeLimit, give_up, grace_s
 from trimq.client.timing import EventLoop
 from trimq.client.unawaited import as_handler
 from trimq.errors import BadRequest, TrimqError
@@ -52,19 +54,38 @@ async def run_handlers(
     handler: Callable[[Received], object],
     *,
     concurrency: int,
+    timeout: float = inf,
     task_status: anyio.abc.TaskStatus[None],
 ) -> None:
-    """Call `handler` inside the block of each message, up to `concurrency` at a time, until `messages` ends."""
+    """Call `handler` inside the block of each message, up to `concurrency` at a time, until `messages` ends.
+
+    A call that takes more than `timeout` seconds fails; see `trimq.client.time_limit`.
+    """
     handle = as_handler(handler, concurrency)
+    limit = TimeLimit(timeout)
+    working = concurrency
+    watching = anyio.CancelScope()
 
     async def worker() -> None:
-        async for message in messages:
-            async with message:
-                await handle(message)
+        nonlocal working
+        with limit.timer() as timer:
+            async for message in messages:
+                async with message:
+                    with timer.of(message):
+                        await handle(message)
+        working -= 1
+        if not working:
+            watching.cancel()
+
+    async def watch() -> None:
+        with watching:
+            await limit.enforce(tasks)
 
     async with anyio.create_task_group() as tasks:
         for _ in range(concurrency):
             tasks.start_soon(worker)
+        if timeout != inf:
+            tasks.start_soon(watch)
         task_status.started()
 
 
@@ -313,6 +334,9 @@ class HandlerQueue:
 
     def left(self, message: Received) -> None:
         lease = _lease_of(message)
+        running = self.in_process.held.get((lease, message.offset))
+        if running is None or running[0] is not message:
+            return  # its handler was given up, and the next attempt may be running
         self.in_process.leave((lease, message.offset))
         self._running.left(message)
         if self._options.ordered:
@@ -413,21 +437,14 @@ class HandlerQueue:
         await anyio.lowlevel.checkpoint()
 
     async def watch_handlers(self) -> None:
-        """Send back the messages whose handlers exceed `Limits.process_s`. Runs until cancelled."""
+        """Give up the blocks that exceed the time limit outside `run`, where nothing can cancel them."""
+        limit_s = self._options.handler_timeout_s
         while True:
-            await anyio.sleep(min(self._limits.process_s / 4, 60.0))
-            before = anyio.current_time() - self._limits.process_s
-            held = self.in_process.held.items()
-            for lease, message in [(lease, message) for (lease, _), (message, since) in held if since < before]:
-                if lease.process.dropped or lease.process.is_finished(message.offset):
-                    continue
-                log.warning(
-                    "handler timed out, the message will be redelivered elsewhere",
-                    extra={"topic": message.topic, "id": message.id, "group": self._options.group},
-                )
-                cause = Failure(f"in its handler for more than {self._limits.process_s:g} s")
-                policy = await self._retries.policy(message)
-                await self._hand_back(lease, message, self._retries.send_back(message, policy, 0, cause))
+            await anyio.sleep(min(limit_s / 4, 60.0))
+            before = anyio.current_time() - limit_s - grace_s(limit_s)
+            for (lease, offset), (message, since) in self.in_process.held.items():
+                if since < before and not lease.process.dropped and not lease.process.is_finished(offset):
+                    give_up(message, limit_s, self._tasks)
 
 
 def _lease_of(message: Received) -> QueueLease:

@@ -27,6 +27,7 @@ from trimq.message.retry import DefaultLimit
 
 __all__ = [
     "DEFAULT_ATTEMPTS",
+    "DEFAULT_PROCESS_S",
     "ConnectOptions",
     "ConsumerOptions",
     "Limits",
@@ -49,6 +50,13 @@ INVISIBLE_MAX_S = 12 * 3600.0
 
 DEFAULT_ATTEMPTS: int = DefaultLimit(16)
 """The attempt limit, unless the consumer group's retry policy sets one."""
+
+
+class _DefaultSeconds(float):
+    """A time that nobody has set. Its type tells it from the same number passed explicitly."""
+
+
+DEFAULT_PROCESS_S: float = _DefaultSeconds(900)
 
 
 class ConnectOptions(TypedDict, total=False):
@@ -125,11 +133,12 @@ class Limits:
     """
     per_second: float = inf
     """The rate limit, in messages delivered to the application per second."""
-    process_s: float = 900.0
-    """The handler timeout in seconds (RocketMQ's consumeTimeout).
+    process_s: float = DEFAULT_PROCESS_S
+    """The handler timeout in seconds (RocketMQ's consumeTimeout). The default does not apply to ordered or broadcast
+    consumers.
 
-    After it, the message is redelivered elsewhere and the handler's outcome is ignored. It does not apply to ordered or
-    broadcast consumers.
+    `run` cancels an async handler after it, and the attempt has failed. A thread cannot be cancelled, so its message
+    fails after a grace period of the same length, but at most 60 s, and its outcome is then ignored.
     """
 
     def __post_init__(self) -> None:
@@ -217,6 +226,13 @@ class PushOptions(ConsumerOptions):
     def broadcast(self) -> bool:
         """True if every member reads every queue and tracks its own offsets."""
         return self.mode == "broadcast"
+
+    @property
+    def handler_timeout_s(self) -> float:
+        """The time limit of a handler, which is infinite if there is none."""
+        if isinstance(self.limits.process_s, _DefaultSeconds) and (self.ordered or self.broadcast):
+            return inf
+        return self.limits.process_s
 
 
 @dataclass(frozen=True)

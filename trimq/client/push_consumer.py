@@ -204,7 +204,8 @@ class PushConsumer:
         To run it in the background, use `await nursery.start(consumer.run, handler)`.
         """
         check_concurrency(concurrency)
-        await run_handlers(self, handler, concurrency=concurrency, task_status=task_status)
+        timeout = self._options.handler_timeout_s
+        await run_handlers(self, handler, concurrency=concurrency, timeout=timeout, task_status=task_status)
 
     async def subscribe(self, topic: str, filter: Filter = EVERYTHING) -> None:
         """Subscribe to another topic. Messages that are sent to it after this returns will be delivered.

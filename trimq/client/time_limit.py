@@ -1,0 +1,140 @@
+"""The time limit of handlers.
+
+A handler that exceeds it is cancelled, and its attempt has failed. A thread cannot be cancelled, so it gets a grace
+period. If it returns in that time, its outcome counts. Otherwise its message fails without it.
+
+The limit is no deadline of a cancel scope, because the handler's calls would then wait that long for a dead broker
+instead of for `default_timeout`. One task watches all handlers, and cancels those that are late.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+from types import TracebackType
+
+import anyio
+import anyio.abc
+
+from trimq.client.model import Received
+from trimq.client.timing import EventLoop
+from trimq.errors import TrimqError
+from trimq.logs import library_log
+from trimq.message.retry import Failure
+
+__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s"]
+
+log = library_log(__name__)
+
+GRACE_MAX_S = 60.0
+
+
+def grace_s(limit_s: float) -> float:
+    """Return how much longer a handler that cannot be cancelled keeps its message."""
+    return min(limit_s, GRACE_MAX_S)
+
+
+def _exceeded(limit_s: float) -> TimeoutError:
+    return TimeoutError(f"in its handler for more than {limit_s:g} s")
+
+
+def give_up(message: Received, limit_s: float, tasks: anyio.abc.TaskGroup) -> None:
+    """Count the attempt of a handler that is still running as failed. Its block then ends without an outcome.
+
+    The message's owner is told `left` once it has the outcome, and again when the block ends.
+    """
+
+    async def fail() -> None:
+        try:
+            await message._home.send_back(message, None, Failure.of(_exceeded(limit_s)))
+        except TrimqError as error:
+            log.warning("cannot send message back to the broker", extra={"id": message.id, "error": error})
+        message._home.left(message)
+
+    if message._returned:
+        return
+    object.__setattr__(message, "_returned", True)
+    log.warning(
+        "handler timed out and cannot be stopped, so it may still be running when its message is redelivered",
+        extra={"topic": message.topic, "id": message.id, "limit_s": limit_s, "grace_s": grace_s(limit_s)},
+    )
+    tasks.start_soon(fail)
+
+
+class _Timer:
+    """Times the handler calls of one task: `with timer.of(message): await handler(message)`.
+
+    A cancel scope for each call would slow every message down. So one scope stays open around the task's loop, and is
+    replaced after it was cancelled.
+    """
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._now = EventLoop().now
+        self.scope = anyio.CancelScope()
+        self.message: Received | None = None
+        self.due = inf
+        """When the running handler is cancelled or, after that, given up."""
+
+    def of(self, message: Received) -> _Timer:
+        self.message = message
+        return self
+
+    def __enter__(self) -> None:
+        self.due = self._now() + self._limit_s
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        message, self.message, self.due = self.message, None, inf
+        if not self.scope.cancel_called:
+            return False
+        try:
+            stopped = self.scope.__exit__(kind, error, trace)
+        finally:
+            self.scope = anyio.CancelScope()
+            self.scope.__enter__()
+        if message is not None and message._returned:  # it has its outcome already
+            return stopped or isinstance(error, Exception)
+        if stopped and error is not None:
+            raise _exceeded(self._limit_s) from error
+        return False
+
+
+class TimeLimit:
+    """The limit for the handlers of one `run`."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._timers: list[_Timer] = []
+
+    @contextmanager
+    def timer(self) -> Iterator[_Timer]:
+        """Open the timer of the calling task."""
+        timer = _Timer(self._limit_s)
+        self._timers.append(timer)
+        timer.scope.__enter__()
+        try:
+            yield timer
+        except BaseException as error:
+            timer.scope.__exit__(type(error), error, error.__traceback__)
+            raise
+        else:
+            timer.scope.__exit__(None, None, None)
+
+    async def enforce(self, tasks: anyio.abc.TaskGroup) -> None:
+        """Stop the handlers that are late, until cancelled. Messages are given up in `tasks`."""
+        while True:
+            now = anyio.current_time()
+            for timer in self._timers:
+                if timer.due > now:
+                    continue
+                if timer.scope.cancel_called:
+                    timer.due = inf
+                    assert timer.message is not None
+                    give_up(timer.message, self._limit_s, tasks)
+                else:
+                    timer.due = now + grace_s(self._limit_s)
+                    timer.scope.cancel()
+            await anyio.sleep_until(min([now + self._limit_s, *(timer.due for timer in self._timers)]))
