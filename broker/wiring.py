@@ -39,7 +39,9 @@ from broker.consuming.backlog import Backlog
 from broker.consuming.clients import ClientProcessor, Housekeeping
 from broker.consuming.consumer_groups import INHERIT_S, Departures, GroupMembers, Leases
 from broker.consuming.consumers import ConsumerProcessor
+from broker.consuming.cursor import Cursors
 from broker.consuming.delayed_retries import DelayedRetryCounts
+from broker.consuming.expiry import LeaseExpiry
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.lite.requests import LiteProcessor
 from broker.consuming.long_poll import HeldRequests, HoldTable, LongPolling
@@ -47,9 +49,11 @@ from broker.consuming.offset_resets import OffsetResets
 from broker.consuming.offsets import OffsetCommits
 from broker.consuming.pending_offsets import PendingCollector
 from broker.consuming.pop.acks import AckProcessor
+from broker.consuming.pop.cancel import PopCancelling
+from broker.consuming.pop.handles import Handles
 from broker.consuming.pop.peek import PopQueries
 from broker.consuming.pop.requests import PopProcessor
-from broker.consuming.pop.revive import PopRevive
+from broker.consuming.pop.responses import PopResponses
 from broker.consuming.pop.stranded import StrandedRetries
 from broker.consuming.pull import PullProcessor, Redirect
 from broker.consuming.redrive import RedriveMarks
@@ -167,15 +171,17 @@ class Wiring:
             replica.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), replica.access
         )
         statistics = add(Statistics(self.config.cluster_name, self.state, self.store.queues, replica.counters))
+        cursors = add(Cursors(self.admission, replica.queues))
         backlog = Backlog(
             self.state,
             self.store.queues,
             replica.queues,
             replica.subscriptions,
             DelayedRetryCounts(self.state, self.store),
+            cursors,
         )
         producing = self._producing(replica, peers, reach)
-        consuming = self._consuming(replica, peers, reach, statistics)
+        consuming = self._consuming(replica, peers, reach, statistics, cursors)
         parts = self._monitoring(replica, producing, consuming, backlog)
         self._administration(replica, peers, reach, consuming, backlog, statistics, parts)
 
@@ -297,7 +303,7 @@ class Wiring:
         )
 
     def _consuming(
-        self, replica: ReplicaContext, peers: Peers, reach: ClientReach, statistics: Statistics
+        self, replica: ReplicaContext, peers: Peers, reach: ClientReach, statistics: Statistics, cursors: Cursors
     ) -> _Consuming:
         add, config, pools, forwarder = self._add, self.config, replica.pools, self.replicator.forwarder
         members = add(GroupMembers(replica, Departures(forwarder, trio.current_time, INHERIT_S)))
@@ -317,27 +323,31 @@ class Wiring:
         pulls = add(PullProcessor(replica, commits, holds, pools.disk, pools.remote, redirect))
         add(LongPolling(holds, pulls.resume))
 
-        revive = add(PopRevive(replica))
-        pops = add(PopProcessor(replica, revive, pools.disk, pools.remote))
-        acks = add(AckProcessor(replica, revive, add(pops.waking)))
-        add(PopQueries(replica, pops.selector, add(pops.waits)))
-        add(StrandedRetries(replica, revive))
+        add(LeaseExpiry(replica, cursors))
+        handles = Handles(self.admission, replica.queues, cursors)
+        pops = add(PopProcessor(replica, cursors, pools.disk, pools.remote))
+        add(pops.waking)
+        acks = add(AckProcessor(cursors, handles, replica.counters))
+        add(PopQueries(replica, cursors, pops.selector, add(pops.waits)))
+        add(StrandedRetries(replica, cursors))
         add(RedriveMarks(replica))
-        lite = add(LiteProcessor(replica, revive, peers))
+        lite = add(LiteProcessor(replica, cursors, peers))
+        add(PopCancelling((pops.waits, lite.waits), PopResponses(config.broker_name, replica.clock)))
         add(LiteAdmin(replica, lite))
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
         return _Consuming(
             members=members,
             leases=leases,
+            cursors=cursors,
             commits=commits,
             resets=OffsetResets(replica, reach, members.consumer_ids, replica.queues.notify),
             leaderless=leaderless,
-            requests=add(ConsumerProcessor(replica, members, leases, pending, leaderless)),
+            requests=add(ConsumerProcessor(replica, members, leases, pending, leaderless, cursors)),
             holds=holds,
             pulls=pulls,
             pop_waits=(pops.waits, add(lite.waits)),
             acks=acks,
-            send_back=add(SendBackProcessor(replica, statistics, rng)),
+            send_back=add(SendBackProcessor(replica, cursors, handles, statistics, rng)),
         )
 
     def _monitoring(
@@ -391,7 +401,7 @@ class Wiring:
     ) -> None:
         add, registration, owners = self._add, self.registration, replica.queues.owners
         add(TopicAdmin(replica, registration, add(TopicRetention(replica, peers)), owners, backlog, peers))
-        add(Moves(replica, owners, backlog, consuming.leases, peers, registration))
+        add(Moves(replica, owners, backlog, consuming.leases, consuming.cursors, peers, registration))
         add(DiskReserve(replica, peers))
         add(GroupAdmin(replica, consuming.members))
         add(ProgressAdmin(replica, consuming.commits, statistics, backlog))
@@ -462,6 +472,7 @@ class _Consuming:
 
     members: GroupMembers
     leases: Leases
+    cursors: Cursors
     commits: OffsetCommits
     resets: OffsetResets
     leaderless: Leaderless

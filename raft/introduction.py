@@ -20,7 +20,7 @@ from raft.endpoint import Mismatch
 __all__ = ["Introduction", "check_identity", "hello_fields", "read_hello"]
 
 
-APP_VERSION = 1
+APP_VERSION = 2
 """Increase this when the host adds a kind of application frame, because a peer closes the link on an unknown kind."""
 
 

@@ -83,14 +83,15 @@ class HandlerOptions(TypedDict, total=False):
     start: Start | datetime
     max_attempts: int
     strict_filter: bool
+    prefetch: int | None
     # only without `pop`
     mode: Literal["cluster", "broadcast"]
-    prefetch: int | None
     limits: Limits
     allocation: AllocationStrategy
     offsets_file: str | os.PathLike[str] | None
     # only with `pop`
     invisible: float
+    process_s: float | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,9 +66,9 @@ def _moves(op: ops.Op, gid: int) -> Iterator[_Move]:
             yield from (_Move(op, key_of(tid, queue), [at]) for of, tid, queue, at in op.offsets if of == gid)
         case ops.Reset() if op.gid == gid:
             yield from (_Move(op, key_of(tid, queue), [at]) for tid, queue, at in op.offsets)
-        case ops.PopDone():
+        case ops.PopDone() | ops.PopCopied():
             yield from (_Move(op, key_of(tid, queue), done) for of, tid, queue, done in op.rows if of == gid)
-        case ops.PopTake() | ops.OrderTake() if op.gid == gid:
+        case ops.LeasePut() | ops.PopTake() | ops.OrderTake() if op.gid == gid:
             yield _Move(op, key_of(op.tid, op.queue), op.offsets)
         case ops.PopHide() if op.gid == gid:
             yield _Move(op, key_of(op.tid, op.queue), [op.offset])
@@ -100,7 +100,7 @@ class _QueueSearch:
         op, _, offsets = move
         if self.sure:
             return
-        if isinstance(op, ops.PopDone):
+        if isinstance(op, ops.PopDone | ops.PopCopied):
             self.done.update(offsets)
         elif isinstance(op, ops.OffsetsPut | ops.Reset):
             self.low, self.sure = self.low if self.popped_ms else offsets[0], True
@@ -108,7 +108,9 @@ class _QueueSearch:
             self.low = min([self.low, *(each for each in offsets if each not in self.done)])
             if isinstance(op, ops.OrderTake):  # only one ordered batch is in flight at a time
                 self.low, self.sure = min(self.low, offsets[-1] + 1 if offsets else op.next), True
-            elif isinstance(op, ops.PopTake):
+            elif isinstance(op, ops.LeasePut) and op.next and op.lease.ordered:  # it took all unfinished messages
+                self.low, self.sure = min(self.low, op.next), True
+            elif isinstance(op, ops.LeasePut | ops.PopTake) and (op.next or not offsets):  # their first pop
                 self.done.difference_update(offsets)
                 if not self.popped_ms:
                     self.low, self.popped_ms = min(self.low, op.next), time_ms

@@ -26,6 +26,7 @@ from broker.metadata.subscriptions import Subscription
 from trimq.message import names, properties
 
 if TYPE_CHECKING:
+    from broker.consuming.cursor import Cursors
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.metadata.groups import GroupInfo
     from broker.metadata.state import GroupState
@@ -55,7 +56,7 @@ class QueueBacklog(NamedTuple):
     oldest: int
     """The offset of the first pending message in the queue, or `end` if there is none."""
     leased: int
-    """The number of pending messages that are popped but not acknowledged."""
+    """The number of pending messages that are in flight."""
 
 
 class Unprocessed(NamedTuple):
@@ -93,11 +94,13 @@ class Backlog:
         queues: Queues,
         subscriptions: SubscriptionRegistry,
         delayed: DelayedRetries,
+        cursors: Cursors,
     ) -> None:
         self._state = state
         self._queues = queues
         self._subscriptions = subscriptions
         self._delayed = delayed
+        self._cursors = cursors
         self._filters = FilterCache()
         self._counts = FilterCounts(index)
         self._pattern_starts: dict[tuple[int, int], int] = {}
@@ -214,41 +217,27 @@ class Backlog:
     ) -> QueueBacklog:
         first, end = max(span[0], queue.bounds()[0]), span[1]
         offset = max(start, first)
-        delivered, popped = self._popped(group.gid, queue.key, offset)
-        in_flight = sorted(each for each in popped if first <= each < end)
+        cursor = self._cursors.applied(group.gid, queue.key)
+        delivered, (unfinished, ready) = max(offset, cursor.next), cursor.backlog(first, end)
         if wanted is None and (marks := self._redriven(group, queue)):
             unread = _unmarked(marks, delivered, end)
         elif wanted is None or delivered >= end:
             unread = FilterCount(_between(queue, delivered, end), min(delivered, end))
         else:
             unread = await self._counts.count(group.name, queue, wanted, delivered, end, budget)
-        oldest = in_flight[0] if in_flight else unread.first
+        oldest = unfinished[0] if unfinished else unread.first
         return QueueBacklog(
             queue,
-            min([offset, *in_flight[:1]]),
+            min([offset, *unfinished[:1]]),
             delivered,
             end,
-            len(in_flight) + unread.messages,
+            len(unfinished) + unread.messages,
             oldest,
-            len(in_flight),
+            len(unfinished) - ready,
         )
 
     def _redriven(self, group: GroupInfo, queue: Queue) -> list[int]:
         return list(self._state.rows.get(REDRIVEN, (group.gid, queue.key)) or ())
-
-    def _popped(self, gid: int, key: int, offset: int) -> tuple[int, set[int]]:
-        """Return the offset after the popped messages, and the offsets of the unacknowledged ones.
-
-        Leases below the committed offset count too, because a group that has changed its mode can commit past them.
-        """
-        following, offsets = offset, set[int]()
-        if (leases := self._state.pop.queue(gid, key)) is not None:
-            following = max(following, leases.next)
-            offsets.update(leases.offsets())
-        if (batch := self._state.pop.batch(gid, key)) is not None:
-            following = max(following, batch.offsets[-1] + 1)
-            offsets.update(each for each in batch.offsets if each >= offset and each not in batch.done)
-        return following, offsets
 
 
 def _holds_dead_letters(topic: Topic) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from broker.auth.rights import LOCK, SEE_TOPIC, USE, see_progress
 from broker.consuming.consumer_groups import GroupMembers, Leases
+from broker.consuming.cursor import Cursors
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.pending_offsets import PendingCollector
 from broker.feature import Feature, ReplicaContext
@@ -49,8 +50,10 @@ class ConsumerProcessor(Feature):
         leases: Leases,
         pending: PendingCollector,
         leaderless: Leaderless,
+        cursors: Cursors,
     ) -> None:
         super().__init__(replica)
+        self._cursors = cursors
         self._members = members
         self._leases = leases
         self._pending = pending
@@ -121,12 +124,12 @@ class ConsumerProcessor(Feature):
         Popped messages are either acknowledged, or redelivered through a retry topic when their leases expire. A tool,
         recognised by a connection with no registered client, always gets the committed offset.
         """
-        committed, leases = self._state.offsets.get(group.gid, key), self._state.pop.queue(group.gid, key)
-        members = self._clients.consumer_group(group.name)
+        cursor, members = self._cursors.applied(group.gid, key), self._clients.consumer_group(group.name)
         is_tool = isinstance(request.reply, Connection) and not self._clients.ids_of(request.reply)
-        if leases is None or members is None or not members.pulls or is_tool:
-            return committed
-        return max(committed or 0, leases.next)
+        if members is None or not members.pulls or is_tool:
+            return cursor.committed
+        self._cursors.hand_to_pullers(group, key)
+        return cursor.pull_start()
 
     @route(RequestCode.GET_MAX_OFFSET, pool="client", needs=Needs.READY_OR_SLAVE, right=SEE_TOPIC)
     async def max_offset(self, request: Request) -> bytes:

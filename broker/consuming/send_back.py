@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left
+from collections.abc import Callable
+from functools import partial
 
 from broker.accounts import SUB
 from broker.auth.rights import use_group
+from broker.consuming.cursor import Change, Cursor, Cursors
+from broker.consuming.pop.handles import Handles, no_longer_valid
 from broker.deferred.delay_routing import DelayRouter, Wheel
 from broker.deferred.quarantine import log_quarantined
 from broker.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage
 from broker.metadata.groups import retry_policy, settings_of
+from broker.metadata.ops import key_of
 from broker.producing.send import MAX_RECONSUME_VERSION
-from broker.server.request import Refused, Request
+from broker.server.request import QueueElsewhere, Refused, Request
 from broker.server.routes import Needs, route
 from broker.server.statistics import Statistics
 from broker.store.errors import StoreError, TierError
@@ -27,10 +32,11 @@ from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, consumer_poli
 from trimq.errors import RecordError
 from trimq.message import names, properties
 from trimq.message.ids import offset_message_id
+from trimq.message.pop import Handle
 from trimq.message.record import Record, unpack_record
 from trimq.message.retry import Failure
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.send import SendBackHeader
+from trimq.wire.headers.send import SendBackHeader, SendBackResponse
 
 __all__ = ["SendBackProcessor"]
 
@@ -41,8 +47,12 @@ FIRST_RETRY_LEVEL = 3
 class SendBackProcessor(Feature):
     """Serves send-backs. Requires a leader that admits writes."""
 
-    def __init__(self, replica: ReplicaContext, statistics: Statistics, rng: random.Random) -> None:
+    def __init__(
+        self, replica: ReplicaContext, cursors: Cursors, handles: Handles, statistics: Statistics, rng: random.Random
+    ) -> None:
         super().__init__(replica)
+        self._cursors = cursors
+        self._handles = handles
         self._statistics = statistics
         self._rng = rng
         self._delays = DelayRouter(replica, Wheel(self._config.timer_roll_s * 1000))
@@ -81,13 +91,16 @@ class SendBackProcessor(Feature):
         queues = settings_of(info.settings).retry_queue_nums
         state = transition(
             DeliveryEvent.REJECTED if header.delay_level < 0 else DeliveryEvent.FAILED,
-            max(record.reconsume_times + 1, header.attempt),
+            header.attempt if header.handle and header.attempt > 0 else max(record.reconsume_times + 1, header.attempt),
             policy if queues > 0 else policy.limited_to(1),
             Failure(header.reason, header.error_type),
         )
         topic = origin_topic(record, header.group)
         if self._admission.view.tables.topics.deleted_after(topic, record.position):
             return request.success()
+        if isinstance(state, Dead) and (cursor := self._cursor_of(header, record)) is not None:
+            self._end_lease(request, cursor, header, partial(self._dead_letter, record, topic, header.group, state))
+            return None
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
@@ -96,6 +109,36 @@ class SendBackProcessor(Feature):
         self._counters.send_backs += 1
         self._statistics.sent_back(topic.decode(errors="replace"), header.group)
         return None
+
+    def _cursor_of(self, header: SendBackHeader, record: Record) -> Cursor | None:
+        """Return the cursor of a popped message, unless the request has no handle for it that is known here."""
+        if not header.handle:
+            return None
+        handle = Handle.parse(header.handle)
+        try:
+            cursor = self._handles.cursor(header.group, header.handle_topic, handle.queue, handle.offset, handle.pop_ms)
+        except (Refused, QueueElsewhere):
+            return None
+        queue, topic = self._queues.find(cursor.key), self._admission.view.topic(record.topic)
+        if queue is None or topic is None:
+            return None
+        is_same = queue.stored_at(handle.offset) == (key_of(topic.tid, record.queue_id), record.queue_offset)
+        return cursor if is_same else None
+
+    def _end_lease(
+        self, request: Request, cursor: Cursor, header: SendBackHeader, dead_letter: Callable[[], PutMessage]
+    ) -> None:
+        """Store a dead letter and end its lease in one entry. A repeated request stores nothing. Raises `Refused`."""
+        handle, change = Handle.parse(header.handle), Change()
+        if cursor.ack(change, handle.pop_ms, [handle.offset], ordered=handle.ordered):
+            raise no_longer_valid(handle)
+        letters = [dead_letter()] if change else []
+        response = request.later(request.success(SendBackResponse(acknowledged=True).to_ext()))
+        self._admission.put_batch(letters, response, ops=self._cursors.ops_of(change))
+        self._cursors.written(change)
+        for letter in letters:
+            self._counters.send_backs += 1
+            self._statistics.sent_back(header.origin_topic or letter.topic.decode(), header.group)
 
     async def _read(self, position: int) -> Record:
         """Return the committed message at a log position."""

@@ -31,10 +31,11 @@ from broker.auth.rights import CREATE_TOPIC, INSPECT
 from broker.cluster.registration import Registration
 from broker.consuming.backlog import Backlog, Unprocessed
 from broker.consuming.consumer_groups import Leases
+from broker.consuming.cursor import Cursors
 from broker.deferred.cron_schedules import cron_schedules_of
 from broker.feature import Feature, ReplicaContext
 from broker.hooks import leader_task
-from broker.logical.handover import MovedInFlight, export_in_flight, forget_in_flight, import_in_flight
+from broker.logical.handover import MovedInFlight
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
 from broker.metadata.ops import LEVEL_5, LEVEL_OF, LocksPut, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
 from broker.metadata.queue_mapping import (
@@ -126,6 +127,7 @@ class Moves(Feature):
         owners: Owners,
         backlog: Backlog,
         leases: Leases,
+        cursors: Cursors,
         peers: Peers,
         registration: Registration,
     ) -> None:
@@ -133,6 +135,7 @@ class Moves(Feature):
         self._owners = owners
         self._backlog = backlog
         self._leases = leases
+        self._cursors = cursors
         self._peers = peers
         self._registration = registration
         self._name = self._config.broker_name
@@ -368,7 +371,8 @@ class Moves(Feature):
                 offset, owner = self._admission.committed(consumers.gid, key), self._leases.holder(consumers.gid, key)
                 if offset is not None or owner:
                     reset = self._admission.moved_to(consumers.name, key) is not None
-                    in_flight = export_in_flight(tables.pop, consumers.gid, key, self._admission.log_time())
+                    leases = self._cursors.at(consumers.gid, key).export()
+                    in_flight = MovedInFlight.of(leases, self._admission.log_time()) if leases else None
                     if in_flight is not None and in_flight.op_bytes > capacity:
                         log.warning(
                             "too many in-flight messages to move with their queue, so they will be redelivered",
@@ -392,9 +396,8 @@ class Moves(Feature):
         return True
 
     def _forget_in_flight(self, info: LogicalTopic, queues: Collection[int]) -> list[Op]:
-        pop, keys = self._admission.view.tables.pop, {key_of(info.tid, queue) for queue in queues}
-        places = sorted(place for place in {*pop.places(), *pop.batches()} if place[1] in keys)
-        return [op for gid, key in places for op in forget_in_flight(pop, gid, key)]
+        keys = {key_of(info.tid, queue) for queue in queues}
+        return [cursor.forget_op() for cursor in self._cursors.leased() if cursor.key in keys]
 
     # --- the new owner
 
@@ -448,7 +451,8 @@ class Moves(Feature):
             elif reader.offset is not None:
                 ops.append(OffsetsPut([(gid, info.tid, queue, reader.offset)]))
             if reader.inFlight is not None and self._admission.view.tables.settings.feature_level >= LEVEL_5:
-                ops += import_in_flight(reader.inFlight, gid, key_of(info.tid, queue), self._admission.log_time())
+                leases = reader.inFlight.table(self._admission.log_time())
+                ops += self._cursors.at(gid, key_of(info.tid, queue)).restore_ops(leases)
             ops.append(LocksPut(gid, reader.owner, [(info.tid, queue)]))
             self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
         return ops

@@ -11,11 +11,11 @@ level that all members have announced (`LEVEL_OF`, op 15).
 A *membership* entry has a map in place of the list of ops. The consensus layer reads it when it is appended
 (`broker.replication.membership`). Only its log time is used here.
 
-**Ops 32 to 36** record which messages pop consumers have leased. Pop assigns individual messages instead of queues: a
+**Ops 33, 61 and 62** record which messages pop consumers have leased. Pop assigns messages instead of queues: a
 consumer gets the next messages, which are invisible to other consumers until they are acknowledged or their lease
 expires. Every such change is in the log before a consumer gets its response (docs/decisions/0004), so receipt handles
 and acknowledgements are valid under every leader. Times are log times in milliseconds. Queues are identified by topic
-id and number, and messages by queue offset.
+id and number, and messages by queue offset. Below level 7, ops 32, 34 and 35 take the place of op 61 (`legacy.py`).
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from typing import ClassVar, NamedTuple, TypeAlias, get_args
 import cbor2
 
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
+from broker.metadata.leases import Lease
 from broker.metadata.op_fields import (
     I64_MAX,
     ID_MAX,
@@ -64,6 +65,7 @@ __all__ = [
     "GroupDel",
     "GroupPut",
     "InSyncPut",
+    "LeasePut",
     "LocksPut",
     "LogicalTopicPut",
     "MembersPut",
@@ -72,6 +74,7 @@ __all__ = [
     "Op",
     "OrderTake",
     "OwnRecords",
+    "PopCopied",
     "PopDone",
     "PopHide",
     "PopOp",
@@ -97,6 +100,47 @@ __all__ = [
 ]
 
 
+class LeasePut(Encodable, frozen=True):
+    """Put messages under a lease, whether or not they had one.
+
+    Without messages, the op only records where the consumer group starts in this queue, or what it skipped.
+    """
+
+    code: ClassVar[int] = 61
+    gid: Natural
+    tid: Natural
+    queue: QueueNumber
+    next: Natural
+    """Everything below this was leased or did not match the filter. 0 if all messages had a lease before."""
+    lease: Lease
+    offsets: Sequence[Natural]
+    """Ascending."""
+
+    def fields(self) -> Sequence[Raw]:
+        return [self.gid, self.tid, self.queue, self.next, self.lease.fields(), self.offsets]
+
+    @classmethod
+    def grouped(cls, gid: int, key: int, following: int, leases: Mapping[int, Lease]) -> list[LeasePut]:
+        """Return one op for each distinct lease, given the leases by offset.
+
+        The op with the lowest offset comes first, so that the committed offset never passes an unfinished message.
+        """
+        by_lease: dict[Lease, list[int]] = {}
+        for offset in sorted(leases):
+            by_lease.setdefault(leases[offset], []).append(offset)
+        return [cls(gid, tid_of(key), queue_of(key), following, lease, offsets) for lease, offsets in by_lease.items()]
+
+
+class PopCopied(Encodable, frozen=True):
+    """End the leases of messages whose retries or dead letters are in this entry, and remember those deliveries.
+
+    Rows are `(gid, tid, queue, offsets)`.
+    """
+
+    code: ClassVar[int] = 62
+    rows: Sequence[tuple[Natural, Natural, QueueNumber, Sequence[Natural]]]
+
+
 class PopTake(Encodable, frozen=True):
     """Make messages invisible until `until_ms`. Everything below `next` was leased or did not match the filter.
 
@@ -116,7 +160,7 @@ class PopTake(Encodable, frozen=True):
 
 
 class PopDone(Encodable, frozen=True):
-    """End the leases of messages that are acknowledged, or whose retry copies are in this entry.
+    """End the leases of messages that are finished.
 
     Rows are `(gid, tid, queue, offsets)`.
     """
@@ -126,7 +170,7 @@ class PopDone(Encodable, frozen=True):
 
 
 class PopHide(Encodable, frozen=True):
-    """Change the invisible time of a leased message, and give it a new receipt handle."""
+    """Change the pop time and the deadline of a leased message."""
 
     code: ClassVar[int] = 34
     gid: Natural
@@ -167,7 +211,7 @@ class RequestMode(Encodable, frozen=True):
     """RocketMQ's popShareQueueNum: the number of neighbours with which a member shares its queues. 0 means all."""
 
 
-PopOp = PopTake | PopDone | PopHide | OrderTake | RequestMode
+PopOp = LeasePut | PopCopied | PopTake | PopDone | PopHide | OrderTake | RequestMode
 
 
 FORMAT = 1
@@ -473,6 +517,8 @@ Op: TypeAlias = (
     | HalfChecked
     | TimerDone
     | TimerCancel
+    | LeasePut
+    | PopCopied
     | PopTake
     | PopDone
     | PopHide
@@ -508,6 +554,7 @@ LEVEL_OF: Mapping[int, int] = {
     Trim.code: TRIM_LEVEL,
     **dict.fromkeys((CompactedTopicPut.code, Compacted.code), LEVEL_4),
     LogicalTopicPut.code: TRIM_LEVEL,
+    **dict.fromkeys((LeasePut.code, PopCopied.code), LEVEL_7),
 }
 """Op code → the lowest feature level at which it may be written."""
 

@@ -1,70 +1,86 @@
-"""The messages that pop consumers have leased, derived from ops 32 to 36.
+"""The messages that pop consumers have leased, derived from ops 32 to 36, 61 and 62.
 
-A `PopQueue` exists for a consumer group and queue as long as any of its messages is invisible. It holds the offset at
-which the next pop starts, and the receipt handle of each message in flight. When the last one is finished, the queue's
-state is just the committed consumer offset, and the `PopQueue` is removed. So consumers that keep up use no memory
-between pops. The committed offset is that of the first unfinished message, unless the group has switched to pull or
-ordered pop. Those continue after the popped messages, whose leases expire as usual.
+A `LeaseTable` exists for a consumer group and queue as long as any popped message is unfinished. When the last one is
+finished, the queue's state is just the committed consumer offset, and the table is removed. So consumers that keep up
+use no memory between pops. The committed offset is that of the first unfinished message, unless the group has switched
+to pull, which continues after the popped messages.
 
-An ordered consumer holds one batch per queue (`OrderedBatch`), and the queue delivers nothing else meanwhile.
-
-The leader's view has its own copy of a queue's state, since a pop must see what the previous pop leased, committed or
+The leader's view has its own copy of a queue's table, since a pop must see what the previous pop leased, committed or
 not. The view keeps that copy until the queue has no leases, so only a new leader ever copies leases.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
-from typing import Any, Protocol
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from typing import Any, Final
 
-from broker.metadata.in_flight import RELEASED, OrderedBatch, PopQueue
+from msgspec import convert
+from msgspec.structs import replace
+
+from broker.metadata import legacy
+from broker.metadata.leases import Lease, LeaseTable
 from broker.metadata.offsets import OffsetsView
-from broker.metadata.ops import OrderTake, PopDone, PopHide, PopOp, PopTake, RequestMode
-from broker.metadata.overlay import Stamp
+from broker.metadata.ops import LeasePut, OrderTake, PopCopied, PopDone, PopHide, PopOp, PopTake, RequestMode
+from broker.metadata.overlay import OverlayDict, Stamp
 from broker.metadata.snapshot_encoding import Rows
 
-__all__ = ["PopOverlay", "PopTable", "PopView"]
+__all__ = ["CopiedDeliveries", "Place", "PopOverlay", "PopTable", "PopView"]
 
 Place = tuple[int, int]
 """Consumer group id, queue key."""
 
-
-class PopView(Protocol):
-    """The interface shared by the applied table and the leader's overlay."""
-
-    def queue(self, gid: int, key: int) -> PopQueue | None:
-        """Return the leases of a queue, if any. Do not modify the result."""
-        ...
-
-    def batch(self, gid: int, key: int) -> OrderedBatch | None: ...
-    def mode(self, topic: str, group: str) -> tuple[str, int] | None: ...
-    def places(self) -> Iterator[Place]: ...
-    def batches(self) -> Iterator[Place]: ...
-    def apply(self, op: PopOp, offsets: OffsetsView) -> None: ...
-    def drop(self, gid: int, key: int) -> None: ...
-    def drop_topic(self, tid: int) -> None: ...
-    def drop_group(self, gid: int) -> None: ...
+COPIED_MAX: Final = 16_384
 
 
-class _PopTableBase(ABC):
-    """The logic for applying ops, shared by both tables. They differ only in how they access a queue."""
+class CopiedDeliveries:
+    """The latest deliveries that ended in a copy. They tell a late acknowledgement from a repeated one."""
+
+    __slots__ = ("pop_times", "since_ms")
+
+    def __init__(self, pop_times: MutableMapping[tuple[int, int, int], int] | None = None, since_ms: int = 0) -> None:
+        self.pop_times = OrderedDict() if pop_times is None else pop_times
+        """(consumer group id, queue key, offset) → pop time, oldest first."""
+        self.since_ms = since_ms
+        """Deliveries that were popped at or before this time may be missing."""
+
+    def add(self, gid: int, key: int, offset: int, pop_ms: int) -> None:
+        self.pop_times[gid, key, offset] = pop_ms
+
+    def forget_oldest(self) -> None:
+        """Keep at most `COPIED_MAX` deliveries."""
+        while len(self.pop_times) > COPIED_MAX:
+            self.since_ms = max(self.since_ms, self.pop_times.pop(next(iter(self.pop_times))))
+
+    def may_include(self, gid: int, key: int, offset: int, pop_ms: int) -> bool:
+        return pop_ms <= max(self.since_ms, self.pop_times.get((gid, key, offset), 0))
+
+
+class PopView(ABC):
+    """The logic that the applied table and the leader's overlay share. They differ only in how they access a queue."""
 
     __slots__ = ()
 
     @abstractmethod
-    def _change(self, gid: int, key: int) -> PopQueue | None: ...
+    def queue(self, gid: int, key: int) -> LeaseTable | None:
+        """Return the leases of a queue, if any. Do not modify the result."""
 
     @abstractmethod
-    def _keep(self, gid: int, key: int, queue: PopQueue | None) -> None: ...
+    def places(self) -> Iterator[Place]: ...
 
     @abstractmethod
-    def batch(self, gid: int, key: int) -> OrderedBatch | None: ...
+    def mode(self, topic: str, group: str) -> tuple[str, int] | None: ...
+
+    @property
+    @abstractmethod
+    def copied(self) -> CopiedDeliveries: ...
 
     @abstractmethod
-    def _keep_batch(self, gid: int, key: int, batch: OrderedBatch | None) -> None: ...
+    def _change(self, gid: int, key: int) -> LeaseTable | None: ...
+
+    @abstractmethod
+    def _keep(self, gid: int, key: int, table: LeaseTable | None) -> None: ...
 
     @abstractmethod
     def _keep_mode(self, op: RequestMode) -> None: ...
@@ -72,89 +88,81 @@ class _PopTableBase(ABC):
     def apply(self, op: PopOp, offsets: OffsetsView) -> None:
         """Apply an op to the table and to the consumer offsets that depend on it. Offsets only ever advance here."""
         match op:
-            case PopTake():
-                self._take(op, offsets)
+            case LeasePut():
+                self._put(op, offsets)
             case PopDone(rows=rows):
                 for gid, tid, queue, done in rows:
-                    self._done(gid, tid << 16 | queue, done, offsets)
-            case PopHide():
-                self._hide(op)
-            case OrderTake():
-                self._order_take(op, offsets)
+                    self._remove(gid, tid << 16 | queue, done, offsets)
+            case PopCopied(rows=rows):
+                for gid, tid, queue, done in rows:
+                    self._note_copies(gid, tid << 16 | queue, done)
+                    self._remove(gid, tid << 16 | queue, done, offsets)
+            case PopTake() | PopHide() | OrderTake():
+                for newer in legacy.newer_ops(op, self.queue(op.gid, op.tid << 16 | op.queue)):
+                    self.apply(newer, offsets)
             case RequestMode():
                 self._keep_mode(op)
 
-    def _take(self, op: PopTake, offsets: OffsetsView) -> None:
+    def set_failures(self, gid: int, key: int, offset: int, count: int) -> None:
+        """Copy a row of `LITE_FAILURES` into the lease of its message, if that has one."""
+        table = self._change(gid, key)
+        if table is not None and (lease := table.lease(offset)) is not None:
+            table.put([offset], replace(lease, failures=count))
+            self._keep(gid, key, table)
+
+    def _put(self, op: LeasePut, offsets: OffsetsView) -> None:
         key = op.tid << 16 | op.queue
-        queue = self._change(op.gid, key)
-        if queue is None:
-            queue = PopQueue(op.next)
-        queue.next = max(queue.next, op.next)
-        queue.take(op.offsets, op.pop_ms, op.until_ms)
-        self._settle(op.gid, key, queue, offsets)
+        table = self._change(op.gid, key) or LeaseTable(op.next)
+        table.next = max(table.next, op.next)
+        table.put(op.offsets, op.lease)
+        self._settle(op.gid, key, table, offsets)
 
-    def _done(self, gid: int, key: int, done: Iterable[int], offsets: OffsetsView) -> None:
-        queue = self._change(gid, key)
-        if queue is not None:
-            queue.remove(done)
-            self._settle(gid, key, queue, offsets)
-        batch = self.batch(gid, key)
-        if batch is not None:
-            batch = replace(batch, done=batch.done.union(each for each in done if each in batch.offsets))
-            _raise(offsets, gid, key, batch.floor)
-            self._keep_batch(gid, key, batch if len(batch.done) < len(batch.offsets) else None)
+    def _note_copies(self, gid: int, key: int, copied: Iterable[int]) -> None:
+        table = self.queue(gid, key)
+        for offset in copied:
+            if table is not None and (lease := table.lease(offset)) is not None:
+                self.copied.add(gid, key, offset, lease.pop_ms)
 
-    def _settle(self, gid: int, key: int, queue: PopQueue, offsets: OffsetsView) -> None:
-        _raise(offsets, gid, key, queue.floor)
-        self._keep(gid, key, queue if len(queue) else None)
+    def _remove(self, gid: int, key: int, done: Iterable[int], offsets: OffsetsView) -> None:
+        table = self._change(gid, key)
+        if table is not None:
+            table.remove(done)
+            self._settle(gid, key, table, offsets)
 
-    def _hide(self, op: PopHide) -> None:
-        key = op.tid << 16 | op.queue
-        queue = self._change(op.gid, key)
-        if queue is not None and queue.lease(op.offset) is not None:
-            queue.take([op.offset], op.pop_ms, op.until_ms)
-            self._keep(op.gid, key, queue)
-        batch = self.batch(op.gid, key)
-        if batch is not None and op.offset in batch.offsets:
-            released = batch.released | {op.offset} if op.pop_ms == RELEASED else batch.released - {op.offset}
-            hidden = {**batch.hidden, op.offset: op.until_ms}
-            self._keep_batch(op.gid, key, replace(batch, hidden=hidden, released=released))
+    def _settle(self, gid: int, key: int, table: LeaseTable, offsets: OffsetsView) -> None:
+        known, floor = offsets.get(gid, key), table.floor
+        if known is None or known < floor:
+            offsets.put(gid, key, floor)
+        self._keep(gid, key, table or None)
 
-    def _order_take(self, op: OrderTake, offsets: OffsetsView) -> None:
-        key = op.tid << 16 | op.queue
-        if not op.offsets:
-            _raise(offsets, op.gid, key, op.next)
-            self._keep_batch(op.gid, key, None)
-            return
-        before = self.batch(op.gid, key)
-        counts = before.counted(op.offsets, op.attempt) if before is not None else {}
-        _raise(offsets, op.gid, key, op.offsets[0])
-        self._keep_batch(
-            op.gid, key, OrderedBatch(op.pop_ms, op.until_ms, op.attempt, tuple(op.offsets), counts=counts)
-        )
+    def drop(self, gid: int, key: int) -> None:
+        """Drop all leases of a queue, because the consumer group's offset was reset."""
+        self._keep(gid, key, None)
+
+    def drop_topic(self, tid: int) -> None:
+        for place in [place for place in self.places() if place[1] >> 16 == tid]:
+            self.drop(*place)
+
+    def drop_group(self, gid: int) -> None:
+        for place in [place for place in self.places() if place[0] == gid]:
+            self.drop(*place)
 
 
-def _raise(offsets: OffsetsView, gid: int, key: int, offset: int) -> None:
-    known = offsets.get(gid, key)
-    if known is None or known < offset:
-        offsets.put(gid, key, offset)
-
-
-class PopTable(_PopTableBase):
+class PopTable(PopView):
     """The applied table."""
 
-    __slots__ = ("_batches", "_modes", "_queues")
+    __slots__ = ("_copied", "_modes", "_queues")
 
     def __init__(self) -> None:
-        self._queues: dict[Place, PopQueue] = {}
-        self._batches: dict[Place, OrderedBatch] = {}
+        self._queues: dict[Place, LeaseTable] = {}
         self._modes: dict[tuple[str, str], tuple[str, int]] = {}
+        self._copied = CopiedDeliveries()
 
-    def queue(self, gid: int, key: int) -> PopQueue | None:
+    def queue(self, gid: int, key: int) -> LeaseTable | None:
         return self._queues.get((gid, key))
 
-    def batch(self, gid: int, key: int) -> OrderedBatch | None:
-        return self._batches.get((gid, key))
+    def places(self) -> Iterator[Place]:
+        return iter(self._queues)
 
     def mode(self, topic: str, group: str) -> tuple[str, int] | None:
         return self._modes.get((topic, group))
@@ -163,176 +171,136 @@ class PopTable(_PopTableBase):
         """Return (topic, group) → (mode, share)."""
         return self._modes
 
-    def places(self) -> Iterator[Place]:
-        return iter(self._queues)
-
-    def batches(self) -> Iterator[Place]:
-        return iter(self._batches)
+    @property
+    def copied(self) -> CopiedDeliveries:
+        return self._copied
 
     @property
     def invisible(self) -> int:
-        """The number of messages in flight for unordered consumers."""
-        return sum(map(len, self._queues.values()))
+        """The number of popped messages that are neither finished nor ready."""
+        return sum(len(table) - table.ready for table in self._queues.values())
 
-    def _change(self, gid: int, key: int) -> PopQueue | None:
+    def _change(self, gid: int, key: int) -> LeaseTable | None:
         return self._queues.get((gid, key))
 
-    def _keep(self, gid: int, key: int, queue: PopQueue | None) -> None:
-        if queue is None:
+    def _keep(self, gid: int, key: int, table: LeaseTable | None) -> None:
+        if table is None:
             self._queues.pop((gid, key), None)
         else:
-            self._queues[gid, key] = queue
-
-    def _keep_batch(self, gid: int, key: int, batch: OrderedBatch | None) -> None:
-        if batch is None:
-            self._batches.pop((gid, key), None)
-        else:
-            self._batches[gid, key] = batch
+            self._queues[gid, key] = table
 
     def _keep_mode(self, op: RequestMode) -> None:
         self._modes[op.topic, op.group] = (op.mode, op.share)
 
-    def drop(self, gid: int, key: int) -> None:
-        """Drop all leases of a queue, because the consumer group's offset was reset."""
-        self._queues.pop((gid, key), None)
-        self._batches.pop((gid, key), None)
+    def _note_copies(self, gid: int, key: int, copied: Iterable[int]) -> None:
+        super()._note_copies(gid, key, copied)
+        self._copied.forget_oldest()
 
-    def drop_topic(self, tid: int) -> None:
-        for place in [each for each in (*self._queues, *self._batches) if each[1] >> 16 == tid]:
-            self.drop(*place)
-
-    def drop_group(self, gid: int) -> None:
-        for place in [each for each in (*self._queues, *self._batches) if each[0] == gid]:
-            self.drop(*place)
-
-    def flat(self) -> dict[str, Any]:
+    def flat(self, *, for_older: bool = False) -> dict[str, Any]:
         return {
-            "queues": {place: queue.copy() for place, queue in self._queues.items()},
-            "batches": dict(self._batches),
+            "queues": {place: table.copy() for place, table in self._queues.items()},
             "modes": dict(self._modes),
+            "copied": dict(self._copied.pop_times),
+            "copied_since": self._copied.since_ms,
+            "for_older": for_older,
         }
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
+        modes = [[*names, *mode] for names, mode in flat["modes"].items()]
+        if flat["for_older"]:
+            return {**legacy.encode_tables(flat["queues"]), "modes": modes}
         return {
-            "queues": [[*place, queue.next, Rows(queue.rows())] for place, queue in flat["queues"].items()],
-            "batches": [
-                [
-                    *place,
-                    each.pop_ms,
-                    each.until_ms,
-                    each.attempt,
-                    list(each.offsets),
-                    sorted(each.done),
-                    dict(each.hidden),
-                    dict(each.counts),
-                ]
-                for place, each in flat["batches"].items()
-            ],
-            "released": [[*place, sorted(each.released)] for place, each in flat["batches"].items() if each.released],
-            "modes": [[*names, *mode] for names, mode in flat["modes"].items()],
+            "leases": [[*place, table.next, Rows(_encoded_rows(table))] for place, table in flat["queues"].items()],
+            "modes": modes,
+            "copied": [[*message, pop_ms] for message, pop_ms in flat["copied"].items()],
+            "copied_since": flat["copied_since"],
         }
 
     def restore(self, data: Mapping[str, Any]) -> None:
-        self._queues = {(gid, key): PopQueue.of(following, rows) for gid, key, following, rows in data["queues"]}
-        self._batches = {
-            (gid, key): OrderedBatch(pop_ms, until_ms, attempt, tuple(offsets), frozenset(done), hidden, counts)
-            for gid, key, pop_ms, until_ms, attempt, offsets, done, hidden, counts in data["batches"]
-        }
-        for gid, key, released in data.get("released", ()):  # a separate key, which earlier versions ignore
-            self._batches[gid, key] = replace(self._batches[gid, key], released=frozenset(released))
+        if "leases" in data:
+            self._queues = {
+                (gid, key): LeaseTable.of(following, ((convert(lease, Lease), offsets) for lease, offsets in rows))
+                for gid, key, following, rows in data["leases"]
+            }
+        else:
+            self._queues = legacy.decode_tables(data)
         self._modes = {(topic, group): (mode, share) for topic, group, mode, share in data["modes"]}
+        self._copied.pop_times.clear()
+        self._copied.since_ms = data.get("copied_since", 0)
+        for row in data.get("copied", ()):
+            self._copied.add(*row)
 
 
-class PopOverlay(_PopTableBase):
+def _encoded_rows(table: LeaseTable) -> Iterator[tuple[list[Any], list[int]]]:
+    for lease, offsets in table.rows():
+        yield lease.fields(), offsets
+
+
+class PopOverlay(PopView):
     """The table as it will be once everything in flight is applied: modified copies over the applied table."""
 
-    __slots__ = ("_base", "_batches", "_log", "_modes", "_queues", "_stamp")
+    __slots__ = ("_base", "_copied", "_log", "_modes", "_pop_times", "_queues", "_stamp")
 
     def __init__(self, base: PopTable, stamp: Stamp) -> None:
         self._base = base
         self._stamp = stamp
-        self._queues: dict[Place, tuple[PopQueue | None, int]] = {}
-        self._batches: dict[Place, tuple[OrderedBatch | None, int]] = {}
+        self._queues: dict[Place, tuple[LeaseTable | None, int]] = {}
         self._modes: dict[tuple[str, str], tuple[tuple[str, int], int]] = {}
         self._log: deque[tuple[int, Place]] = deque()
+        self._pop_times = OverlayDict(base.copied.pop_times, stamp)
+        self._copied = CopiedDeliveries(self._pop_times)
 
-    def queue(self, gid: int, key: int) -> PopQueue | None:
+    def queue(self, gid: int, key: int) -> LeaseTable | None:
         own = self._queues.get((gid, key))
         return self._base.queue(gid, key) if own is None else own[0]
-
-    def batch(self, gid: int, key: int) -> OrderedBatch | None:
-        own = self._batches.get((gid, key))
-        return self._base.batch(gid, key) if own is None else own[0]
-
-    def mode(self, topic: str, group: str) -> tuple[str, int] | None:
-        own = self._modes.get((topic, group))
-        return self._base.mode(topic, group) if own is None else own[0]
 
     def places(self) -> Iterator[Place]:
         for place in self._base.places():
             if place not in self._queues:
                 yield place
-        for place, (queue, _) in self._queues.items():
-            if queue is not None:
+        for place, (table, _) in self._queues.items():
+            if table is not None:
                 yield place
 
-    def batches(self) -> Iterator[Place]:
-        for place in self._base.batches():
-            if place not in self._batches:
-                yield place
-        for place, (batch, _) in self._batches.items():
-            if batch is not None:
-                yield place
+    def mode(self, topic: str, group: str) -> tuple[str, int] | None:
+        own = self._modes.get((topic, group))
+        return self._base.mode(topic, group) if own is None else own[0]
 
-    def _change(self, gid: int, key: int) -> PopQueue | None:
+    @property
+    def copied(self) -> CopiedDeliveries:
+        self._copied.since_ms = max(self._copied.since_ms, self._base.copied.since_ms)
+        return self._copied
+
+    def _change(self, gid: int, key: int) -> LeaseTable | None:
         own = self._queues.get((gid, key))
         if own is not None:
             return own[0]
         found = self._base.queue(gid, key)
         return None if found is None else found.copy()
 
-    def _keep(self, gid: int, key: int, queue: PopQueue | None) -> None:
-        self._queues[gid, key] = (queue, self._stamp.index)
-        self._log.append((self._stamp.index, (gid, key)))
-
-    def _keep_batch(self, gid: int, key: int, batch: OrderedBatch | None) -> None:
-        self._batches[gid, key] = (batch, self._stamp.index)
+    def _keep(self, gid: int, key: int, table: LeaseTable | None) -> None:
+        self._queues[gid, key] = (table, self._stamp.index)
         self._log.append((self._stamp.index, (gid, key)))
 
     def _keep_mode(self, op: RequestMode) -> None:
         self._modes[op.topic, op.group] = ((op.mode, op.share), self._stamp.index)
 
-    def drop(self, gid: int, key: int) -> None:
-        self._keep(gid, key, None)
-        self._keep_batch(gid, key, None)
-
-    def drop_topic(self, tid: int) -> None:
-        """Drop a topic's existing leases. That is enough, because topic ids are never reused."""
-        for place in [each for each in (*self.places(), *self.batches()) if each[1] >> 16 == tid]:
-            self.drop(*place)
-
-    def drop_group(self, gid: int) -> None:
-        for place in [each for each in (*self.places(), *self.batches()) if each[0] == gid]:
-            self.drop(*place)
-
     def forget(self, applied: int) -> None:
-        """Drop the changes of entries up to `applied`. A queue with messages in flight keeps its copy."""
+        """Drop the changes of entries up to `applied`. A queue that has leases keeps its copy."""
         log = self._log
         while log and log[0][0] <= applied:
             place = log.popleft()[1]
             own = self._queues.get(place)
             if own is not None and own[1] <= applied and own[0] is None:
                 del self._queues[place]
-            batch = self._batches.get(place)
-            if batch is not None and batch[1] <= applied:
-                del self._batches[place]
         for names in [names for names, (_, index) in self._modes.items() if index <= applied]:
             del self._modes[names]
+        if self._pop_times.log:
+            self._pop_times.forget(applied)
 
     def start_over(self) -> None:
         """Drop all copies. The base has advanced past the overlay, so they would miss the changes in between."""
         self._queues.clear()
-        self._batches.clear()
         self._modes.clear()
         self._log.clear()

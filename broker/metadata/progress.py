@@ -34,10 +34,6 @@ class ProgressTable:
     def get(self, kind: str, key: Key) -> Scalar | None:
         return self.values.get((kind, key))
 
-    def owners(self, kind: str) -> list[str]:
-        """Return the owners of the rows of a kind that is not declared."""
-        return [owner for owner, kinds in self._index.items() if isinstance(owner, str) and kind in kinds]
-
     def keys(self, kind: str, owner: Owner) -> list[Key]:
         """Return the keys of one owner's rows of a kind."""
         return list(self._index.get(owner, {}).get(kind, ()))

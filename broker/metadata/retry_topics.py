@@ -12,7 +12,7 @@ still use it in acknowledgements, because RocketMQ's clients before 5.2 support 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from broker.metadata.ops import TopicDel, key_of
@@ -84,17 +84,17 @@ def retry_destination(tables: Tables, group: str, origin: str, source: str) -> s
     return retry_topic(group) if pulls and source != retry_topic(group) else retry_topic(group, origin)
 
 
-def acknowledged_topic(tables: Tables, group: str, named: str, queue: int, offset: int, pop_ms: int) -> str:
-    """Return the topic that holds a popped message, given the name in its acknowledgement."""
+def acknowledged_topic(tables: Tables, group: str, named: str, queue: int, is_leased: Callable[[int], bool]) -> str:
+    """Return the topic that holds a popped message, given the name in its acknowledgement.
+
+    `is_leased` returns whether the queue with a given key has the message's lease.
+    """
     origin = subscribed_topic(named, group)
     if origin == named or "+" in named:
         return named
-    legacy, info = tables.topics.get(named.encode()), tables.groups.get(group)
-    if legacy is not None and info is not None:
-        in_flight = tables.pop.queue(info.gid, key_of(legacy.tid, queue))
-        lease = in_flight.lease(offset) if in_flight is not None else None
-        if (lease is not None and lease.pop_ms == pop_ms) or pop_retries(tables, group, origin) is None:
-            return named
+    legacy = tables.topics.get(named.encode())
+    if legacy is not None and (is_leased(key_of(legacy.tid, queue)) or pop_retries(tables, group, origin) is None):
+        return named
     return retry_topic(group, origin)
 
 

@@ -29,6 +29,8 @@ __all__ = [
     "HIGHEST_OLD_TOPIC",
     "KINDS",
     "KINDS_ELSEWHERE",
+    "LITE_FAILURES",
+    "LITE_SUBSCRIPTIONS",
     "REDRIVEN",
     "SAVEPOINTS",
     "SAVEPOINT_ENDS",
@@ -71,6 +73,15 @@ REDRIVEN: Final = RowKind[tuple[int, int], Sequence[int]](
     "redriven", (Part.GROUP_OFFSETS, Part.QUEUE), Codec(_join_offsets, _split_offsets), separator=":"
 )
 """The ascending offsets of the dead letters that were redriven individually. Some may be below the committed offset."""
+
+LITE_SUBSCRIPTIONS: Final = RowKind[tuple[int, str, str], bool](
+    "lite subscription", (Part.GROUP, Part.TEXT, Part.TEXT), FLAG
+)
+"""The subscriptions to lite topics, by consumer group, lite topic and client id."""
+LITE_FAILURES: Final = RowKind[tuple[int, int, int], int](
+    "lite failures", (Part.GROUP, Part.QUEUE, Part.NUMBER), NUMBER
+)
+"""Below level 7, the failed attempts of a lite topic's unfinished message, by consumer group, queue and offset."""
 
 # --- deferred messages
 
@@ -143,6 +154,8 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     DELAY_OFFSETS,
     EXPIRING_TOPICS,
     KINDS_ELSEWHERE,
+    LITE_FAILURES,
+    LITE_SUBSCRIPTIONS,
     REDRIVEN,
     SAVEPOINTS,
     SAVEPOINT_ENDS,
@@ -159,10 +172,8 @@ _SINGLE_KEYS: Final = {(row.name, row.key) for row in SINGLE_ROWS}
 
 def owners_of(name: str, key: Key) -> list[Owner]:
     """Return the owners under which a stored row is indexed. Never raises, because the log is authoritative."""
-    if (name, key) in _SINGLE_KEYS:
+    if (name, key) in _SINGLE_KEYS or name not in _BY_NAME:
         return []
-    if name not in _BY_NAME:
-        return [str(key).partition(" ")[0]]  # the rows of `lite.py`, which start with a consumer group's id
     try:
         return [None, *_BY_NAME[name].owners(key)]
     except ValueError:

@@ -9,7 +9,7 @@ Every kind is listed in `row_kinds.py`, and its rows are stored in the progress 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
@@ -159,9 +159,13 @@ class Rows:
         """Return a consumer group's rows of a kind."""
         return self._listed(kind, _group_owner(kind, gid))
 
-    def keys_of_group(self, kind: RowKind[K, V], gid: int) -> list[K]:
-        """Return the keys of `of_group`, without decoding the values."""
-        return [kind.decode_key(key) for key in self._table.keys(kind.name, _group_owner(kind, gid))]
+    def keys_of_group(self, kind: RowKind[K, V], gid: int) -> Iterator[K]:
+        """Return the keys of `of_group`, decoded one at a time."""
+        return map(kind.decode_key, self._table.keys(kind.name, _group_owner(kind, gid)))
+
+    def groups(self) -> list[int]:
+        """Return the ids of the consumer groups, existing or not, that have rows of `Part.GROUP`."""
+        return [owner[1] for owner in self._table.all_owners() if isinstance(owner, tuple) and owner[0] is Part.GROUP]
 
     def of_topic(self, kind: RowKind[K, V], tid: int) -> dict[K, V]:
         """Return the rows of a kind whose key has this topic's id, or the key of one of its queues."""

@@ -26,6 +26,7 @@ from broker.metadata.offsets import Offsets
 from broker.metadata.pop import PopTable
 from broker.metadata.producers import Producers, SequenceRun, pack_positions
 from broker.metadata.progress import ProgressTable
+from broker.metadata.row_kinds import LITE_FAILURES
 from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.snapshot_encoding import decode_snapshot, encode_snapshot
@@ -47,6 +48,7 @@ SNAPSHOT_WITH_ACCOUNTS = 2
 """A version without accounts must reject such a snapshot, or it would run without authentication."""
 SNAPSHOT_WITH_LOGICAL_QUEUES = 3
 SNAPSHOT_OF_LEVEL_4 = 4
+SNAPSHOT_OF_LEVEL_7 = 5
 UNIQ_KEY = b"UNIQ_KEY"
 _TOPIC_OPS = (ops.TopicPut, ops.TopicDel)
 _GROUP_OPS = (ops.GroupPut, ops.GroupDel)
@@ -257,7 +259,7 @@ class GroupState:
             "offsets": self.offsets.flat(),
             "members": self.members.flat(),
             "locks": self.locks.flat(),
-            "pop": self.pop.flat(),
+            "pop": self.pop.flat(for_older=self.settings.feature_level < ops.LEVEL_7),
             "progress": self.progress.flat(),
             "settings": self.settings.flat(),
             "timers": self.timers.flat(),
@@ -283,6 +285,8 @@ class GroupState:
             head["format"] = SNAPSHOT_WITH_LOGICAL_QUEUES
         if self.settings.feature_level >= ops.LEVEL_4:
             head["format"] = SNAPSHOT_OF_LEVEL_4
+        if self.settings.feature_level >= ops.LEVEL_7:
+            head["format"] = SNAPSHOT_OF_LEVEL_7
         return partial(_encode, head, flat)
 
     def restore(self, data: bytes) -> None:
@@ -295,11 +299,13 @@ class GroupState:
             version = raw["format"]
         except Exception as problem:
             raise ops.ControlError(f"state snapshot of {len(data)} bytes is malformed: {problem!r}") from problem
-        if version not in (SNAPSHOT_FORMAT, SNAPSHOT_WITH_ACCOUNTS, SNAPSHOT_WITH_LOGICAL_QUEUES, SNAPSHOT_OF_LEVEL_4):
+        if version not in range(SNAPSHOT_FORMAT, SNAPSHOT_OF_LEVEL_7 + 1):
             raise ops.NewerVersion(f"state snapshot version {version!r} was written by a newer version of trimq")
         try:
             for name, table in self._by_name().items():
                 table.restore(raw[name])
+            for (gid, key, offset), count in self.rows.all(LITE_FAILURES).items():
+                self.pop.set_failures(gid, key, offset, count)
             self.accounts.restore(raw.get("accounts", {"accounts": [], "trail": []}))
             self.change_times.restore(raw.get("change_times", {}))
             self.compacted.clear()

@@ -20,12 +20,14 @@ from broker.metadata.ops import (
     GroupDel,
     GroupPut,
     InSyncPut,
+    LeasePut,
     LocksPut,
     MembersPut,
     OffsetsPut,
     Op,
     OrderTake,
     OwnRecords,
+    PopCopied,
     PopDone,
     PopHide,
     PopTake,
@@ -42,7 +44,7 @@ from broker.metadata.ops import (
 from broker.metadata.overlay import OverlayDict, Stamp
 from broker.metadata.pop import PopOverlay, PopTable, PopView
 from broker.metadata.progress import Progress, ProgressOverlay, ProgressTable
-from broker.metadata.row_kinds import owners_of
+from broker.metadata.row_kinds import LITE_FAILURES, owners_of
 from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.subscriptions import SubscriptionTable
@@ -91,6 +93,8 @@ class Tables:
         match op:
             case Half() | HalfEnd() | HalfChecked():  # matched first, because every transaction has two
                 self.transactions.apply(op, log_time)
+            case LeasePut() | PopDone():
+                self.pop.apply(op, self.offsets)
             case OffsetsPut(offsets=rows):
                 for gid, tid, queue, offset in rows:
                     self.offsets.put(gid, key_of(tid, queue), offset)
@@ -124,19 +128,23 @@ class Tables:
                 self.locks.put(gid, client, [key_of(tid, queue) for tid, queue in queues])
             case ProgressPut(kind=kind, key=key, value=value):
                 self.progress.put(kind, key, value)
+                if kind == LITE_FAILURES.name:
+                    self.pop.set_failures(*LITE_FAILURES.decode_key(key), int(value))
             case ProgressDel(kind=kind, key=key):
                 self.progress.delete(kind, key)
+                if kind == LITE_FAILURES.name:
+                    self.pop.set_failures(*LITE_FAILURES.decode_key(key), 0)
             case ConfigPut(key=name, value=text):
                 self.settings.put(name, text)
             case InSyncPut():
                 self.settings.put_in_sync(op)
             case FeatureLevel(level=level):
                 if self.settings.feature_level < LEVEL_7 <= level:
-                    self.rows.drop_orphans(self.topics, self.groups)
+                    self._convert_to_level_7(log_time)
                 self.settings.raise_feature(level)
             case TimerDone() | TimerCancel():
                 self.timers.apply(op)
-            case PopTake() | PopDone() | PopHide() | OrderTake() | RequestMode():
+            case PopCopied() | PopTake() | PopHide() | OrderTake() | RequestMode():
                 self.pop.apply(op, self.offsets)
             case AccountPut() | AccountDel() | Audited():
                 self.accounts.apply(op, log_time)
@@ -144,6 +152,12 @@ class Tables:
                 pass  # applied with the entry's records
             case Trim() | Compacted():
                 pass  # the queue index holds the bounds (`GroupState.on_trimmed`)
+
+    def _convert_to_level_7(self, log_time: int) -> None:
+        self.rows.drop_orphans(self.topics, self.groups)
+        for row in self.rows.all(LITE_FAILURES):
+            self.rows.drop(LITE_FAILURES, row)
+        self.pop.copied.since_ms = log_time
 
     # Below level 7, a replica of an earlier release may apply the same ops, and deletes only subscriptions.
 

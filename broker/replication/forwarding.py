@@ -6,6 +6,7 @@ order, because all parked requests are sent before newer ones and a link is FIFO
 
     [REQUESTS, [[id, size, client address, address the client used], ...]]   body: the frames (id 0: oneway)
     [RESPONSES, [[id, size], ...]]                                           body: the frames
+    [ABANDONED, [id, ...]]                                                   their clients have disconnected
 
 Everything that arrives between two runs of the flush task is batched into one peer frame.
 
@@ -24,6 +25,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Protocol
 
 import trio
@@ -42,6 +44,7 @@ log = logging.getLogger(__name__)
 
 REQUESTS = 1
 RESPONSES = 2
+ABANDONED = 11
 
 PARK_S = 1.5
 PARK_MAX_S = 2.5
@@ -133,9 +136,11 @@ class ForwardReply:
 
     @property
     def closed(self) -> bool:
-        return self._forwarder._epochs.get(self._node_id, 0) != self._epoch
+        return self.lost or (self._node_id, self._epoch, self._request) in self._forwarder._abandoned
 
-    lost = closed
+    @property
+    def lost(self) -> bool:
+        return self._forwarder._epochs.get(self._node_id, 0) != self._epoch
 
     @property
     def forwarded_by(self) -> str:
@@ -191,6 +196,8 @@ class Forwarder(Component):
         self._parked: deque[_Parked] = deque()
         self._parked_by: dict[ReplyTo, int] = {}
         self._sent: dict[int, _Sent] = {}
+        self._abandoned: dict[tuple[str, int, int], float] = {}
+        """The node, link epoch and id of requests whose clients have disconnected, with the time to forget them."""
         self._next_id = 1
         self._epochs: dict[str, int] = {}
         self._outboxes: dict[str, _Outbox] = {}
@@ -214,8 +221,15 @@ class Forwarder(Component):
 
     @on_connection_closed
     def closed(self, reply: ReplyTo) -> None:
-        """Drop the parked requests of a closed client connection. Forwarded requests are not recalled."""
+        """Drop the parked requests of a closed client connection, and tell the leader about those it may hold."""
         self.receipts.log.closed(reply)
+        abandoned: dict[str, list[int]] = {}
+        for number, sent in self._sent.items():
+            if sent.reply is reply and sent.send is None:
+                abandoned.setdefault(sent.node_id, []).append(number)
+        for node_id, numbers in abandoned.items():
+            if node_id in self._host.peers_from(2):
+                self._host.send_app(node_id, [ABANDONED, numbers], ())
         if reply in self._parked_by:
             kept = [request for request in self._parked if request.reply is not reply]
             self.parked_bytes -= self._parked_by.pop(reply)
@@ -307,6 +321,8 @@ class Forwarder(Component):
             self._give_up(number, replies)
         replies.flush()
         self.receipts.tick(now)
+        for request_id in list(takewhile(lambda key: self._abandoned[key] <= now, self._abandoned)):
+            del self._abandoned[request_id]
 
     def link_changed(self, node_id: str, *, up: bool) -> None:
         """Handle a link that came up (release parked requests) or broke (its requests in flight are UNKNOWN)."""
@@ -448,6 +464,9 @@ class Forwarder(Component):
             self._on_requests(node_id, _split(heads, body, 4))
         elif kind == RESPONSES:
             self._on_responses(node_id, _split(heads, body, 2))
+        elif kind == ABANDONED and all(type(number) is int for number in heads):
+            epoch, until = self._epochs.get(node_id, 0), trio.current_time() + RESPONSE_TIMEOUT_S
+            self._abandoned.update({(node_id, epoch, number): until for number in heads})
         else:
             raise CodecError(f"unknown forwarding frame kind {kind!r:.20}")
 

@@ -418,6 +418,13 @@ class MessageStore:
                     return kept
             raise StoreError(str(error)) from None
 
+    async def read_trimmed(self, key: int, offset: int) -> bytes | None:
+        """Return a record below its queue's first offset, if the log still has it. Raises `StoreError` or `OSError`."""
+        position = await self.queues.indexed_position(key, offset)
+        if position is None or position < self.log.first_position:
+            return None
+        return await self.read_record(position)
+
     async def query_key(
         self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
     ) -> list[int]:

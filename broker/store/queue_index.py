@@ -485,6 +485,23 @@ class QueueIndex:
         positions += (await self.units(key, self.first_unit(key), 1))[:1]
         return min(positions, default=None)
 
+    async def indexed_position(self, key: int, offset: int) -> int | None:
+        """Return the log position of an offset, even a trimmed one, or None if the index no longer has it.
+
+        Raises `IndexDamaged` or `OSError`.
+        """
+        while (words := self.hot(key, offset, 1)) is None:
+            found = [(segment, row) for segment in self._segments if (row := segment.find(key, offset)) is not None]
+            if not found:
+                return None
+            segment, row = found[-1]
+            try:
+                return (await segment.read(row, offset, 1))[0]
+            except FileNotFoundError:
+                if segment in self._segments:
+                    raise  # otherwise it was merged or removed during the read
+        return words[0] if words else None
+
     def position_of(self, key: int, offset: int) -> int:
         """Return the log position of an offset if its unit is in memory, else 0."""
         words = self.hot(key, offset, 1)

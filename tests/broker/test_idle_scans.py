@@ -6,8 +6,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming.pop import revive
-from broker.metadata.in_flight import PopQueue
+from broker.consuming import cursor, lease_timers
+from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.server.statistics import SAMPLE_S, Statistics
 from tests.broker.support import START_MS, open_local
 from trimq.wire.body.stats import BrokerStatsData
@@ -37,17 +37,15 @@ async def test_statistics_skip_idle_offsets(autojump_clock: MockClock, monkeypat
 
 
 async def test_lease_timers_are_rebuilt_in_slices(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    count, services, init = 3 * 512, list[revive.PopRevive](), revive.PopRevive.__init__
-    monkeypatch.setattr(
-        revive.PopRevive, "__init__", lambda self, context: services.append(self) or init(self, context)
-    )
+    count, timers = 3 * 512, lease_timers.LeaseTimers()
+    monkeypatch.setattr(cursor, "LeaseTimers", lambda: timers)
     async with open_local() as (replica, _user, _world):
-        leases = [(START_MS + n, START_MS + 10**6, [n]) for n in range(count)]
-        replica.state.pop._keep(1, 1 << 16, PopQueue.of(count, leases))
-        (service,), sizes = services, set[int]()
-        service._pushed = revive.STALE_MAX + 1
-        service._wake.set()
+        leases = [(Lease(LeaseState.STARTED, START_MS + n, START_MS + 10**6), [n]) for n in range(count)]
+        replica.state.pop._keep(1, 1 << 16, LeaseTable.of(count, leases))
+        sizes = set[int]()
+        timers._started = lease_timers.STALE_MAX + 1
+        timers._wake.set()
         for _ in range(10):
             await trio.lowlevel.checkpoint()
-            sizes.add(len(service._heap))
+            sizes.add(len(timers))
         assert {0, count} < sizes | {0}, "another task saw a partial heap"

@@ -11,7 +11,7 @@ import pytest
 import trimq
 from tests.client.helpers.with_broker import BACKENDS, Names, run, until
 from trimq import blocking
-from trimq.client.pop_consumer import owner_of
+from trimq.client.pop_lease import owner_of
 from trimq.errors import BadRequest
 from trimq.standalone import BrokerThread
 
@@ -181,7 +181,7 @@ def test_a_consumer_reports_why_it_gets_no_more_messages(
     monkeypatch.setattr("trimq.client.pop_consumer.HOLD_S", 0.2)
 
     def warnings() -> list[str]:
-        return [each.getMessage() for each in caplog.records if each.name == "trimq.client.requests"]
+        return [each.getMessage() for each in caplog.records if each.name == "trimq.client.pop_api"]
 
     async def body() -> None:
         topic, group = fresh("jobs"), fresh("workers")

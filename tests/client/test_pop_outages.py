@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from trimq import DeadLetter, Message, Retry, Start
-from trimq.client.requests import PopApi
+from trimq.client.pop_api import PopApi
 from trimq.errors import Disconnected, TrimqError
 from trimq.sim import SimSettings, Simulation, simulate
 

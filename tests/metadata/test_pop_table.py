@@ -7,9 +7,12 @@ import random
 import cbor2
 import pytest
 
+from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.offsets import Offsets
 from broker.metadata.ops import (
+    LeasePut,
     OrderTake,
+    PopCopied,
     PopDone,
     PopHide,
     PopOp,
@@ -37,7 +40,7 @@ def seen(table: PopTable | PopOverlay) -> dict[str, object]:
             for place in sorted(set(table.places()))
             if (queue := table.queue(*place)) is not None
         },
-        "batches": {place: table.batch(*place) for place in sorted(set(table.batches()))},
+        "copied": dict(table.copied.pop_times),
         "mode": table.mode("T", "g"),
     }
 
@@ -54,18 +57,21 @@ class Writer:
         self.now += rng.randrange(1, 50)
         queue = rng.randrange(3)
         key = key_of(TID, queue)
-        held, batch = pop.queue(GID, key), pop.batch(GID, key)
+        held = pop.queue(GID, key)
+        batch = held.batch() if held is not None else {}
         start = held.next if held is not None else tables.offsets.get(GID, key) or 0
-        kind = rng.choices(["take", "done", "hide", "order", "mode"], [5, 5, 2, 3, 1])[0]
+        kind = rng.choices(["take", "done", "hide", "order", "mode", "put", "copied"], [5, 5, 2, 3, 1, 4, 1])[0]
         out = list(held.offsets()) if held is not None else []
-        if kind == "done" and (out or batch is not None):
-            some = rng.sample(out, rng.randrange(len(out) + 1)) if out else []
-            some += [each for each in (batch.offsets if batch is not None else ()) if rng.random() < 0.5]
-            return PopDone([(GID, TID, queue, sorted(set(some)))])
+        some = sorted(rng.sample(out, rng.randrange(len(out) + 1)))
+        if kind in ("done", "copied"):
+            return (PopDone if kind == "done" else PopCopied)([(GID, TID, queue, some)])
+        if kind == "put" and out:
+            lease = Lease(rng.choice(list(LeaseState)), self.now, self.now + 60, rng.randrange(3), rng.random() < 0.5)
+            return LeasePut(GID, TID, queue, 0, lease, some)
         if kind == "hide" and out:
             return PopHide(GID, TID, queue, rng.choice(out), self.now, self.now + rng.randrange(100))
-        if kind == "order" and not out:
-            first = batch.floor if batch is not None else tables.offsets.get(GID, key) or 0
+        if kind == "order" and len(out) == len(batch):
+            first = min(batch, default=start)
             taken = list(range(first, first + rng.randrange(4)))
             following = taken[-1] + 1 if taken else first + 2
             return OrderTake(GID, TID, queue, following, self.now, self.now + 60, rng.choice(["", "a", "b"]), taken)
@@ -145,7 +151,6 @@ def test_dropped_state_is_gone_from_view_and_table() -> None:
                 each.drop(GID, KEYS[0])
         assert seen(table) == seen(view)
         assert list(table.places()) == [(GID, key_of(8, 0))]
-        assert list(table.batches()) == []
 
 
 @pytest.mark.parametrize(
@@ -158,6 +163,8 @@ def test_dropped_state_is_gone_from_view_and_table() -> None:
         [34, 1, 1, 0, "x", 1, 2],
         [35, 1, 1, 0, 5, 1, 2, 3, []],
         [36, "T", "g", 1, 0],
+        [61, 1, 1, 0, 5, [5, 1, 2, 0, False, False, ""], []],
+        [62, [[1, 2, 3]]],
     ],
 )
 def test_malformed_ops_are_named(raw: list[object]) -> None:
@@ -168,5 +175,6 @@ def test_malformed_ops_are_named(raw: list[object]) -> None:
 
 
 def test_an_op_of_32_messages_is_small() -> None:
-    op = PopTake(GID, TID, 3, 1_000_032, 1_700_000_000_000, 1_700_000_060_000, range(1_000_000, 1_000_032))
+    lease = Lease(LeaseState.FETCHED, 1_700_000_000_000, 1_700_000_060_000)
+    op = LeasePut(GID, TID, 3, 1_000_032, lease, range(1_000_000, 1_000_032))
     assert len(encode_op(op)) < 200

@@ -103,7 +103,7 @@ def test_rows_are_listed_by_owner_with_the_leaders_pending_changes() -> None:
     view = Overlaid(state.tables, Stamp())
     view.apply(kinds.REDRIVEN.delete((5, other)), 0)
     view.apply(kinds.REDRIVEN.put((7, QUEUE), [2]), 0)
-    assert state.rows.keys_of_group(kinds.REDRIVEN, 5) == [(5, QUEUE), (5, other)]
+    assert list(state.rows.keys_of_group(kinds.REDRIVEN, 5)) == [(5, QUEUE), (5, other)]
     assert view.rows.of_group(kinds.REDRIVEN, 5) == {(5, QUEUE): [1]}
     assert view.rows.of_topic(kinds.REDRIVEN, 3) == {(5, QUEUE): [1], (6, QUEUE): [1], (7, QUEUE): [2]}
     assert view.rows.of_topic(kinds.REDRIVEN, 4) == {}

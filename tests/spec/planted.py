@@ -10,12 +10,11 @@ from unittest.mock import patch
 from zlib import crc32
 
 from broker.cluster.catalog.entries import Catalog
-from broker.consuming.pop import revive
+from broker.consuming.cursor import Cursor
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.metadata import retry_topics
 from broker.metadata.topics import Topics
 from broker.producing.pipeline import Pipeline
-from broker.topics.delivery import DeliveryEvent
 from broker.topics.keys import KeyRouter
 from tests.sim.bug import replaced
 from trimq.message import imports, properties
@@ -52,12 +51,10 @@ def retry_topics_collide() -> Any:
 
 @planted(seed=1)
 def release_uses_an_attempt() -> Any:
-    def counting(transition: Any) -> Any:
-        return lambda event, *rest: transition(
-            DeliveryEvent.TIMED_OUT if event is DeliveryEvent.RELEASED else event, *rest
-        )
+    def failing(self: Cursor, change: Any, pop_ms: int, offset: int, until_ms: int, *, at_once: bool) -> bool:
+        return self.fail(change, pop_ms, offset, until_ms)
 
-    return replaced(revive, "transition", counting)
+    return patch.object(Cursor, "release", failing)
 
 
 @planted(seed=8)

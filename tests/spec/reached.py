@@ -8,7 +8,8 @@ from contextlib import contextmanager
 
 from tests.sim.bug import replaced
 from trimq.client.acks import AckBatcher
-from trimq.client.pop_consumer import PopConsumer, PopLease
+from trimq.client.lease import Lease
+from trimq.client.pop_consumer import PopConsumer
 
 REQUIRED = (
     "prefetches",
@@ -52,7 +53,7 @@ def counting(reached: Counter[str]) -> Iterator[None]:
 
     with (
         replaced(PopConsumer, "_arrived", arrivals),
-        replaced(PopLease, "prolong", extensions),
+        replaced(Lease, "prolong", extensions),
         replaced(AckBatcher, "send", batches),
     ):
         yield

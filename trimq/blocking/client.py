@@ -265,6 +265,8 @@ class Client:
         max_attempts: int = DEFAULT_ATTEMPTS,
         strict_filter: bool = False,
         invisible: float = 60.0,
+        prefetch: int | None = None,
+        process_s: float | None = None,
         timeout: float | None = None,
     ) -> AbstractContextManager[PopConsumer]:
         """Join a consumer group as a `PopConsumer`. Any member can take messages from any queue.
@@ -283,6 +285,8 @@ class Client:
                 max_attempts=max_attempts,
                 strict_filter=strict_filter,
                 invisible=invisible,
+                prefetch=prefetch,
+                process_s=process_s,
             ),
             PopConsumer,
             timeout,
@@ -297,6 +301,7 @@ class Client:
         lite_topics: str | Sequence[str] = (),
         invisible: float = 60.0,
         max_attempts: int = DEFAULT_ATTEMPTS,
+        process_s: float | None = None,
         timeout: float | None = None,
     ) -> AbstractContextManager[LiteConsumer]:
         """Open a `LiteConsumer`, which reads lite topics: ordered channels within one parent topic.
@@ -308,7 +313,12 @@ class Client:
         """
         return self._portal.open(
             self._inner.lite(
-                topic, group=group, lite_topics=lite_topics, invisible=invisible, max_attempts=max_attempts
+                topic,
+                group=group,
+                lite_topics=lite_topics,
+                invisible=invisible,
+                max_attempts=max_attempts,
+                process_s=process_s,
             ),
             LiteConsumer,
             timeout,
@@ -538,8 +548,7 @@ class Received:
 
         Returns:
             For a pop consumer, True once the acknowledgement is durable, and False if it came too late, so that the
-            message will be redelivered. The result is also False if the topic or consumer group was deleted, and for a
-            repeated acknowledgement after a failover, which the new leader cannot distinguish from a late one.
+            message will be redelivered. The result is also False if the topic or consumer group was deleted.
             For a push consumer, False if the queue was revoked or its offset was reset since the delivery.
 
         Raises:

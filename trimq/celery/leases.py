@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
+from math import inf
 from typing import TypeVar
 
 import anyio
@@ -14,14 +16,14 @@ import anyio.abc
 
 from trimq.celery.envelope import Envelope, priority_of
 from trimq.celery.session import Session
-from trimq.client.acks import AckBatcher, AckPipeline
+from trimq.client import lease as shared
+from trimq.client.acks import AckPipeline
 from trimq.client.encoding import decode_record
 from trimq.client.model import EVERYTHING, Queue, Start
 from trimq.client.options import PopOptions
+from trimq.client.pop_api import PopApi
 from trimq.client.pull_consumer import UNACKNOWLEDGED
-from trimq.client.requests import PopApi
 from trimq.client.retries import Retries
-from trimq.client.timing import map_concurrently
 from trimq.errors import Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.pop import NORMAL
@@ -53,29 +55,25 @@ class Outcome(Enum):
     """Dead-letter it."""
 
 
-class Lease:
+class Lease(shared.Lease):
     """One popped message."""
 
     envelope: Envelope
     """Set after the message has been validated."""
 
-    def __init__(self, owner: Leases, replica_group: str, topic: str, popped: Popped, renew_at: float) -> None:
+    def __init__(self, owner: Leases, replica_group: str, topic: str, popped: Popped, now: float) -> None:
+        super().__init__(owner, replica_group, topic, popped, now)
         message = decode_record(
             popped.record, Queue(topic, replica_group, popped.handle.queue), frozenset(), UNACKNOWLEDGED
         )
         assert message is not None, "there is no filter"
-        self.message = message
-        self.topic = topic
-        self.replica_group = replica_group
-        self.stored_in = popped.topic
-        self.handle = popped.handle
-        self.redelivered = popped.handle.retry != NORMAL
+        self.message = replace(message, attempt=message.attempt + popped.count) if popped.count else message
+        self.redelivered = popped.handle.retry != NORMAL or popped.is_returned
+        self.stays_in_queue = popped.awaits_start
+        """Whether its broker keeps a released message in its place."""
         self.revoked = False
-        self.renew_at = renew_at
-        self.renewal: anyio.Event | None = None
-        """Set when the renewal in flight completes. A renewal replaces the handle."""
         self.on_settled: Callable[[], None] | None = None
-        self.settled = self.done = False
+        self.settled = False
         self._owner = owner
 
     def settle(self, outcome: Outcome, reason: str = "") -> None:
@@ -83,8 +81,7 @@ class Lease:
         self._owner.settle(self, outcome, reason)
 
     async def ack_alone(self, deadline: float) -> bool:
-        request = partial(self._owner.api.ack, self.replica_group, self.stored_in, self.handle)
-        if not await self._owner.persist(request):
+        if not await self._owner.persist(self.send_ack):
             log.warning("acknowledgement not confirmed: the task may be delivered again", extra=self.described)
         return True
 
@@ -96,19 +93,21 @@ class Lease:
         return {"topic": self.topic, "id": " ".join(self.message.keys) or self.message.id}
 
 
-class Leases:
+class Leases(shared.Leases):
     """The leases of one channel in one consumer group.
 
     `settle` is thread-safe, and everything else runs in the runtime's thread.
     """
 
     def __init__(self, session: Session, group: str, invisible_s: float) -> None:
+        super().__init__(session.mq.instance, PopApi(session.mq.instance, group), group, invisible_s)
         self._session = session
-        self._instance = session.mq.instance
-        self._group = group
-        self._invisible_s = invisible_s
-        self.api = PopApi(self._instance, group)
         self._held: set[Lease] = set()
+        self._suspects: shared.Suspects[tuple[Lease, Callable[[Lease], None]]] = shared.Suspects(
+            lambda suspect: self._tasks.start_soon(self._start_suspect, *suspect)
+        )
+        self._parked: set[Lease] = set()  # membership only
+        """The suspects that wait for their turn. They are not extended, but released for other workers."""
         self._outcomes: deque[tuple[Lease, Outcome, str]] = deque()
         self._signalled = False
         self._wakeup = anyio.Event()
@@ -118,15 +117,15 @@ class Leases:
         self._pipelines: dict[str, AckPipeline] = {}
         session.runtime.spawn(self._run)
 
-    async def pop(self, topic: str, replica_group: str, count: int) -> list[Lease]:
+    async def pop(self, topic: str, replica_group: str, count: int, *, reports_starts: bool = False) -> list[Lease]:
         """Lease up to `count` of the messages that are available now.
 
         This does not use long polling, so that the broker cannot give a task to a consumer that has since become busy
-        or left.
+        or left. With `reports_starts`, the caller must pass the messages to `deliver`.
         """
         failure = Disconnected(f"no known address for replica group {replica_group}")
-        for address in self._instance.targets(replica_group):
-            renew_at = anyio.current_time() + self._invisible_s / 3
+        for address in self.instance.targets(replica_group):
+            now = anyio.current_time()
             try:
                 found, _ = await self.api.pop(
                     address,
@@ -134,19 +133,41 @@ class Leases:
                     topic,
                     EVERYTHING,
                     count=count,
-                    invisible_ms=round(self._invisible_s * 1000),
+                    invisible_ms=round(self.invisible_s * 1000),
                     hold_s=0,
                     start=Start.FIRST,
                     ordered=False,
                     attempt="",
+                    reports_starts=reports_starts,
                 )
             except Disconnected as error:
                 failure = error
                 continue
-            leases = [Lease(self, replica_group, topic, each, renew_at) for each in found]
+            leases = [Lease(self, replica_group, topic, popped, now) for popped in found]
             self._held.update(leases)
             return leases
         raise failure
+
+    def deliver(self, lease: Lease, to: Callable[[Lease], None]) -> None:
+        """Pass a message on: at once, or if it is a suspect, when the suspects before it are settled."""
+        if lease.is_suspect:
+            self._parked.add(lease)
+            self._suspects.add(lease, (lease, to))
+        else:
+            to(lease)
+
+    async def _start_suspect(self, lease: Lease, to: Callable[[Lease], None]) -> None:
+        self._parked.discard(lease)
+        if await self.persist(lease.report_start) and not lease.settled:
+            to(lease)
+        else:
+            self.settle(lease, Outcome.RELEASE)
+
+    async def _release_parked(self) -> None:
+        while True:
+            await anyio.sleep(self.tick_s)
+            for lease, _ in self._suspects.withdraw(self.loop.now() + self.invisible_s / 2):
+                self.settle(lease, Outcome.RELEASE)
 
     def settle(self, lease: Lease, outcome: Outcome, reason: str = "") -> None:
         """Queue a message's outcome, without waiting for the broker. Only its first outcome counts."""
@@ -164,6 +185,7 @@ class Leases:
 
     async def close(self) -> None:
         """Release all unsettled messages, flush, and stop the background task."""
+        self._suspects.withdraw(inf)
         for lease in sorted(self._held, key=lambda each: each.message.position):
             self.settle(lease, Outcome.RELEASE)
         await self.flush()
@@ -171,13 +193,15 @@ class Leases:
 
     def forget(self, lease: Lease) -> None:
         self._held.discard(lease)
+        self._parked.discard(lease)
+        self._suspects.ended(lease)
         if self._progress.statistics().tasks_waiting:
             self._progress.set()
             self._progress = anyio.Event()
 
     async def persist(self, request: Callable[[], Awaitable[T]]) -> T | None:
         """Retry a request for up to one lease duration, but at least `CLOSE_S`. Return None if it fails."""
-        with anyio.move_on_after(max(self._invisible_s, CLOSE_S)):
+        with anyio.move_on_after(max(self.invisible_s, CLOSE_S)):
             while True:
                 try:
                     return await request()
@@ -191,7 +215,8 @@ class Leases:
     async def _run(self) -> None:
         with self._scope:
             async with anyio.create_task_group() as self._tasks:
-                self._tasks.start_soon(self._keep_renewing)
+                self._tasks.start_soon(partial(self.keep_extending, lambda: self._held - self._parked, when_left=2 / 3))
+                self._tasks.start_soon(self._release_parked)
                 while True:
                     self._wakeup, self._signalled = anyio.Event(), False
                     while self._outcomes:
@@ -201,50 +226,49 @@ class Leases:
     def _begin(self, lease: Lease, outcome: Outcome, reason: str) -> None:
         if lease.settled:
             return
-        lease.settled = True
+        lease.settled, lease.is_open = True, False
         if lease.on_settled is not None:
             lease.on_settled()
-        if outcome is Outcome.ACK and lease.renewal is None:
+        if outcome is Outcome.ACK and not lease.is_changing:
             self._ack(lease)
         else:
             self._tasks.start_soon(self._finish, lease, outcome, reason)
 
     def _ack(self, lease: Lease) -> None:
-        if lease.replica_group not in self._acks:
-            self._tasks.start_soon(self._send_acks, lease.replica_group)
-        self._acks.setdefault(lease.replica_group, []).append(lease)
+        if lease.group not in self._acks:
+            self._tasks.start_soon(self._send_acks, lease.group)
+        self._acks.setdefault(lease.group, []).append(lease)
 
     async def _send_acks(self, group: str) -> None:
         await anyio.sleep(ACK_DELAY_S)
         if group not in self._pipelines:
-            batcher = AckBatcher(self._instance, group, self._group)
-            self._pipelines[group] = AckPipeline(batcher, self._tasks, self._instance.default_timeout)
+            self._pipelines[group] = AckPipeline(self.acks(group), self._tasks, self.instance.default_timeout)
         for lease in self._acks.pop(group):
             await self._pipelines[group].add(lease)
 
     async def _finish(self, lease: Lease, outcome: Outcome, reason: str) -> None:
-        if lease.renewal is not None:
-            await lease.renewal.wait()
+        await lease.close()
         if outcome is Outcome.REJECT:
-            done = await self.persist(partial(self._dead_letter, lease, reason))
+            must_ack = await self.persist(partial(self._dead_letter, lease, reason))
         else:
-            done = outcome is Outcome.ACK or (outcome is Outcome.RELEASE and await self._requeue_by_priority(lease))
-        if done:
+            must_ack = outcome is Outcome.ACK or (outcome is Outcome.RELEASE and await self._requeue_by_priority(lease))
+        if must_ack:
             self._ack(lease)
             return
         if outcome in (Outcome.RELEASE, Outcome.PASS):
-            await self.persist(partial(self._hide, lease, PASS_S if outcome is Outcome.PASS else 0, release=True))
+            await self.persist(partial(lease.give_back, PASS_S if outcome is Outcome.PASS else 0, failed=False))
         self.forget(lease)
 
     async def _dead_letter(self, lease: Lease, reason: str) -> bool:
-        retries = Retries(self._instance, PopOptions(lease.topic, group=self._group))
-        await retries.dead_letter(lease.message, Failure(reason))
-        return True
+        """Store a dead letter, and return whether an acknowledgement must follow."""
+        retries = Retries(self.instance, PopOptions(lease.topic, group=self.group))
+        await lease.store_dead_letter(retries, lease.message, Failure(reason))
+        return not lease.done
 
     async def _requeue_by_priority(self, lease: Lease) -> bool:
-        """Requeue a message with a priority by sending a copy, because released messages are redelivered last."""
+        """Requeue a message with a priority by sending a copy, if its broker would redeliver it last."""
         envelope = getattr(lease, "envelope", None)
-        if envelope is not None and lease.message.priority and priority_of(envelope):
+        if envelope is not None and not lease.stays_in_queue and lease.message.priority and priority_of(envelope):
             envelope["properties"]["delivery_info"]["redelivered"] = True
             with suppress(TrimqError, TypeError, ValueError):  # the consumer may have put anything into its headers
                 await self._session.enqueue(
@@ -252,37 +276,3 @@ class Leases:
                 )
                 return True
         return False
-
-    async def _hide(self, lease: Lease, seconds: float, *, release: bool = False) -> bool:
-        handle = await self.api.hide(
-            lease.replica_group, lease.stored_in, lease.handle, round(seconds * 1000), release=release
-        )
-        lease.handle = handle or lease.handle
-        return handle is not None
-
-    async def _keep_renewing(self) -> None:
-        while True:
-            await anyio.sleep(self._invisible_s / 6)
-            now, due = anyio.current_time(), dict[str, list[Lease]]()
-            for lease in self._held:
-                if lease.renew_at <= now and not lease.settled:
-                    lease.renew_at = float("inf")
-                    due.setdefault(lease.replica_group, []).append(lease)
-            for leases in due.values():  # a replica group that is down must not delay the others
-                self._tasks.start_soon(partial(map_concurrently, self._renew, leases, most=256))
-
-    async def _renew(self, lease: Lease) -> None:
-        if lease.settled:
-            return
-        lease.renewal, now = anyio.Event(), anyio.current_time()
-        try:
-            if await self._hide(lease, self._invisible_s):
-                lease.renew_at = now + self._invisible_s / 3
-            else:
-                log.warning("a task's lease expired, so it will be redelivered", extra=lease.described)
-        except TrimqError as error:
-            lease.renew_at = now
-            log.info("lease not renewed", extra={**lease.described, "error": error})
-        finally:
-            lease.renewal.set()
-            lease.renewal = None

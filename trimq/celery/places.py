@@ -15,7 +15,8 @@ from trimq.celery.names import GROUP, Names, legacy_topic
 from trimq.celery.notices import warn_once
 from trimq.celery.topics import TopicMissing, Topics
 from trimq.client.connection import Instance
-from trimq.client.requests import BrokerApi, PopApi
+from trimq.client.pop_api import PopApi
+from trimq.client.requests import BrokerApi
 from trimq.client.routes import DEFAULT_TOPIC
 from trimq.errors import BadName, BrokerError, Denied, Disconnected, TrimqError
 from trimq.message.names import check_topic

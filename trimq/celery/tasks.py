@@ -260,6 +260,16 @@ class TaskQueue:
         rng, refusals = self._instance.rng, FailureStreak()
         after_error, after_miss = Backoff(rng, first_s=0.05, most_s=1.0), Backoff(rng, first_s=0.002, most_s=0.1)
         backlog = False
+
+        def deliver(lease: Lease) -> None:
+            if self._scope.cancel_called:
+                lease.settle(Outcome.RELEASE)
+                return
+            window.occupy(lease)
+            self.ready.append(lease)
+            if lease.is_suspect:
+                on_message()
+
         while True:
             try:
                 if not backlog and not await leases.api.has_messages(group, place.topic, hold_s=HOLD_S):
@@ -268,10 +278,9 @@ class TaskQueue:
                 passed = self._passed
                 async with window.reserve() as count:
                     with anyio.CancelScope(shield=True):  # every popped message must be delivered or released
-                        found = await self._pop_own(place, group, count)
+                        found = await self._pop_own(place, group, count, reports_starts=True)
                         for lease in await self._screen(found):
-                            window.occupy(lease)
-                            self.ready.append(lease)
+                            leases.deliver(lease, deliver)
                 if found:
                     on_message()
                     after_miss.reset()
@@ -288,10 +297,10 @@ class TaskQueue:
                 await anyio.sleep(after_error.next_s())
                 await self._instance.routes.find_leader(group)
 
-    async def _pop_own(self, place: Place, group: str, count: int) -> list[Lease]:
+    async def _pop_own(self, place: Place, group: str, count: int, *, reports_starts: bool = False) -> list[Lease]:
         """Pop up to `count` of this queue's messages. A topic of the first release may also hold other workers'."""
-        passed: set[str] = set()
-        while found := await self._reading.leases(place.group).pop(place.topic, group, count):
+        leases, passed = self._reading.leases(place.group), set[str]()
+        while found := await leases.pop(place.topic, group, count, reports_starts=reports_starts):
             others = {lease for lease in found if self._is_for_others(lease)}
             for lease in others:
                 warn_once(f"the topic {lease.topic} also has tasks of another queue or virtual host, which are skipped")
@@ -364,7 +373,7 @@ class TaskQueue:
     async def _mark_revoked(self, leases: list[Lease]) -> list[Lease]:
         revocations = self._session.revocations
         timed = any(lease.envelope["headers"].get("eta") for lease in leases)
-        catch_up = partial(revocations.catch_up, leases[0].replica_group, max_age_s=0 if timed else REVOCATIONS_S)
+        catch_up = partial(revocations.catch_up, leases[0].group, max_age_s=0 if timed else REVOCATIONS_S)
         try:
             await catch_up()
         except TrimqError as error:

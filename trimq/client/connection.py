@@ -73,6 +73,8 @@ class Link:
     """True if it accepted HELLO, and so supports sequences, leader hints and trimq's request codes."""
     timers: bool = True
     """True if it honours or rejects a delivery time. RocketMQ before 5.0 ignores one and delivers immediately."""
+    features: frozenset[str] = frozenset()
+    """What it announced in its response to HELLO."""
 
 
 @dataclass(slots=True)
@@ -131,8 +133,12 @@ class Links:
             except TimeoutError as error:
                 channel.close(f"{addr} did not respond to HELLO within {HELLO_S:g} s")
                 raise Disconnected(channel.close_reason) from error
-            is_trimq = response.code == ResponseCode.SUCCESS and "sequences" in Hello.from_json(response.body).features
-            link = self._links[addr] = Link(addr, channel, is_trimq, is_trimq or response.version >= VERSION_5)
+            accepted = response.code == ResponseCode.SUCCESS
+            features = frozenset(Hello.from_json(response.body).features if accepted else ())
+            is_trimq = "sequences" in features
+            link = self._links[addr] = Link(
+                addr, channel, is_trimq, is_trimq or response.version >= VERSION_5, features
+            )
             self._introduce(link)
             return link
         except Disconnected as error:

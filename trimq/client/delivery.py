@@ -120,11 +120,13 @@ class InProcess(Generic[K, V]):
 class ReadyQueue:
     """A queue of messages that are ready for delivery. It wakes one waiter per message."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_rest: Callable[[], None] = lambda: None) -> None:
+        """`on_rest` is called whenever `demand` ends."""
         self.ready: deque[Received] = deque()
         """The messages, in delivery order."""
         self.demand = anyio.Event()
         """Set while a task is waiting, for fetching on demand. It is replaced when the last waiter leaves."""
+        self._on_rest = on_rest
         self._low_water = 0
         self.closed = False
         self._waiters: deque[anyio.Event] = deque()
@@ -185,6 +187,7 @@ class ReadyQueue:
         """Reset `demand` if no task is waiting. An unset event is kept, since fetchers may be waiting on it."""
         if not self._waiters and self.demand.is_set():
             self.demand = anyio.Event()
+            self._on_rest()
 
     async def _wait(self) -> None:
         self._loop.require_current()
@@ -410,7 +413,7 @@ class HandlerQueue:
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await send_reply(self._instance, message, body, tag=tag, own=properties)
 
-    async def _hand_back(self, lease: QueueLease, message: Received, request: Awaitable[None]) -> None:
+    async def _hand_back(self, lease: QueueLease, message: Received, request: Awaitable[object]) -> None:
         try:
             await request
         except TrimqError as error:

@@ -18,8 +18,8 @@ import anyio.abc
 from trimq.client.connection import Instance, Link, refusal
 from trimq.client.model import Filter, Position, Start, to_ms
 from trimq.client.options import LiteOptions, PopOptions
+from trimq.client.pop_api import PopApi
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
-from trimq.client.requests import PopApi
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NoRoute, TrimqError
@@ -54,6 +54,8 @@ class _LitePopApi(PopApi):
             poll_time=header.poll_time,
             born_time=header.born_time,
             max_attempts=header.max_attempts,
+            reports_starts=header.reports_starts,
+            poller=header.poller,
         )
         return Command(code=RequestCode.POP_LITE_MESSAGE, ext=lite.to_ext())
 

@@ -499,8 +499,7 @@ class Received(Message):
 
         Returns:
             For a pop consumer, True once the acknowledgement is durable, and False if it came too late, so that the
-            message will be redelivered. The result is also False if the topic or consumer group was deleted, and for a
-            repeated acknowledgement after a failover, which the new leader cannot distinguish from a late one.
+            message will be redelivered. The result is also False if the topic or consumer group was deleted.
             For a push consumer, False if the queue was revoked or its offset was reset since the delivery.
 
         Raises:

@@ -253,14 +253,23 @@ class PopOptions(ConsumerOptions):
         strict_filter: Raise `BadRequest`, instead of logging a warning, if other members use a different filter.
         invisible: The visibility timeout in seconds, at most 12 hours. A message that is not acknowledged within this
             time is redelivered.
+        prefetch: The most messages to fetch ahead of the handlers, or 0 for none. By default, a consumer with a backlog
+            prefetches what it finishes in about 50 ms.
+        process_s: The handler timeout in seconds, as `Limits.process_s`. By default there is none.
     """
 
     _: KW_ONLY
     start: Start = Start.LAST
     invisible: float = 60.0
+    prefetch: int | None = None
+    process_s: float | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.prefetch is not None and self.prefetch < 0:
+            raise BadRequest(f"prefetch must be at least 0, got {self.prefetch}")
+        if self.process_s is not None and not self.process_s > 0:
+            raise BadRequest(f"process_s must be positive, got {self.process_s}")
         if not 0 < self.invisible <= INVISIBLE_MAX_S:
             raise BadRequest(f"invisible must be positive and at most {INVISIBLE_MAX_S:.0f} s, got {self.invisible}")
 
@@ -275,6 +284,7 @@ class LiteOptions:
         lite_topics: The lite topics to subscribe to initially, or `"*"` for all.
         invisible: The visibility timeout in seconds, as for `Client.pop`.
         max_attempts: The number of failed attempts after which a message becomes a dead letter.
+        process_s: The handler timeout in seconds, as for `Client.pop`.
     """
 
     topic: str
@@ -283,13 +293,16 @@ class LiteOptions:
     lite_topics: str | Sequence[str] = ()
     invisible: float = 60.0
     max_attempts: int = DEFAULT_ATTEMPTS
+    process_s: float | None = None
     pop: PopOptions = field(init=False)
 
     def __post_init__(self) -> None:
         if isinstance(self.lite_topics, str):
             object.__setattr__(self, "lite_topics", (self.lite_topics,))
         topic = check_topic(self.topic)
-        pop = PopOptions(topic, group=self.group, invisible=self.invisible, max_attempts=self.max_attempts)
+        pop = PopOptions(
+            topic, group=self.group, invisible=self.invisible, max_attempts=self.max_attempts, process_s=self.process_s
+        )
         object.__setattr__(self, "pop", pop)
 
 

@@ -21,9 +21,10 @@ LIMIT_MAX: Final = 512
 class Prefetch:
     """A counter of the messages that were finished soon after their arrival."""
 
-    __slots__ = ("_current", "_interval_ends", "_interval_s", "_previous", "_prompt_s", "stale_s")
+    __slots__ = ("_current", "_interval_ends", "_interval_s", "_most", "_previous", "_prompt_s", "stale_s")
 
-    def __init__(self, invisible_s: float) -> None:
+    def __init__(self, invisible_s: float, most: int | None = None) -> None:
+        self._most = LIMIT_MAX if most is None else min(most // 2, LIMIT_MAX)  # a prefetch adds to as many waiting
         self._interval_s = min(INTERVAL_S, invisible_s / 20)
         self._prompt_s = 3 * self._interval_s
         self.stale_s = 10 * self._interval_s
@@ -43,7 +44,7 @@ class Prefetch:
         if now >= self._interval_ends:
             self._next_interval(now)
         count = max(self._current, self._previous)
-        return min(count // 2, LIMIT_MAX) if count >= FINISHED_MIN else 0
+        return min(count // 2, self._most) if count >= FINISHED_MIN else 0
 
     def _next_interval(self, now: float) -> None:
         self._previous = self._current if now < self._interval_ends + self._interval_s else 0

@@ -14,9 +14,8 @@ from datetime import datetime
 from typing import NamedTuple
 
 import anyio
-import msgspec
 
-from trimq.client.connection import Instance, Link, refusal
+from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES
 from trimq.client.mistakes import similar_topic
 from trimq.client.model import Filter, Position, Queue, Sql, Start, Timed, from_ms, to_ms
@@ -25,12 +24,10 @@ from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.pop import (
-    ANY_QUEUE,
     Handle,
 )
 from trimq.message.record import renumbered, unpack_records
-from trimq.message.retry import ATTEMPTS_MAX, GROUP_DEFAULT_ATTEMPTS, Failure
-from trimq.remoting.client import Reply
+from trimq.message.retry import Failure
 from trimq.wire.body.heartbeat import MQ, CheckClientRequest, ConsumerIdList, LockRequest, LockResponse, RawSubscription
 from trimq.wire.body.timers import TimerList
 from trimq.wire.codes import VERSION_5, RequestCode, ResponseCode
@@ -45,23 +42,11 @@ from trimq.wire.headers.offset import (
     SearchOffsetHeader,
     UpdateOffsetHeader,
 )
-from trimq.wire.headers.pop import (
-    COUNT_MAX,
-    INIT_MAX,
-    INIT_MIN,
-    LARGE_COUNT_MAX,
-    NotificationHeader,
-    NotificationResponse,
-    PopHeader,
-    PopResponse,
-)
 from trimq.wire.headers.pull import PullFlag, PullHeader, PullResponse
-from trimq.wire.headers.send import SendBackHeader
+from trimq.wire.headers.send import SendBackHeader, SendBackResponse
 from trimq.wire.headers.transaction import ListTimersHeader, ListTimersResponse, RecallHeader, make_handle
-from trimq.wire.pop import Popped, ack_request, hidden, hide_request, read_popped
-from trimq.wire.reasons import Reason, reason_of
 
-__all__ = ["ANONYMOUS", "BrokerApi", "GroupPosition", "PopApi", "Popped", "Pulled"]
+__all__ = ["ANONYMOUS", "BrokerApi", "GroupPosition", "Pulled"]
 
 
 log = library_log(__name__)
@@ -80,7 +65,6 @@ TIMERS_PAGE = 500
 
 PROVISIONAL_PAUSE_S = 0.1
 """The pause between offset queries while a replica group has no leader."""
-_NOTHING = frozenset({ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL, ResponseCode.PULL_NOT_FOUND})
 
 
 class GroupPosition(NamedTuple):
@@ -390,11 +374,13 @@ class BrokerApi:
         topic: str,
         attempt: int,
         cause: Failure,
-    ) -> None:
+        popped: tuple[str, Handle] | None = None,
+    ) -> bool:
         """Send a failed message back to the broker.
 
         `level` is the delay level of the retry. 0 applies the retry policy, and a negative value dead-letters the
-        message.
+        message. `popped` is the topic under which a popped message is acknowledged, and its handle. Return whether the
+        broker has ended that lease too.
         """
         group = await self._owner(queue)
         header = SendBackHeader(
@@ -407,9 +393,12 @@ class BrokerApi:
             attempt=attempt,
             reason=cause.reason,
             error_type=cause.error_type,
+            handle="" if popped is None else str(popped[1]),
+            handle_topic="" if popped is None else popped[0],
             bname=group,
         )
-        await self._request(group, RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())
+        response = await self._request(group, RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())
+        return SendBackResponse.from_ext(response.ext).acknowledged
 
     async def check_filter(self, consumer_group: str, group: str, topic: str, wanted: Filter) -> None:
         """Raise `BadRequest` unless the replica group can evaluate the filter."""
@@ -526,177 +515,3 @@ def lock_body(client_id: str, consumer_group: str, queues: Iterable[Queue]) -> b
         consumerGroup=consumer_group,
         mqSet=[MQ(topic=queue.topic, brokerName=queue.group, queueId=queue.id) for queue in sorted(queues)],
     ).to_json()
-
-
-class PopApi:
-    """The pop requests of one consumer group."""
-
-    def __init__(self, instance: Instance, consumer_group: str) -> None:
-        self._instance = instance
-        self._group = consumer_group
-        self._held_up: set[tuple[str, str]] = set()
-        """The (replica group, topic) pairs that are at their limit of unacknowledged messages. Each is logged once."""
-        self._deleted: set[tuple[str, str]] = set()
-        """The (replica group, topic) pairs whose last response reported a missing topic or consumer group."""
-
-    async def pop(
-        self,
-        addr: str,
-        group: str,
-        topic: str,
-        wanted: Filter,
-        *,
-        count: int,
-        invisible_ms: int,
-        hold_s: float,
-        start: Start,
-        ordered: bool,
-        attempt: str,
-        max_attempts: int = GROUP_DEFAULT_ATTEMPTS,
-    ) -> tuple[list[Popped], bool]:
-        """Pop up to `count` messages from one replica group. Return them, and whether a large pop would find more.
-
-        Brokers without large pops return at most 32. Raises `Disconnected`, or the error that the broker returns.
-        """
-        header = PopHeader(
-            consumer_group=self._group,
-            topic=topic,
-            queue_id=ANY_QUEUE,
-            max_msg_nums=min(count, COUNT_MAX),
-            invisible_time=invisible_ms,
-            poll_time=round(hold_s * 1000),
-            born_time=self._instance.clock.wall_ms(),
-            init_mode=INIT_MIN if start is Start.FIRST else INIT_MAX,
-            exp_type=filter_kind(wanted),
-            exp=wanted.expression,
-            order=ordered,
-            attempt_id=attempt,
-            max_attempts=min(max_attempts, ATTEMPTS_MAX) if max_attempts > GROUP_DEFAULT_ATTEMPTS else -1,
-            bname=group,
-        )
-        try:
-            with anyio.fail_after(hold_s + HOLD_MARGIN_S):
-                link = await self._instance.links.get(addr)
-                if link.is_trimq:
-                    header = msgspec.structs.replace(header, count_max=min(count, LARGE_COUNT_MAX))
-                response = await self._request(link, group, topic, header)
-        except TimeoutError as error:
-            raise Disconnected(f"{addr} did not respond to a pop within {hold_s + HOLD_MARGIN_S:g} s") from error
-        self._instance.note_leader(self._instance.routes.group(group), response)
-        if response.code in _NOTHING:
-            self._note_unacknowledged(group, topic, PopResponse.from_ext(response.ext).unacknowledged)
-            return [], False
-        if response.code != ResponseCode.SUCCESS:
-            raise refusal(response, addr)
-        self._held_up.discard((group, topic))
-        head = PopResponse.from_ext(response.ext)
-        found = read_popped(response.ext, response.body, group, topic, self._group)
-        return found, head.large_pops and head.rest_num > 0
-
-    async def has_messages(self, group: str, topic: str, *, hold_s: float) -> bool:
-        """Wait up to `hold_s` until a pop would find a message. This leases nothing, so it is safe to cancel."""
-        header = NotificationHeader(
-            consumer_group=self._group,
-            topic=topic,
-            queue_id=ANY_QUEUE,
-            poll_time=round(hold_s * 1000),
-            born_time=self._instance.clock.wall_ms(),
-            bname=group,
-        )
-        failure = Disconnected(f"no address is known for replica group {group}")
-        for addr in self._instance.targets(group):
-            try:
-                with anyio.fail_after(hold_s + HOLD_MARGIN_S):
-                    link = await self._instance.links.get(addr)
-                    response = await link.channel.invoke(Command(code=RequestCode.NOTIFICATION, ext=header.to_ext()))
-            except TimeoutError:
-                raise Disconnected(f"{addr} did not respond within {hold_s + HOLD_MARGIN_S:g} s") from None
-            except Disconnected as error:
-                failure = error
-                continue
-            self._instance.note_leader(self._instance.routes.group(group), response)
-            if response.code != ResponseCode.SUCCESS:
-                raise refusal(response, addr)
-            return NotificationResponse.from_ext(response.ext).has_msg
-        raise failure
-
-    def _command(self, header: PopHeader) -> Command:
-        return Command(code=RequestCode.POP_MESSAGE, ext=header.to_ext())
-
-    async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
-        """Send a pop and wait for its response, without stranding messages if the caller is cancelled.
-
-        The broker keeps holding a cancelled pop, and may still lease messages to it. Those are released as soon as the
-        response arrives.
-        """
-        channel = link.channel
-        await channel.capacity()
-        command = self._command(header)
-        command.opaque = channel.next_opaque()
-        done = anyio.Event()
-        replies: list[Reply] = []
-        waiting = True
-
-        def settle(reply: Reply) -> None:
-            if waiting:
-                replies.append(reply)
-                done.set()
-            elif isinstance(reply, Command) and reply.code == ResponseCode.SUCCESS:
-                for popped in read_popped(reply.ext, reply.body, group, topic, self._group):
-                    back = hide_request(self._group, popped.topic, popped.handle, 0, group, release=True)
-                    back.opaque = channel.next_opaque()
-                    channel.submit(channel.request(back), back.opaque, lambda _reply: None)
-
-        channel.submit(channel.request(command), command.opaque, settle)
-        try:
-            await done.wait()
-        finally:
-            waiting = False
-        if isinstance(replies[0], Disconnected):
-            raise replies[0]
-        return replies[0]
-
-    def _note_unacknowledged(self, group: str, topic: str, count: int) -> None:
-        if not count:
-            self._held_up.discard((group, topic))
-        elif (group, topic) not in self._held_up:
-            self._held_up.add((group, topic))
-            log.warning(
-                "this consumer group has too many unacknowledged messages in one queue, and gets no more until "
-                "it acknowledges them",
-                extra={"consumer_group": self._group, "topic": topic, "group": group, "unacknowledged": count},
-            )
-
-    async def ack(self, group: str, topic: str, handle: Handle, deadline: float | None = None) -> bool:
-        """Acknowledge a message durably, and return whether its handle was still valid."""
-        response = await self._instance.call(group, ack_request(self._group, topic, handle, group), deadline=deadline)
-        return self._counted(response, group, topic)
-
-    async def hide(
-        self, group: str, topic: str, handle: Handle, invisible_ms: int, *, release: bool = False
-    ) -> Handle | None:
-        """Make a message invisible for `invisible_ms` from now. Return its new handle, or None if it was too late."""
-        request = hide_request(self._group, topic, handle, invisible_ms, group, release=release)
-        response = await self._instance.call(group, request)
-        return hidden(handle, response.ext) if self._counted(response, group, topic) else None
-
-    def was_deleted(self, group: str, topic: str) -> bool:
-        """Return whether the last handle was rejected because its topic or the consumer group was deleted."""
-        return (group, topic) in self._deleted
-
-    def _counted(self, response: Command, group: str, topic: str) -> bool:
-        deleted = (ResponseCode.TOPIC_NOT_EXIST, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
-        if response.code in deleted or reason_of(response) == Reason.QUEUE_REMOVED:
-            if not self.was_deleted(group, topic):
-                self._deleted.add((group, topic))
-                log.warning(
-                    "cannot acknowledge messages, their topic or consumer group was deleted",
-                    extra={"consumer_group": self._group, "topic": topic, "group": group, "error": response.remark},
-                )
-            return False
-        self._deleted.discard((group, topic))
-        if response.code == ResponseCode.SUCCESS:
-            return True
-        if response.code == ResponseCode.NO_MESSAGE:
-            return False
-        raise refusal(response, group)

@@ -13,6 +13,7 @@ from trimq.client.options import ConsumerOptions
 from trimq.client.requests import BrokerApi
 from trimq.errors import TrimqError
 from trimq.logs import library_log
+from trimq.message.pop import Handle
 from trimq.message.retry import DEFAULT_POLICY, Failure, RetryPolicy
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.retry import retry_max_times
@@ -69,15 +70,24 @@ class Retries:
         """Have the broker redeliver a message after delay `level`, or by the group's policy if `level` is 0."""
         await self._send(message, level, retry_max_times(policy), cause)
 
-    async def dead_letter(self, message: Received, cause: Failure) -> None:
-        await self._send(message, _DEAD_LETTER, None, cause)
+    async def dead_letter(self, message: Received, cause: Failure, popped: tuple[str, Handle] | None = None) -> bool:
+        """Store a message's dead letter. See `BrokerApi.send_back` for `popped` and the result."""
+        is_acknowledged = await self._send(message, _DEAD_LETTER, None, cause, popped)
         log.warning(
             "message dead-lettered",
             extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
         )
+        return is_acknowledged
 
-    async def _send(self, message: Received, level: int, max_retries: int | None, cause: Failure) -> None:
-        await self._api.send_back(
+    async def _send(
+        self,
+        message: Received,
+        level: int,
+        max_retries: int | None,
+        cause: Failure,
+        popped: tuple[str, Handle] | None = None,
+    ) -> bool:
+        return await self._api.send_back(
             message.queue,
             self._group,
             message.position,
@@ -87,6 +97,7 @@ class Retries:
             topic=message.topic,
             attempt=message.attempt,
             cause=cause,
+            popped=popped,
         )
 
 

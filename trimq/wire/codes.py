@@ -227,6 +227,7 @@ class RequestCode(IntEnum):
     """Serve a request for a gRPC client of another server (`trimq.grpc.relay`)."""
     SPREAD_LITE_SUBSCRIPTION = 9092
     """Pass a change of lite subscriptions to the other replica groups of the parent topic."""
+    CANCEL_POP = 9093
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -37,13 +37,19 @@ class Popped(msgspec.Struct, frozen=True, gc=False):
     topic: str
     """The topic that stores the message: the subscribed topic or its retry topic."""
     count: int
-    """For an ordered pop, the number of earlier deliveries."""
+    """The attempts that failed while the message stayed in its queue, which its record does not count."""
+    awaits_start: bool = False
+    """Whether a timeout uses an attempt only after the consumer has reported a start."""
+    is_suspect: bool = False
+    is_returned: bool = False
+    """Whether it has been delivered from this queue before."""
 
 
 def read_popped(ext: Mapping[str, str], body: bytes, broker: str, topic: str, consumer_group: str) -> list[Popped]:
     """Decode the messages in the response to a pop of `topic`. Raises `ProtocolError` or `RecordError`."""
     head = PopResponse.from_ext(ext)
     starts, counts = parse_starts(head.start_offset_info), parse_counts(head.order_count_info)
+    suspects, returned = _messages(head.suspects), _messages(head.returned)
     found: list[Popped] = []
     stored_as = topic.encode()
     pop_ms, invisible_ms, revive_queue = head.pop_time, head.invisible_time, head.revive_qid
@@ -58,12 +64,27 @@ def read_popped(ext: Mapping[str, str], body: bytes, broker: str, topic: str, co
                 start = starts[flag, queue] = min(parse_offsets(head.msg_offset_info).get((flag, queue), [offset]))
             handle = Handle(start, pop_ms, invisible_ms, revive_queue, flag, broker, queue, offset)
         count = counts.get((flag, queue, offset), counts.get((flag, queue, -1), 0)) if counts else 0
-        found.append(Popped(record, handle, real_topic(topic, consumer_group, flag) if flag else topic, count))
+        stored_in = real_topic(topic, consumer_group, flag) if flag else topic
+        if returned and (place := (flag, queue, offset)) in returned:
+            found.append(Popped(record, handle, stored_in, count, head.awaits_starts, place in suspects, True))
+        else:
+            found.append(Popped(record, handle, stored_in, count, head.awaits_starts))
     return found
 
 
+def _messages(text: str) -> set[tuple[int, int, int]]:
+    return {(*queue, offset) for queue, offsets in parse_offsets(text).items() for offset in offsets}
+
+
 def hide_request(
-    consumer_group: str, topic: str, handle: Handle, invisible_ms: int, broker: str = "", *, release: bool = False
+    consumer_group: str,
+    topic: str,
+    handle: Handle,
+    invisible_ms: int,
+    broker: str = "",
+    *,
+    release: bool = False,
+    event: str = "",
 ) -> Command:
     """Return a request that makes a message invisible for `invisible_ms` from now.
 
@@ -78,6 +99,7 @@ def hide_request(
         invisible_time=invisible_ms,
         bname=broker,
         suspend=release or None,
+        event=event,
     )
     return Command(code=RequestCode.CHANGE_MESSAGE_INVISIBLETIME, ext=header.to_ext())
 

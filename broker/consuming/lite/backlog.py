@@ -4,7 +4,7 @@ A lite topic is a name in the `__LITE_TOPIC` property of its messages, which are
 others. It has no queue, index or offset of its own, so it costs nothing once its messages are acknowledged. Retention,
 backups, lag and resets see an ordinary topic with ordinary pop leases (`broker.metadata.lite`).
 
-The leader reads each queue once per consumer group, puts a waiting lease on every message, and appends the offset to
+The leader reads each queue once per consumer group, puts a ready lease on every message, and appends the offset to
 the message's subqueue. Only the first message of a subqueue is ever in flight. Subqueues are derived state: a new
 leader rebuilds them from the leases, and `refresh` updates one after a lease has ended for any reason. Redriven dead
 letters arrive in the group's retry topic, whose queues are split in the same way.
@@ -17,12 +17,11 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker.consuming.cursor import Change, Cursors
 from broker.metadata import lite
-from broker.metadata.in_flight import Lease
-from broker.metadata.ops import OffsetsPut, Op, PopDone, queue_of, tid_of
+from broker.metadata.leases import Lease
 from trimq.message import names, properties
 from trimq.message.record import unpack_records
 
@@ -72,7 +71,7 @@ class Subqueue:
     key: int
     offsets: array[int]
     last_ms: int
-    """The store time of the newest message."""
+    """The store time of the lite topic's newest message, in any queue."""
 
 
 @dataclass(slots=True)
@@ -80,7 +79,7 @@ class _Scan:
     """The progress of scanning one queue."""
 
     inherited: array[int]
-    """The offsets that had leases when the scan started. Below the group's cursor, only these are read again."""
+    """The offsets that had leases when the scan started. Below the first unread message, only these are read again."""
     position: int = 0
     subqueues: OrderedDict[str, Subqueue] = field(default_factory=OrderedDict)
     """Ordered by the offset of each subqueue's newest message, so the next to expire comes first."""
@@ -94,7 +93,12 @@ class LiteBacklog:
     """
 
     def __init__(
-        self, group: GroupInfo, admission: Admission, queues: Queues, on_ready: Callable[[Subqueue, bool], None]
+        self,
+        group: GroupInfo,
+        admission: Admission,
+        queues: Queues,
+        cursors: Cursors,
+        on_ready: Callable[[Subqueue, bool], None],
     ) -> None:
         """`on_ready` is called when a subqueue enters or leaves `ready`."""
         self.gid = group.gid
@@ -106,17 +110,10 @@ class LiteBacklog:
         """Whether a queue has reached `WAITING_MAX`."""
         self._admission = admission
         self._queues = queues
+        self._cursors = cursors
         self._on_ready = on_ready
         self._scans: dict[int, _Scan] = {}
         self._scanned_expiration_ms = 0
-        self._failed: set[tuple[int, int]] = set()
-        """The queue key and offset of each message that has a failure count."""
-
-    def load(self) -> Iterator[None]:
-        """Read the stored failure counts, one for each step."""
-        for message in lite.failed_messages(self._admission.view.tables, self.gid):
-            self._failed.add(message)
-            yield
 
     # --- queries
 
@@ -142,20 +139,12 @@ class LiteBacklog:
     def in_flight(self) -> int:
         return sum(len(scan.in_flight) for scan in self._scans.values())
 
-    def failures(self, key: int, offset: int) -> int:
-        if (key, offset) not in self._failed:
-            return 0
-        return lite.failures(self._admission.view.tables, self.gid, key, offset)
-
     def _lease(self, key: int, offset: int) -> Lease | None:
-        leases = self._admission.view.tables.pop.queue(self.gid, key)
-        return None if leases is None else leases.lease(offset)
+        return self._cursors.at(self.gid, key).lease(offset)
 
-    def _cursor(self, queue: Queue) -> int:
+    def _unread(self, queue: Queue) -> int:
         """Return the first offset that the group has neither leased nor consumed."""
-        view = self._admission.view
-        leases = view.tables.pop.queue(self.gid, queue.key)
-        return max(queue.bounds()[0], view.offset(self.gid, queue.key) or 0, 0 if leases is None else leases.next)
+        return max(queue.bounds()[0], self._cursors.at(self.gid, queue.key).next)
 
     def _is_expired(self, subqueue: Subqueue, now_ms: int) -> bool:
         return 0 < self.expiration_ms < now_ms - subqueue.last_ms
@@ -176,7 +165,7 @@ class LiteBacklog:
         del offsets[:finished]
         if lease is None:
             del scan.subqueues[subqueue.name]
-        elif lease.until_ms != lite.WAITING:
+        elif not lease.is_ready:
             scan.in_flight[offsets[0]] = subqueue
         elif not self._is_expired(subqueue, self._admission.log_time()):
             self._set_ready(subqueue, True)
@@ -194,17 +183,23 @@ class LiteBacklog:
 
     def left_flight(self, key: int, offsets: Iterable[int]) -> None:
         """Update the subqueues after messages were acknowledged, dead-lettered or set to wait for another attempt."""
-        scan, tables = self._scans.get(key), self._admission.view.tables
-        for offset in offsets:
-            if lite.failures(tables, self.gid, key, offset):
-                self._failed.add((key, offset))
-            if scan is not None and (subqueue := scan.in_flight.get(offset)) is not None:
-                self.refresh(subqueue)
+        if (scan := self._scans.get(key)) is not None:
+            for offset in offsets:
+                if (subqueue := scan.in_flight.get(offset)) is not None:
+                    self.refresh(subqueue)
 
-    def finish(self, key: int, offsets: Sequence[int]) -> None:
+    def finish(self, key: int, offsets: Iterable[int]) -> None:
         """End the leases of messages that will not be delivered."""
+        offsets = list(offsets)  # a subqueue's own offsets change meanwhile
         for at in range(0, len(offsets), OPS_MAX):
-            self._admission.put_ops([PopDone([(self.gid, tid_of(key), queue_of(key), [*offsets[at : at + OPS_MAX]])])])
+            change = Change()
+            self._cursors.at(self.gid, key).finish(change, offsets[at : at + OPS_MAX])
+            self._cursors.write(change)
+
+    def _enqueue(self, key: int, offsets: Sequence[int], following: int) -> None:
+        change = Change()
+        self._cursors.at(self.gid, key).enqueue(change, offsets, following)
+        self._cursors.write(change)
 
     # --- scanning the queues
 
@@ -225,35 +220,30 @@ class LiteBacklog:
             self._set_ready(subqueue, False)
 
     async def _scan(self, queue: Queue) -> bool:
-        key, cursor = queue.key, self._cursor(queue)
-        leases = self._admission.view.tables.pop.queue(self.gid, key)
-        if key in self._scans and cursor < self._scans[key].position:  # an operator reset the group's offsets
+        key, unread, cursor = queue.key, self._unread(queue), self._cursors.at(self.gid, queue.key)
+        if key in self._scans and unread < self._scans[key].position:  # an operator reset the group's offsets
             self._drop(key)
         if (scan := self._scans.get(key)) is None:
-            scan = self._scans[key] = _Scan(array("q", leases.offsets() if leases else ()))
+            scan = self._scans[key] = _Scan(array("q", cursor.offsets()))
         first, end = queue.bounds()
         del scan.inherited[: bisect_left(scan.inherited, max(scan.position, first))]
-        start = min(scan.inherited[0], cursor) if scan.inherited else cursor
+        start = min(scan.inherited[0], unread) if scan.inherited else unread
         if start >= end:
-            scan.position = cursor
+            scan.position = unread
             return False
-        if start == cursor and leases is not None and len(leases) >= WAITING_MAX:
-            scan.position, self.full = cursor, True
+        if start == unread and cursor.unfinished >= WAITING_MAX:
+            scan.position, self.full = unread, True
             return False
         messages, following = await read_names(queue, start)
-        if self._queues.find(key) is not None and self._cursor(queue) == cursor:
-            self._enter(queue, scan, messages, cursor, following)
+        if self._queues.find(key) is not None and self._unread(queue) == unread:
+            self._enter(queue, scan, messages, unread, following)
         return True
 
-    def _enter(self, queue: Queue, scan: _Scan, messages: Sequence[NamedMessage], cursor: int, following: int) -> None:
+    def _enter(self, queue: Queue, scan: _Scan, messages: Sequence[NamedMessage], unread: int, following: int) -> None:
         key = queue.key
-        if following > cursor:
-            new = [
-                each.offset for each in messages if each.offset >= cursor and (each.name or queue.topic.holds_copies)
-            ]
-            self._admission.put_ops([lite.wait_op(self.gid, key, following, new), *self._forgotten(key, new)])
-            if self._admission.fenced:
-                self._admission.leader_term.leading.commits.saw_pop(self.gid, key)
+        if following > unread:
+            wanted = [message for message in messages if message.name or queue.topic.holds_copies]
+            self._enqueue(key, [message.offset for message in wanted if message.offset >= unread], following)
         try:
             for message in messages:
                 if self._lease(key, message.offset) is not None:
@@ -264,19 +254,20 @@ class LiteBacklog:
         scan.position = max(scan.position, following)
 
     def _append(self, key: int, scan: _Scan, message: NamedMessage) -> None:
+        known = scan.subqueues.get(message.name)
+        if known is not None and self._is_expired(known, message.store_ms):
+            self.finish(key, known.offsets)
         subqueue = scan.subqueues.get(message.name)
         if subqueue is None:
             subqueue = scan.subqueues[message.name] = Subqueue(message.name, key, array("q"), message.store_ms)
-        elif self._is_expired(subqueue, message.store_ms):
-            self.finish(key, subqueue.offsets)
         subqueue.offsets.append(message.offset)
-        subqueue.last_ms = message.store_ms
-        scan.subqueues.move_to_end(subqueue.name)
-        self.refresh(subqueue)
-
-    def _forgotten(self, key: int, offsets: Iterable[int]) -> list[Op]:
-        """Return the ops that reset the failure counts of these messages."""
-        return [lite.forget_failures(self.gid, key, each) for each in offsets if (key, each) in self._failed]
+        parts = self.subqueues(message.name)  # redriven messages are in another queue
+        last_ms = max(message.store_ms, *(part.last_ms for part in parts))
+        for part in parts:
+            if part is subqueue or not self._is_expired(part, message.store_ms):
+                part.last_ms = last_ms
+                self._scans[part.key].subqueues.move_to_end(part.name)
+                self.refresh(part)
 
     def has_scanned(self, queue: Queue, end: int) -> bool:
         scan = self._scans.get(queue.key)
@@ -297,11 +288,7 @@ class LiteBacklog:
         try:
             # Write the newest part first, so that the subqueue has no gap if a write is rejected.
             for end in range(len(wanted), 0, -OPS_MAX):
-                part = list(wanted[max(0, end - OPS_MAX) : end])
-                ops = [lite.wait_op(self.gid, key, self._cursor(queue), part), *self._forgotten(key, part)]
-                if part[0] < (self._admission.view.offset(self.gid, key) or 0):
-                    ops.append(OffsetsPut([(self.gid, tid_of(key), queue_of(key), part[0])]))
-                self._admission.put_ops(ops)
+                self._enqueue(key, list(wanted[max(0, end - OPS_MAX) : end]), self._unread(queue))
             self.finish(key, known[: bisect_left(known, wanted[0])] if wanted else known)
         finally:
             subqueue.offsets = array("q", sorted({*known, *wanted}))
@@ -309,20 +296,14 @@ class LiteBacklog:
 
     def sweep(self) -> bool:
         """Finish a batch of expired or deleted messages. Return whether there may be more."""
-        more = False
-        for queue in self.queues():
-            more |= self._sweep(queue)
-        finished = list(islice((each for each in self._failed if self._lease(*each) is None), OPS_MAX))
-        if finished:
-            self._admission.put_ops([lite.forget_failures(self.gid, *each) for each in finished])
-            self._failed.difference_update(finished)
-        return more
+        queues = self.queues()
+        is_complete = all(self.has_scanned(queue, queue.bounds()[1]) for queue in queues)
+        return True in [self._sweep(queue, may_expire=is_complete) for queue in queues]
 
-    def _sweep(self, queue: Queue) -> bool:
+    def _sweep(self, queue: Queue, *, may_expire: bool) -> bool:
         key, first, now = queue.key, queue.bounds()[0], self._admission.log_time()
-        leases = self._admission.view.tables.pop.queue(self.gid, key)
-        if leases is not None and leases.floor < first:
-            self.finish(key, list(takewhile(lambda offset: offset < first, islice(leases.offsets(), 16 * OPS_MAX))))
+        if deleted := self._cursors.at(self.gid, key).obsolete(first, 16 * OPS_MAX):
+            self.finish(key, deleted)
             return True
         if (scan := self._scans.get(key)) is None:
             return False
@@ -331,7 +312,7 @@ class LiteBacklog:
             if subqueue is None:
                 return False
             if self._lease(key, subqueue.offsets[-1]) is not None:
-                if not (self._is_expired(subqueue, now) and self.has_scanned(queue, queue.bounds()[1])):
+                if not (may_expire and self._is_expired(subqueue, now)):
                     return False
                 self.finish(key, subqueue.offsets)
             self.refresh(subqueue)

@@ -10,31 +10,32 @@ import logging
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
 import trio
 
+from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX, WAITING_MAX, LiteBacklog, Subqueue
 from broker.consuming.lite.directory import LiteDirectory
 from broker.consuming.lite.members import LiteMembers, Member
 from broker.consuming.long_poll import HeldRequests
-from broker.consuming.pop.responses import TYPES, PopResponses
-from broker.consuming.pop.revive import PopRevive
+from broker.consuming.pop.checks import check_permissions
+from broker.consuming.pop.leasing import Leasing
+from broker.consuming.pop.responses import PopResponses
 from broker.consuming.pop.selector import Part, expanded_size
 from broker.consuming.pop.waits import PopWait
 from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import ALL
-from broker.log.requests import Refused, Response
+from broker.log.requests import Refused
 from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import LiteSettings
-from broker.metadata.ops import PopTake, queue_of, tid_of
 from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
 from broker.topics.queue import Queue
 from trimq.logs import ThrottledLog
 from trimq.message.lite import ALL_LITE_TOPICS, QUOTA
-from trimq.message.pop import GROUP_RETRY, NORMAL, format_counts
+from trimq.message.pop import GROUP_RETRY, NORMAL
 from trimq.message.record import iter_records
 from trimq.wire.body.lite import EARLIEST, LATEST, LiteSubscription, OffsetOption
 from trimq.wire.codes import ResponseCode
@@ -64,22 +65,23 @@ class LiteGroup(Feature):
         replica: ReplicaContext,
         group: GroupInfo,
         waits: HeldRequests[LiteWait],
-        revive: PopRevive,
+        cursors: Cursors,
         directory: LiteDirectory,
         bulk_work: trio.Lock,
     ) -> None:
         """All groups share `bulk_work`, so that only one of them runs a slice of long work in a pass of the loop."""
         super().__init__(replica)
         self.members = LiteMembers(group.gid, self._admission)
-        self.backlog = LiteBacklog(group, self._admission, self._queues, self.members.on_ready)
+        self.backlog = LiteBacklog(group, self._admission, self._queues, cursors, self.members.on_ready)
         self.scope = trio.CancelScope()
         self.loaded = trio.Event()
         """Set once the group's rows are read, or its task has ended before that."""
         self._bulk_work = bulk_work
         self._waits = waits
-        self._revive = revive
+        self._cursors = cursors
         self._directory = directory
         self._responses = PopResponses(self._config.broker_name, self._clock)
+        self._leasing = Leasing(cursors, self._responses, self._counters)
         self._lock = trio.Lock()
         """Held while the backlog is read or changed across an `await`."""
         self._wake = trio.Event()
@@ -109,9 +111,9 @@ class LiteGroup(Feature):
             await self._serve_forever()
 
     async def _load(self) -> None:
-        """Read the subscriptions and failure counts that earlier leaders stored."""
+        """Read the subscriptions that earlier leaders stored."""
         async with self._bulk_work:
-            for number, _ in enumerate(chain(self.members.load(), self.backlog.load()), 1):
+            for number, _ in enumerate(self.members.load(), 1):
                 if number % OPS_MAX == 0:
                     await trio.lowlevel.checkpoint()
 
@@ -188,6 +190,11 @@ class LiteGroup(Feature):
         ready = self.backlog.ready if ALL_LITE_TOPICS in member.names or self.settings.wildcard else member.ready
         if not ready:
             return False
+        try:
+            check_permissions(self._config, self._admission, wait)
+        except Refused as error:
+            self.respond(wait, error.code, error.remark)
+            return False
         read: list[tuple[Subqueue, int, bytes]] = []
         budget = self._config.hot_bytes if wait.expanded_max < 0 else wait.expanded_max
         refusal = None
@@ -232,33 +239,20 @@ class LiteGroup(Feature):
         return 0, b""
 
     def _deliver(self, wait: LiteWait, read: Sequence[tuple[Subqueue, int, bytes]]) -> None:
-        gid, now = self.backlog.gid, self._admission.log_time()
-        until = now + wait.invisible_ms
         by_key: dict[int, Part] = {}
-        for subqueue, offset, record in sorted(read, key=lambda each: each[1]):
+        for subqueue, offset, record in sorted(read, key=lambda message: message[1]):
             if (part := by_key.get(subqueue.key)) is None:
-                queue = self._queues.find(subqueue.key)
+                queue, cursor = self._queues.find(subqueue.key), self._cursors.at(self.backlog.gid, subqueue.key)
                 assert queue is not None, "its message has a lease"
                 flag = GROUP_RETRY if queue.topic.holds_copies else NORMAL
-                part = by_key[subqueue.key] = Part(flag, gid, queue, offset, offset)
+                part = by_key[subqueue.key] = Part(flag, cursor, queue, offset, offset)
+                part.returned = part.offsets
             part.records.append(record)
             part.offsets.append(offset)
-        parts = list(by_key.values())
-        counts = format_counts((part.flag, queue_of(part.key), self._failures(part), 0) for part in parts)
-        frame = self._responses.found(wait, parts, 0, now, counts)
-        self._admission.put_ops(
-            [PopTake(gid, tid_of(part.key), queue_of(part.key), 0, now, until, part.offsets) for part in parts],
-            responses=[Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame)],
-        )
+        self._leasing.lease(wait, list(by_key.values()), 0)
         self._waits.release(wait)
-        for subqueue, offset, _ in read:
-            self._revive.took(until, gid, subqueue.key, now, [offset])
+        for subqueue, _, _ in read:
             self.backlog.refresh(subqueue)
-        self._counters.pop_messages += len(read)
-        self._counters.gave(len(read), sum(part.size for part in parts), wait.topic, wait.group)
-
-    def _failures(self, part: Part) -> dict[int, int]:
-        return {offset: count for offset in part.offsets if (count := self.backlog.failures(part.key, offset))}
 
     # --- subscriptions
 

@@ -16,7 +16,7 @@ import trio
 
 from broker.consuming.lite.backlog import OPS_MAX, Subqueue
 from broker.log.admission import Admission
-from broker.metadata import lite
+from broker.metadata.row_kinds import LITE_SUBSCRIPTIONS
 
 __all__ = ["LiteMembers", "Member"]
 
@@ -51,7 +51,7 @@ class LiteMembers:
 
     def load(self) -> Iterator[None]:
         """Read the stored subscriptions, one for each step."""
-        for name, client_id in lite.subscriptions(self._admission.view.tables, self._gid):
+        for _, name, client_id in self._admission.view.tables.rows.keys_of_group(LITE_SUBSCRIPTIONS, self._gid):
             self._note(self.seen(client_id), name, subscribed=True)
             yield
 
@@ -78,9 +78,11 @@ class LiteMembers:
         changed = sorted({name for name in names if (name in member.names) != subscribed})
         for at in range(0, len(changed), OPS_MAX):
             part = changed[at : at + OPS_MAX]
-            self._admission.put_ops(
-                [lite.subscription_op(self._gid, member.client_id, name, subscribed=subscribed) for name in part]
-            )
+            keys = [(self._gid, name, member.client_id) for name in part]
+            if subscribed:
+                self._admission.put_ops([LITE_SUBSCRIPTIONS.put(key, True) for key in keys])
+            else:
+                self._admission.put_ops([LITE_SUBSCRIPTIONS.delete(key) for key in keys])
             for name in part:
                 self._note(member, name, subscribed=subscribed)
 

@@ -6,7 +6,7 @@ A consumer group's first request binds it to the parent topic, unless an operato
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -15,6 +15,7 @@ import trio
 from msgspec import structs
 
 from broker.auth.rights import ACK, CONSUME, SUBSCRIBE_LITE
+from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import LiteGroup, LiteWait
@@ -22,7 +23,6 @@ from broker.consuming.long_poll import HeldRequests
 from broker.consuming.pop.checks import check_amount, check_wait, topic_of
 from broker.consuming.pop.requests import FORWARDED_HOLD_MAX_S, HOLD_MAX_S
 from broker.consuming.pop.responses import PopResponses
-from broker.consuming.pop.revive import PopRevive
 from broker.consuming.subscriptions import Usage, check_binding
 from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import ALL
@@ -56,12 +56,13 @@ _RELAYED: Final = (RequestCode.POP_LITE_MESSAGE, RequestCode.ACK_MESSAGE, Reques
 class LiteProcessor(Feature):
     """Runs a `LiteGroup` for each bound consumer group while this replica is the leader."""
 
-    def __init__(self, replica: ReplicaContext, revive: PopRevive, peers: Peers) -> None:
+    def __init__(self, replica: ReplicaContext, cursors: Cursors, peers: Peers) -> None:
         super().__init__(replica)
         self.waits = HeldRequests[LiteWait](total_max=self._config.held_pulls_max)
         self.directory = LiteDirectory()
         self._replica = replica
-        self._revive = revive
+        self._cursors = cursors
+        cursors.on_settled.append(self._settled)
         self._peers = peers
         self._responses = PopResponses(self._config.broker_name, self._clock)
         self._groups: dict[int, LiteGroup] = {}
@@ -86,7 +87,6 @@ class LiteProcessor(Feature):
         finally:
             self._tasks, self._started = None, trio.Event()
             self._groups.clear()
-            self._revive.lite_listeners.clear()
             self.directory.clear()
             self._respond_all("the leader changed")
 
@@ -97,16 +97,16 @@ class LiteProcessor(Feature):
             for gid in [gid for gid in self._groups if not lite.bound_topic(groups.by_id.get(gid))]:
                 group = self._groups.pop(gid)
                 group.scope.cancel()
-                del self._revive.lite_listeners[gid]
                 for wait in self.waits.waiting((group.backlog.group, group.backlog.topic)):
                     group.respond(wait, ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
             if self._state.settings.feature_level >= LEVEL_6:
                 for name in [each.name for each in groups.all() if BIND_TOPIC in each.settings]:
                     self._group(name)
-            orphans = lite.orphaned_rows(self._state.progress, groups)
-            while ops := list(islice(orphans, OPS_MAX)):
-                self._admission.put_ops(ops)
-                await self._admission.settle()
+            if not self._cursors.has_states:
+                orphans = lite.orphaned_rows(self._state.rows, groups)
+                while ops := list(islice(orphans, OPS_MAX)):
+                    self._admission.put_ops(ops)
+                    await self._admission.settle()
             self.directory.drop_unused()
             with trio.move_on_after(KEEP_S):
                 await self._groups_changed.wait()
@@ -122,9 +122,8 @@ class LiteProcessor(Feature):
         if self._tasks is None or info is None or not lite.bound_topic(info):
             raise Refused(ResponseCode.SYSTEM_BUSY, "the leader or the consumer group has just changed: try again")
         if (group := self._groups.get(info.gid)) is None:
-            group = LiteGroup(self._replica, info, self.waits, self._revive, self.directory, self._bulk_work)
+            group = LiteGroup(self._replica, info, self.waits, self._cursors, self.directory, self._bulk_work)
             self._groups[info.gid] = group
-            self._revive.lite_listeners[info.gid] = group.left_flight
             self._tasks.start_soon(group.run)
         return group
 
@@ -136,6 +135,10 @@ class LiteProcessor(Feature):
         while not (group := self._group(name)).loaded.is_set():
             await group.loaded.wait()  # meanwhile the group may be deleted, or the term may end
         return group
+
+    def _settled(self, gid: int, key: int, offsets: Sequence[int]) -> None:
+        if (group := self._groups.get(gid)) is not None:
+            group.left_flight(key, offsets)
 
     @on_queues_changed
     def queues_changed(self, touched: Mapping[int, int]) -> None:
@@ -220,6 +223,8 @@ class LiteProcessor(Feature):
             attempt="",
             init=INIT_MIN,
             expanded_max=header.expanded_max,
+            reports_starts=bool(header.reports_starts) and self._cursors.has_states,
+            poller=header.poller,
             client_id=header.client_id,
         )
         check_wait(self._config, self._admission, wait)

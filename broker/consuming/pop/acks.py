@@ -1,10 +1,8 @@
-"""Acknowledgements and changes of the invisible time, which include releases.
+"""Acknowledgements, and changes of the invisible time, which include releases and failures.
 
-An acknowledgement gets its response only when its op is committed, so an acknowledged message is never redelivered. A
-handle is valid as long as its message is in flight under it, even after its invisible time has expired, and
-acknowledging is idempotent. A handle that was superseded by a redelivery gets NO_MESSAGE, where RocketMQ responds OK,
-because its holder needs to know that the message is delivered again. A leader that cannot distinguish the two cases,
-because the message was popped under an earlier leader, also responds NO_MESSAGE.
+A response is sent only when its op is committed, so an acknowledged message is never redelivered. An acknowledgement is
+accepted even after the invisible time, until the message is delivered again or copied. From then on it gets NO_MESSAGE,
+where RocketMQ responds OK, because its sender needs to know that the message runs again.
 """
 
 from __future__ import annotations
@@ -14,26 +12,29 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from broker.auth.rights import ACK, CONSUME_ALL
+from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
-from broker.consuming.pop.revive import PopRevive
-from broker.consuming.pop.waits import PopWaking
-from broker.feature import Feature, ReplicaContext
+from broker.consuming.pop.handles import Handles, no_longer_valid
+from broker.hooks import Component
 from broker.log.requests import Response
-from broker.metadata.in_flight import RELEASED
-from broker.metadata.ops import PopDone, PopHide, queue_of, tid_of
-from broker.metadata.retry_topics import acknowledged_topic
 from broker.server.request import QueueElsewhere, Refused, Request, TypedRequest, later, success
 from broker.server.routes import Needs, hot_route, route
 from trimq.message.pop import ORDER_REVIVE_QUEUE, Handle, real_topic
 from trimq.wire.body.pop import BatchAckRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
-from trimq.wire.headers.pop import AckHeader, BatchAckResponse, ChangeInvisibleHeader, ChangeInvisibleResponse
-from trimq.wire.reasons import Reason
+from trimq.wire.headers.pop import (
+    FAILED,
+    STARTED,
+    AckHeader,
+    BatchAckResponse,
+    ChangeInvisibleHeader,
+    ChangeInvisibleResponse,
+)
 from trimq.wire.requests import decode_ack, decode_change_invisible
 
 if TYPE_CHECKING:
-    from broker.topics.queue import Queue
+    from broker.server.metrics import Counters
     from trimq.remoting.server import ReplyTo
 
 __all__ = ["ACKS_MAX", "AckProcessor"]
@@ -46,19 +47,20 @@ RUN_MAX = 1_024
 """The maximum number of single acknowledgements that are combined into one op."""
 
 
-class AckProcessor(Feature):
-    """Ends, extends or releases leases. Requires a leader that admits writes."""
+class AckProcessor(Component):
+    """Decodes the requests that settle or extend a delivery. Requires a leader that admits writes."""
 
-    def __init__(self, replica: ReplicaContext, revive: PopRevive, waking: PopWaking) -> None:
-        super().__init__(replica)
-        self._revive = revive
-        self._waking = waking
+    def __init__(self, cursors: Cursors, handles: Handles, counters: Counters) -> None:
+        self._cursors = cursors
+        self._handles = handles
+        self._counters = counters
 
     @hot_route(RequestCode.ACK_MESSAGE, decoder=decode_ack, needs=Needs.ADMITTING, right=ACK)
     def ack(self, request: TypedRequest[AckHeader], reply: ReplyTo) -> bytes | None:
         """Acknowledge one message. Raises `Refused`."""
-        place, done = self._check(request.header)
-        self._finish({place: done}, [later(request, reply, success(request))])
+        change = Change()
+        self._ack(change, request.header)
+        self._write(change, [later(request, reply, success(request))])
         return None
 
     def take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
@@ -67,26 +69,21 @@ class AckProcessor(Feature):
         RocketMQ's clients and gRPC send one request per message. The run ends before the first frame that `ack` would
         reject. Raises the same errors as `Admission.put_ops`.
         """
-        finished: dict[tuple[int, int], list[int]] = {}
-        responses: list[Response] = []
+        change, responses = Change(), list[Response]()
         with suppress(Exception):  # `ack` hits the same error and responds with it
             for frame in frames[first : first + RUN_MAX]:
                 request = decode_ack(frame)
-                place, done = self._check(request.header)
-                finished.setdefault(place, []).extend(done)
+                self._ack(change, request.header)
                 responses.append(later(request, reply, success(request)))
         if responses:
-            self._finish(finished, responses)
+            self._write(change, responses)
         return len(responses)
 
-    def _check(self, header: AckHeader) -> tuple[tuple[int, int], list[int]]:
-        """Return the consumer group id and queue key, and the offset unless already acknowledged. Raises `Refused`."""
+    def _ack(self, change: Change, header: AckHeader) -> None:
         handle = Handle.parse(header.extra_info)
-        gid, key = self._locate(header, handle)
-        done, rejected = self._validate(gid, key, handle.pop_ms, handle.ordered, (header.offset,))
-        if rejected:
-            raise self._refusal(gid, key, handle)
-        return (gid, key), done
+        cursor = self._cursor(header, handle)
+        if cursor.ack(change, handle.pop_ms, (header.offset,), ordered=handle.ordered):
+            raise _refusal(cursor, handle, header.offset)
 
     @route(RequestCode.BATCH_ACK_MESSAGE, pool="client", needs=Needs.ADMITTING, right=CONSUME_ALL)
     async def batch_ack(self, request: Request) -> bytes | None:
@@ -100,28 +97,24 @@ class AckProcessor(Feature):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"a request may contain at most {ACKS_MAX} acks")
         if sum(len(ack.bits) for ack in acks) * 6 > SPAN_MAX:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"a request may span at most {SPAN_MAX} offsets")
-        finished: dict[tuple[int, int], list[int]] = {}
-        skipped: list[Sequence[int]] = []
+        change, skipped = Change(), list[Sequence[int]]()
         for ack in acks:
             topic = real_topic(ack.topic, ack.group, int(ack.retry) if ack.retry in ("0", "1", "2", "3") else -1)
             offsets = ack.offsets()
             try:
-                key = self._queue(ack.group, topic, ack.queue, offsets[0] if offsets else 0, ack.pop_ms).key
-                gid = self._gid(ack.group)
+                cursor = self._handles.cursor(ack.group, topic, ack.queue, offsets[0] if offsets else 0, ack.pop_ms)
             except (Refused, QueueElsewhere):
                 skipped.append(offsets)
-                continue
-            done, rejected = self._validate(gid, key, ack.pop_ms, ack.revive_queue == ORDER_REVIVE_QUEUE, offsets)
-            finished.setdefault((gid, key), []).extend(done)
-            skipped.append(rejected)
-        self._finish(finished, [request.later(request.success(BatchAckResponse.of(skipped).to_ext()))])
+            else:
+                skipped.append(cursor.ack(change, ack.pop_ms, offsets, ordered=ack.revive_queue == ORDER_REVIVE_QUEUE))
+        self._write(change, [request.later(request.success(BatchAckResponse.of(skipped).to_ext()))])
         return None
 
     @hot_route(
         RequestCode.CHANGE_MESSAGE_INVISIBLETIME, decoder=decode_change_invisible, needs=Needs.ADMITTING, right=ACK
     )
     def change_invisible(self, request: TypedRequest[ChangeInvisibleHeader], reply: ReplyTo) -> bytes | None:
-        """Start a new lease from now, or with `suspend` release the message after that time. Raises `Refused`."""
+        """Extend a delivery, or end it and have the message redelivered after a time. Raises `Refused`."""
         header = request.header
         if not 0 <= header.invisible_time <= INVISIBLE_MAX_MS:
             raise Refused(
@@ -129,100 +122,43 @@ class AckProcessor(Feature):
                 f"invisibleTime must be 0 to {INVISIBLE_MAX_MS} ms, got {header.invisible_time}",
             )
         handle = Handle.parse(header.extra_info)
-        gid, key = self._locate(header, handle)
-        if not self._validate(gid, key, handle.pop_ms, handle.ordered, (header.offset,))[0]:
-            raise self._refusal(gid, key, handle)
-        now = self._admission.log_time()
-        until = now + header.invisible_time
-        pop_ms = RELEASED if header.suspend else handle.pop_ms if handle.ordered else max(now, handle.pop_ms + 1)
-        ext = ChangeInvisibleResponse(  # an ordered batch keeps its pop time
-            pop_time=handle.pop_ms if handle.ordered else pop_ms,
-            invisible_time=until - handle.pop_ms if handle.ordered else header.invisible_time,
-            revive_qid=handle.revive_queue,
+        cursor, change = self._cursor(header, handle), Change()
+        until_ms = self._change(change, cursor, header, handle.pop_ms)
+        if until_ms is None:
+            raise _refusal(cursor, handle, header.offset)
+        ext = ChangeInvisibleResponse(
+            pop_time=handle.pop_ms, invisible_time=max(0, until_ms - handle.pop_ms), revive_qid=handle.revive_queue
         ).to_ext()
         frame = encode_response(request.opaque, later(request, reply).serialize, ResponseCode.SUCCESS, ext)
-        op = PopHide(gid, tid_of(key), queue_of(key), header.offset, pop_ms, until)
-        self._admission.put_ops([op], responses=[later(request, reply, frame)])
-        if handle.ordered:
-            self._revive.batch_changed(gid, key)
-        else:
-            self._revive.took(until, gid, key, pop_ms, [header.offset])
+        self._cursors.write(change, [later(request, reply, frame)])
         return None
 
-    def _locate(self, header: AckHeader | ChangeInvisibleHeader, handle: Handle) -> tuple[int, int]:
-        """Return the consumer group id and queue key of a single-message request. Raises `Refused`."""
-        queue = self._queue(header.consumer_group, header.topic, header.queue_id, header.offset, handle.pop_ms)
-        low, end = queue.bounds()
-        if not low <= header.offset <= end:
-            raise Refused(
-                ResponseCode.NO_MESSAGE,
-                f"offset is illegal, key:{header.topic}@{header.queue_id}, commit:{header.offset}, store:{low}~{end}",
-            )
-        return self._gid(header.consumer_group), queue.key
+    def _change(self, change: Change, cursor: Cursor, header: ChangeInvisibleHeader, pop_ms: int) -> int | None:
+        """Apply a change of the invisible time. Return the new deadline, or None if the handle is not valid for it."""
+        offset, until_ms = header.offset, self._cursors.log_time() + header.invisible_time
+        if header.event == STARTED:
+            lease = cursor.start(change, pop_ms, offset)
+            return None if lease is None else lease.until_ms
+        if header.event == FAILED:
+            is_valid = cursor.fail(change, pop_ms, offset, until_ms)
+        elif header.event:
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"event must be {STARTED} or {FAILED}")
+        elif header.suspend:
+            is_valid = cursor.release(change, pop_ms, offset, until_ms, at_once=not header.invisible_time)
+        else:
+            is_valid = cursor.extend(change, pop_ms, offset, until_ms)
+        return until_ms if is_valid else None
 
-    def _queue(self, group: str, topic: str, number: int, offset: int, pop_ms: int) -> Queue:
-        view = self._admission.view
-        info = view.topic(acknowledged_topic(view.tables, group, topic, number, offset, pop_ms).encode())
-        if info is None:
-            raise Refused(
-                ResponseCode.TOPIC_NOT_EXIST, f"topic[{topic}] not exist, apply first please! (or refresh the route)"
-            )
-        if not 0 <= number < info.read_count:
-            raise Refused(
-                ResponseCode.MESSAGE_ILLEGAL,
-                f"queueId[{number}] is illegal, topic:[{topic}] topicConfig.readQueueNums:[{info.read_count}]",
-                Reason.QUEUE_REMOVED.ext,
-            )
-        return self._queues.resolve(info, number)
+    def _cursor(self, header: AckHeader | ChangeInvisibleHeader, handle: Handle) -> Cursor:
+        return self._handles.cursor(header.consumer_group, header.topic, header.queue_id, header.offset, handle.pop_ms)
 
-    def _gid(self, group: str) -> int:
-        info = self._admission.view.group(group)
-        if info is None:
-            raise Refused(
-                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-                f"consumer group {group} does not exist on this broker: pop before acknowledging",
-            )
-        return info.gid
+    def _write(self, change: Change, responses: Sequence[Response]) -> None:
+        self._cursors.write(change, responses)
+        self._counters.pop_acks += sum(map(len, change.finished.values()))
 
-    def _validate(
-        self, gid: int, key: int, pop_ms: int, ordered: bool, offsets: Sequence[int]
-    ) -> tuple[list[int], list[int]]:
-        """Return the offsets that are in flight under this pop time, and the others that are not acknowledged."""
-        view = self._admission.view
-        if ordered:
-            batch, committed = view.tables.pop.batch(gid, key), view.offset(gid, key) or 0
-            held = batch.offsets if batch is not None and batch.pop_ms == pop_ms else ()
-            valid = [offset for offset in offsets if offset in held]
-            return valid, [offset for offset in offsets if offset >= committed and offset not in held]
-        queue, valid, rejected = view.tables.pop.queue(gid, key), [], []
-        for offset in offsets:
-            lease = queue.lease(offset) if queue is not None else None
-            if lease is not None and lease.pop_ms == pop_ms:
-                valid.append(offset)
-            elif lease is not None or self._revive.may_have_come_back(gid, key, offset, pop_ms):
-                rejected.append(offset)
-        return valid, rejected
 
-    def _refusal(self, gid: int, key: int, handle: Handle) -> Refused:
-        batch = self._admission.view.tables.pop.batch(gid, key)
-        if handle.ordered and batch is not None and batch.pop_ms == handle.pop_ms:
-            return Refused(ResponseCode.MESSAGE_ILLEGAL, "offset is illegal: it is not in the popped batch")
-        return Refused(
-            ResponseCode.NO_MESSAGE,
-            f"the handle of {handle.broker}:{handle.queue}@{handle.offset} is no longer valid because its "
-            "invisible time expired or it was replaced; an unacknowledged message will be redelivered",
-        )
-
-    def _finish(self, finished: dict[tuple[int, int], list[int]], responses: Sequence[Response]) -> None:
-        """Log the acknowledgements. Even an empty op is written, so that a retry waits for the original to commit."""
-        rows = [(gid, tid_of(key), queue_of(key), offsets) for (gid, key), offsets in finished.items() if offsets]
-        pop = self._admission.view.tables.pop
-        ordered = [place for place, offsets in finished.items() if offsets and pop.batch(*place) is not None]
-        self._admission.put_ops([PopDone(rows)], responses=responses)
-        for (gid, key), offsets in finished.items():
-            self._counters.pop_acks += len(offsets)
-            self._waking.acknowledged(gid, key)
-            if gid in self._revive.lite_listeners:
-                self._revive.lite_listeners[gid](key, offsets)
-        for gid, key in ordered:
-            self._revive.batch_changed(gid, key)
+def _refusal(cursor: Cursor, handle: Handle, offset: int) -> Refused:
+    is_current = handle.ordered and any(lease.pop_ms == handle.pop_ms for lease in cursor.blocking().values())
+    if is_current and offset >= cursor.next:
+        return Refused(ResponseCode.MESSAGE_ILLEGAL, "offset is illegal: it is not in the popped batch")
+    return no_longer_valid(handle)

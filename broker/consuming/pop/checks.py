@@ -14,7 +14,7 @@ from trimq.message.pop import ANY_QUEUE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import COUNT_MAX, LARGE_COUNT_MAX, PopHeader
 
-__all__ = ["COUNT_MAX", "INVISIBLE_MAX_MS", "check_amount", "check_wait", "topic_of"]
+__all__ = ["COUNT_MAX", "INVISIBLE_MAX_MS", "check_amount", "check_permissions", "check_wait", "topic_of"]
 
 
 INVISIBLE_MAX_MS = 12 * 3_600_000
@@ -42,22 +42,27 @@ def check_amount(broker: str, header: PopHeader) -> None:
 
 def check_wait(config: BrokerConfig, admission: Admission, wait: PopWait) -> None:
     """Raise `Refused` for a pop that can never succeed."""
-    if not config.permission & 4:
-        raise Refused(ResponseCode.NO_PERMISSION, f"the broker[{config.broker_name}] pop message is forbidden")
     try:
         check_group(wait.group)
     except BadName as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
-    if len(wait.attempt) > ATTEMPT_MAX:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"attemptId may have at most {ATTEMPT_MAX} characters")
+    if max(len(wait.attempt), len(wait.poller)) > ATTEMPT_MAX:
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"attemptId and poller may have at most {ATTEMPT_MAX} characters")
     topic = topic_of(admission.view, wait.topic)
-    if not topic.perm & 4:
-        raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{wait.topic}] pop message is forbidden (perm)")
     if not ANY_QUEUE <= wait.queue < topic.read_count:
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
             f"queueId[{wait.queue}] is illegal, topic:[{wait.topic}] topicConfig.readQueueNums:[{topic.read_count}]",
         )
+    check_permissions(config, admission, wait)
+
+
+def check_permissions(config: BrokerConfig, admission: Admission, wait: PopWait) -> None:
+    """Raise `Refused` if an operator has turned off reading. A held pop is checked again before it gets messages."""
+    if not config.permission & 4:
+        raise Refused(ResponseCode.NO_PERMISSION, f"the broker[{config.broker_name}] pop message is forbidden")
+    if not topic_of(admission.view, wait.topic).perm & 4:
+        raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{wait.topic}] pop message is forbidden (perm)")
     if not settings_of(admission.ensure_group(wait.group).settings).consume_enable:
         raise Refused(ResponseCode.NO_PERMISSION, f"subscription group no permission, {wait.group}")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from broker.auth.rights import CONSUME, see_progress
+from broker.consuming.cursor import Cursors
 from broker.consuming.pop.checks import COUNT_MAX, check_wait, topic_of
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.waits import PopWait, PopWaits
@@ -25,8 +26,9 @@ __all__ = ["PopQueries"]
 class PopQueries(Feature):
     """Serves the read-only pop requests of one replica."""
 
-    def __init__(self, replica: ReplicaContext, selector: PopSelector, waits: PopWaits) -> None:
+    def __init__(self, replica: ReplicaContext, cursors: Cursors, selector: PopSelector, waits: PopWaits) -> None:
         super().__init__(replica)
+        self._cursors = cursors
         self._selector = selector
         self._waits = waits
 
@@ -50,16 +52,19 @@ class PopQueries(Feature):
             deadline=0.0,
         )
         check_wait(self._config, self._admission, wait)
-        parts: list[bytes | memoryview] = []
+        parts: list[bytes] = []
         rest, left = 0, wait.count
         gid = self._admission.ensure_group(wait.group).gid
-        for _, queue in list(self._selector.queues(wait)):
-            start = self._selector.start(wait, gid, queue)
-            rest += queue.count_from(start)
-            if left and start < queue.bounds()[1]:
-                found = await queue.fetch(wait, ALL, start, left, self._config.hot_bytes, counted=False)
-                parts += found.parts
-                left -= found.count
+        for flag, queue in list(self._selector.queues(wait)):
+            part = self._selector.part(wait, flag, self._cursors.at(gid, queue.key), queue, left)
+            if part is None:
+                continue
+            rest += part.rest
+            if left and part.has_more:
+                count, size = self._selector.allowance(part, left), self._config.hot_bytes
+                self._selector.fill(wait, part, await queue.fetch(wait, ALL, part.start, count, size, counted=False))
+                parts += part.records
+                left -= len(part.records)
         ext = PopResponse(rest_num=rest).to_ext()
         if not parts:
             return request.respond(ResponseCode.PULL_NOT_FOUND, "NO_MESSAGE_IN_QUEUE", ext)

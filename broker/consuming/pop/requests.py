@@ -1,8 +1,8 @@
 """Pop and notification requests.
 
 A pop gives a consumer the next messages from all of a topic's queues and from its retry topic, and makes them invisible
-for a time. The messages are selected in the leader's view (`selector.py`) and leased in the log (op 32, or 35 if
-ordered) in one step, without an `await`. The response is sent when the lease is committed. No two consumers therefore
+for a time. The messages are selected in the leader's view (`selector.py`) and leased in the log in one step,
+ without an `await`. The response is sent when the lease is committed. No two consumers therefore
 hold the same message at once, and a handle stays valid under the next leader (docs/decisions/0004). A pop that finds
 nothing is held (`waits.py`) until messages become available.
 """
@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, TypeVar
 import trio
 
 from broker.auth.rights import CONSUME
-from broker.consuming.pop.checks import check_amount, check_wait
+from broker.consuming.cursor import Change, Cursors
+from broker.consuming.pop.checks import check_amount, check_permissions, check_wait
+from broker.consuming.pop.leasing import Leasing
 from broker.consuming.pop.responses import TYPES, PopResponses
-from broker.consuming.pop.revive import PopRevive
 from broker.consuming.pop.selector import Gathered, NotInMemory, Part, PopSelector, wanted_of
 from broker.consuming.pop.waits import PopWait, PopWaits, PopWaking
 from broker.consuming.pull import check_type, parse_failed
@@ -26,8 +27,7 @@ from broker.consuming.subscriptions import Usage
 from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection
 from broker.hooks import on_accounts_changed, on_role_change
-from broker.log.requests import Response, leader_ext
-from broker.metadata.ops import Op, OrderTake, PopTake, queue_of, tid_of
+from broker.log.requests import leader_ext
 from broker.replication.base import NotLeading, Overloaded, RoleEvent
 from broker.replication.forwarding import ForwardReply
 from broker.server.request import QueueElsewhere, Refused, TypedRequest
@@ -66,17 +66,19 @@ FORWARDED_HOLD_MAX_S = 10.0
 class PopProcessor(Feature):
     """Serves the pops of one replica, including held ones. Requires a leader that admits writes."""
 
-    def __init__(self, replica: ReplicaContext, revive: PopRevive, disk: WorkerPool, remote: WorkerPool) -> None:
+    def __init__(self, replica: ReplicaContext, cursors: Cursors, disk: WorkerPool, remote: WorkerPool) -> None:
         super().__init__(replica)
         self.waits = PopWaits(total_max=self._config.held_pulls_max)
         self.waking = PopWaking(self.waits, self._admission, self._attempt)
-        self.selector = PopSelector(replica, revive, self.waking.full)
-        self._revive = revive
+        self.selector = PopSelector(replica, cursors, self.waking.full)
+        self._cursors = cursors
         self._responses = PopResponses(self._config.broker_name, self._clock)
+        self._leasing = Leasing(cursors, self._responses, self._counters)
         self._filters = FilterCache()
         self._disk = disk
         self._remote = remote
-        revive.visible_again = self.waking.visible_again
+        cursors.on_available.append(self.waking.visible_again)
+        cursors.on_settled.append(self.waking.settled)
 
     # --- requests
 
@@ -96,6 +98,7 @@ class PopProcessor(Feature):
         wait.invisible_ms, wait.init = header.invisible_time, header.init_mode
         wait.expanded_max, wait.forwarded = header.expanded_max, bool(header.origin)
         wait.own, wait.own_retries = _numbers(header.own_queues), _numbers(header.own_retries)
+        wait.reports_starts, wait.poller = bool(header.reports_starts) and self._cursors.has_states, header.poller
         check_wait(self._config, self._admission, wait)
         mode: ConsumeMode = "ordered" if wait.ordered else "pop"
         max_attempts = max(header.max_attempts, 0)
@@ -197,6 +200,8 @@ class PopProcessor(Feature):
         try:
             if wait.active and self._admission.view.tables.groups.by_id.get(wait.gid) is None:
                 raise Refused(ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
+            if wait.active:
+                check_permissions(self._config, self._admission, wait)
             self._adopt_retries(wait)
             got = self.selector.gather(wait)
             wait.unacknowledged = got.unacknowledged
@@ -247,7 +252,10 @@ class PopProcessor(Feature):
                 members = self._clients.consumer_group(wait.group)
                 pulled = members is not None and members.subscription(topic.name, None) is not None
             if not pulled:
-                self._revive.adopt(group.gid, queue.key)
+                change = Change()
+                self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
+                if change:
+                    self._cursors.write(change)
 
     def _deliver(self, wait: PopWait, got: Gathered, *, may_hold: bool) -> bool:
         if not (got.count or got.more) and got.disk is None and got.refusal is None:
@@ -277,32 +285,13 @@ class PopProcessor(Feature):
 
     def _take(self, wait: PopWait, got: Gathered) -> None:
         """Log the leases. Any messages are sent once those are committed. Raises the errors of `Admission.put_ops`."""
-        now = self._admission.log_time()
-        until = now + wait.invisible_ms
-        ops: list[Op] = [self._op(wait, part, now, until) for part in got.parts]
-        responses = []
-        if got.count:
-            frame = self._responses.found(wait, [part for part in got.parts if part.offsets], got.rest, now)
-            responses.append(Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame))
-        self._admission.put_ops(ops, responses=responses)
+        self._leasing.lease(wait, got.parts, got.rest)
         for part in got.parts:
             self.selector.taken(wait, part)
-            if self._admission.fenced:
-                self._admission.leader_term.leading.commits.saw_pop(part.gid, part.key)
-            if part.offsets:
-                self._revive.took(until, part.gid, part.key, -1 if wait.ordered else now, part.offsets)
         if got.count:
             self.waits.release(wait)
-            self._counters.pop_messages += got.count
-            self._counters.gave(got.count, sum(part.size for part in got.parts), wait.topic, wait.group)
             if got.rest and wait.pair in self.waits:
                 self.waking.run_soon(wait.pair)
-
-    def _op(self, wait: PopWait, part: Part, now: int, until: int) -> Op:
-        tid, queue = tid_of(part.key), queue_of(part.key)
-        if wait.ordered:
-            return OrderTake(part.gid, tid, queue, part.next, now, until, wait.attempt, part.offsets)
-        return PopTake(part.gid, tid, queue, part.next, now, until, part.offsets)
 
     def _look_up_first(self, wait: PopWait, queue: Queue, *, may_hold: bool) -> bool:
         """Look up the position of an old queue's first message for a group's first pop, then retry the pop."""
@@ -355,10 +344,12 @@ class PopProcessor(Feature):
     def _fetched(self, wait: PopWait, part: Part, found: Found) -> None:
         try:
             queue = None if wait.reply.closed else self._queues.find(part.key)
-            fresh = None if queue is None else self.selector.part(wait, part.flag, part.gid, queue)
-            if fresh is not None and fresh.start == part.start and found.next_offset > part.start:
+            cursor = self._cursors.at(part.gid, part.key)
+            fresh = None if queue is None else self.selector.part(wait, part.flag, cursor, queue, wait.count)
+            is_same = fresh is not None and (fresh.start, bool(fresh.returned)) == (part.start, bool(part.returned))
+            if fresh is not None and is_same and found.next_offset > part.start:
                 self.selector.fill(wait, fresh, found)
-                got = Gathered([fresh], fresh.queue.count_from(fresh.next), None)
+                got = Gathered([fresh], fresh.rest, None)
                 self._take(wait, got)  # even without messages, or the next read would start at the same offset
                 if got.count:
                     return

@@ -6,10 +6,11 @@ with a handle that identifies where it is stored.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from broker.consuming.pop.selector import Part
 from broker.consuming.pop.waits import PopWait
+from broker.metadata.leases import Lease
 from broker.metadata.ops import queue_of
 from trimq.env import Clock
 from trimq.message import properties
@@ -44,11 +45,10 @@ class PopResponses:
         self._broker = broker
         self._clock = clock
 
-    def found(self, wait: PopWait, parts: Sequence[Part], rest: int, now: int, counts: str = "") -> bytes:
-        """Return the response to a pop that found messages, to be sent when their leases are committed.
-
-        For an unordered pop, `counts` lists the failed attempts of messages that are retried in place.
-        """
+    def found(self, wait: PopWait, parts: Sequence[Part], rest: int, now: int) -> bytes:
+        """Return the response to a pop that found messages. Call this before the parts are leased."""
+        earlier = [(part, part.earlier()) for part in parts]
+        counts = [_counts(part, leases) for part, leases in earlier if leases or wait.ordered]
         revive = ORDER_REVIVE_QUEUE if wait.ordered else 0
         ext = PopResponse(
             pop_time=now,
@@ -58,7 +58,10 @@ class PopResponses:
             large_pops=wait.large,
             start_offset_info=format_starts((part.flag, queue_of(part.key), part.start) for part in parts),
             msg_offset_info=format_offsets((part.flag, queue_of(part.key), part.offsets) for part in parts),
-            order_count_info=format_counts(_counts(wait, part) for part in parts) if wait.ordered else counts,
+            order_count_info=format_counts(counts) if wait.ordered or any(row[2] for row in counts) else "",
+            awaits_starts=wait.reports_starts,
+            returned=_listed(earlier, lambda lease: lease.pop_ms > 0),
+            suspects=_listed(earlier, lambda lease: lease.suspect),
         ).to_ext()
         body: list[bytes] = []
         for part in parts:
@@ -130,7 +133,17 @@ class PopResponses:
         return encode_response(wait.opaque, TYPES[wait.serialize], ResponseCode.SUCCESS, ext, "")
 
 
-def _counts(wait: PopWait, part: Part) -> tuple[int, int, dict[int, int], int]:
-    counts = part.batch.counted(part.offsets, wait.attempt) if part.batch is not None else {}
-    least = min(counts.values()) if counts and len(counts) == len(part.offsets) else 0
+def _listed(earlier: Sequence[tuple[Part, Mapping[int, Lease]]], is_wanted: Callable[[Lease], bool]) -> str:
+    rows = [
+        (part.flag, queue_of(part.key), [offset for offset, lease in leases.items() if is_wanted(lease)])
+        for part, leases in earlier
+        if leases
+    ]
+    return format_offsets(row for row in rows if row[2])
+
+
+def _counts(part: Part, earlier: Mapping[int, Lease]) -> tuple[int, int, dict[int, int], int]:
+    """Return a queue's row of `orderCountInfo`: the attempts that failed while its messages stayed in place."""
+    counts = {offset: lease.failures for offset, lease in earlier.items() if lease.failures}
+    least = min(counts.values()) if len(counts) == len(part.offsets) else 0
     return part.flag, queue_of(part.key), counts, least

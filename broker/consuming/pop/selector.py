@@ -7,6 +7,8 @@ round-robin position, the ranges that a filter did not match) may be dropped at 
 A consumer group's subscription decides where it starts in a queue, and the group's first pop logs that offset for every
 queue that it examines. RocketMQ's counterpart is PopMessageProcessor.
 
+Messages that are ready again come before a queue's unread ones.
+
 In a PRIORITY topic, a pop reads from the last queue down, and reads retries after all of them. It takes nothing from a
 lower queue while a higher one has more messages, even if those must be read from disk.
 """
@@ -14,15 +16,17 @@ lower queue while a higher one has more messages, even if those must be read fro
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from itertools import islice, takewhile
 
+from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.pop.checks import topic_of
-from broker.consuming.pop.revive import PopRevive
 from broker.consuming.pop.waits import PopWait
 from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import ALL, Selection
+from broker.metadata.leases import Lease
 from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import pop_retries
 from broker.server.request import Refused
@@ -34,9 +38,6 @@ from trimq.message.pop import ANY_QUEUE, NORMAL, RETRY
 from trimq.message.record import iter_records, unpack_record
 from trimq.message.sysflag import COMPRESSED
 from trimq.wire.headers.pop import COUNT_MAX, INIT_MIN
-
-if TYPE_CHECKING:
-    from broker.metadata.in_flight import OrderedBatch
 
 __all__ = ["Gathered", "NotInMemory", "Part", "PopSelector", "expanded_size", "wanted_of"]
 
@@ -56,6 +57,8 @@ SKIPPED_MAX = 65_536
 """The maximum number of cached non-matching ranges, one per consumer group, queue and filter."""
 SKIPPED_LOGGED = 1_000
 """The number of messages that a filter must skip before the new position is worth logging."""
+RETURNED_SPAN = 256
+"""The range of offsets that a small pop reads to find a queue's ready messages."""
 
 
 class NotInMemory(Exception):
@@ -71,14 +74,21 @@ class Part:
     """One queue's contribution to a response."""
 
     flag: int
-    gid: int
+    cursor: Cursor
     queue: Queue
     start: int
     next: int
     records: list[bytes] = field(default_factory=list)
     offsets: list[int] = field(default_factory=list)
-    batch: OrderedBatch | None = None
-    """For an ordered pop, the queue's previous in-flight batch."""
+    returned: Sequence[int] = ()
+    """The messages from `start` on that have been delivered before."""
+    unread: int = 0
+    """With those, the offset of the first unread message."""
+    left_out: int = 0
+    """The number of ready messages that are not in `returned`."""
+    continues: bool = False
+    """Whether unread messages may follow the returned ones in this part."""
+    obsolete: Sequence[int] = ()
     refusal: Refused | None = None
     expired: bool = False
     """Whether messages were skipped because their time to live had expired."""
@@ -88,8 +98,51 @@ class Part:
     """Whether the queue's next message did not fit into `expanded_max`."""
 
     @property
+    def gid(self) -> int:
+        return self.cursor.gid
+
+    @property
     def key(self) -> int:
         return self.queue.key
+
+    @property
+    def rest(self) -> int:
+        """The number of messages that are available after this part."""
+        if self.returned:
+            ready = len(self.returned) - bisect_left(self.returned, self.next) + self.left_out
+            return ready + self.queue.count_from(self.following)
+        return self.queue.count_from(self.next)
+
+    @property
+    def following(self) -> int:
+        """The offset of the first unread message, once a part with returned messages is leased."""
+        return max(self.unread, self.next) if self.continues else self.unread
+
+    def wants(self, offset: int) -> bool:
+        """Return whether a message that was read for a part with returned messages belongs in it."""
+        if offset >= self.unread:
+            return self.continues
+        at = bisect_left(self.returned, offset)
+        return at < len(self.returned) and self.returned[at] == offset
+
+    @property
+    def has_more(self) -> bool:
+        return self.rest > 0 if self.returned else self.next < self.queue.bounds()[1]
+
+    def earlier(self) -> dict[int, Lease]:
+        """Return the leases of the messages that have been delivered before, until the part is leased."""
+        leases = {offset: self.cursor.lease(offset) for offset in (self.offsets if self.returned else ())}
+        return {offset: lease for offset, lease in leases.items() if lease is not None}
+
+    def lease(self, change: Change, lease: Lease) -> None:
+        """Lease the messages, and finish those that turned out to be deleted, expired or unwanted."""
+        if self.returned:
+            examined = self.returned[: bisect_left(self.returned, self.next)]
+            dropped = sorted({*examined}.difference(self.offsets))
+            self.cursor.take_again(change, self.offsets, lease, self.following, dropped)
+        else:
+            self.cursor.take(change, self.offsets, lease, self.next)
+        self.cursor.finish(change, self.obsolete)
 
     @property
     def size(self) -> int:
@@ -120,11 +173,11 @@ class Gathered:
 class PopSelector(Feature):
     """Selects messages for all pops of one replica."""
 
-    def __init__(self, replica: ReplicaContext, revive: PopRevive, full: set[tuple[int, int]]) -> None:
+    def __init__(self, replica: ReplicaContext, cursors: Cursors, full: set[tuple[int, int]]) -> None:
         super().__init__(replica)
         self.reading: set[tuple[int, int]] = set()  # membership only
         """The (gid, queue key) pairs that are being read from disk. No other pop takes from them in the meantime."""
-        self._revive = revive
+        self._cursors = cursors
         self._full = full
         """The (gid, queue key) pairs that reached `IN_FLIGHT_MAX` and have not dropped to half of it since."""
         self._skipped: dict[tuple[int, int, str], tuple[int, int]] = {}
@@ -161,16 +214,10 @@ class PopSelector(Feature):
         if not retries_first:
             yield from again
 
-    def start(self, wait: PopWait, gid: int, queue: Queue) -> int:
-        """Return the offset at which the next pop of this queue starts. Raises `NotInMemory`."""
-        view = self._admission.view
+    def _first_unread(self, wait: PopWait, cursor: Cursor, queue: Queue) -> int:
         first, end = queue.bounds()
-        committed = view.offset(gid, queue.key)
-        out = view.tables.pop.queue(gid, queue.key)
-        if out is not None:  # also for an ordered pop, since leased messages are redelivered through the retry topic
-            return max(first, out.next, committed or 0)
-        if committed is not None:
-            return max(first, committed)
+        if cursor.committed is not None:
+            return max(first, cursor.next)
         start = self._subscriptions.start(wait.group, queue.topic, queue.number)
         if wait.init == INIT_MIN or start == 0:
             return first
@@ -185,17 +232,17 @@ class PopSelector(Feature):
         got = Gathered([], 0, None)
         capacity = self._config.hot_bytes
         for flag, queue in self.queues(wait):
-            if not wait.ordered and (out := self._out(gid, queue.key)) >= IN_FLIGHT_MAX:
+            cursor = self._cursors.at(gid, queue.key)
+            if not wait.ordered and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
                 continue
-            part = self.part(wait, flag, gid, queue)
+            left = wait.count - got.count
+            part = self.part(wait, flag, cursor, queue, left)
             if part is None:
                 continue
-            end = queue.bounds()[1]
-            left = wait.count - got.count
             if left <= 0 or capacity <= 0 or (gid, part.key) in self.reading:
-                got.rest += queue.count_from(part.start)
-            elif part.start < end:
+                got.rest += part.rest
+            elif part.returned or part.start < queue.bounds()[1]:
                 used = sum(each.expanded for each in got.parts)
                 in_memory = self._read(wait, part, self.allowance(part, left), capacity, used)
                 if not in_memory:
@@ -203,10 +250,10 @@ class PopSelector(Feature):
                 elif part.refusal is not None:
                     got.refusal = part.refusal
                 else:
-                    got.rest += queue.count_from(part.next)
-                    got.more = got.more or (part.next < end and not part.offsets)
+                    got.rest += part.rest
+                    got.more = got.more or (part.has_more and not part.offsets)
                     capacity = 0 if part.incomplete else capacity - part.size
-            if wait.by_priority and part.next < end and part.refusal is None:
+            if wait.by_priority and part.has_more and part.refusal is None:
                 capacity = 0
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
@@ -215,15 +262,15 @@ class PopSelector(Feature):
         return got
 
     def allowance(self, part: Part, count: int) -> int:
-        """Reduce `count`, so that a large pop exceeds `IN_FLIGHT_MAX` by no more than an ordinary one does."""
-        in_flight = self._admission.view.tables.pop.queue(part.gid, part.key)
-        return min(count, max(IN_FLIGHT_MAX - len(in_flight or ()), COUNT_MAX))
+        """Return how many messages to read. A large pop exceeds `IN_FLIGHT_MAX` by no more than an ordinary one."""
+        if part.returned:
+            more = count - len(part.returned) if part.continues else 0
+            return part.returned[-1] - part.start + 1 + more
+        return min(count, max(IN_FLIGHT_MAX - part.cursor.unfinished, COUNT_MAX))
 
-    def _out(self, gid: int, key: int) -> int:
+    def _out(self, cursor: Cursor) -> int:
         """Return a consumer group's in-flight count in a queue, and log a warning when it reaches the limit."""
-        view = self._admission.view
-        queue = view.tables.pop.queue(gid, key)
-        count = len(queue) if queue is not None else 0
+        view, gid, key, count = self._admission.view, cursor.gid, cursor.key, cursor.in_flight
         place = (gid, key)
         if count >= IN_FLIGHT_MAX and place not in self._full:
             self._full.add(place)
@@ -241,23 +288,35 @@ class PopSelector(Feature):
             self._full.discard(place)
         return count
 
-    def part(self, wait: PopWait, flag: int, gid: int, queue: Queue) -> Part | None:
-        """Return an empty part for a queue, or None if an ordered batch blocks it. Raises `NotInMemory`."""
-        pop, key = self._admission.view.tables.pop, queue.key
-        batch = pop.batch(gid, key)
-        if batch is not None and self._revive.is_blocked(gid, key):
-            is_retry = wait.ordered and wait.attempt and wait.attempt == batch.attempt
-            if not is_retry:
-                return None
-        start = self.start(wait, gid, queue)
-        return Part(flag, gid, queue, start, start, batch=batch if wait.ordered else None)
+    def part(self, wait: PopWait, flag: int, cursor: Cursor, queue: Queue, count: int) -> Part | None:
+        """Return an empty part for `count` messages, or None if the queue is blocked. Raises `NotInMemory`."""
+        blocking = cursor.blocking()
+        if blocking and not (wait.ordered and wait.attempt and wait.attempt == next(iter(blocking.values())).request):
+            return None
+        unread = self._first_unread(wait, cursor, queue)
+        if not blocking and not cursor.ready:
+            return Part(flag, cursor, queue, unread, unread)
+        first = queue.bounds()[0]
+        obsolete = cursor.obsolete(first)
+        skipped, most = set(obsolete), max(count, 1)
+        waiting = (offset for offset in blocking or cursor.ready_offsets() if offset >= first and offset not in skipped)
+        returned = list(islice(waiting, most))
+        if not returned:
+            return None if blocking else Part(flag, cursor, queue, unread, unread, obsolete=obsolete)
+        start = returned[0]
+        if not blocking:
+            returned = list(takewhile(lambda offset: offset < start + max(most, RETURNED_SPAN), returned))
+        part = Part(flag, cursor, queue, start, start, returned=returned, unread=unread, obsolete=obsolete)
+        part.left_out = 0 if blocking else cursor.ready - len(obsolete) - len(returned)
+        part.continues = not blocking and len(returned) < count and returned == list(range(start, unread)[:most])
+        return part
 
     def _read(self, wait: PopWait, part: Part, count: int, size: int, used: int) -> bool:
         """Fill a part from memory. Return False if its messages must be fetched."""
         wanted = wanted_of(wait, part)
         at = part.start
         skipped = self._skipped.get((part.gid, part.key, wanted.expression))
-        if skipped is not None and skipped[0] == part.start:
+        if skipped is not None and skipped[0] == part.start and not part.returned:
             at = skipped[1]
         expired = self._counters.expired_messages
         try:
@@ -275,6 +334,8 @@ class PopSelector(Feature):
         part.next = found.next_offset
         for raw in found.parts:
             for head in iter_records(raw):
+                if part.returned and not part.wants(head.queue_offset):
+                    continue
                 record = bytes(raw[head.at : head.at + head.size])
                 if wait.expanded_max >= 0:
                     before = used + part.expanded
@@ -292,10 +353,10 @@ class PopSelector(Feature):
         A group's first pop logs its start in every queue, even an empty one, so that the next pop does not skip
         messages sent in between. Ranges that a filter skips are logged only once they are large.
         """
-        if part.expired or self._admission.view.offset(part.gid, part.key) is None:
+        if part.expired or part.obsolete or part.cursor.committed is None:
             return True
-        if part.next == part.start:
-            return False
+        if part.next == part.start or part.returned:
+            return part.next > part.start
         wanted = wanted_of(wait, part)
         self._skipped[part.gid, part.key, wanted.expression] = (part.start, part.next)
         if len(self._skipped) > SKIPPED_MAX:

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from broker.consuming.cursor import Change, Cursors
 from broker.consuming.subscriptions import Usage
 from broker.deferred.quarantine import Copier, PendingCopy
 from broker.feature import Feature, ReplicaContext
 from broker.hooks import leader_task
 from broker.log.requests import PutMessage
 from broker.metadata import retry_topics
-from broker.metadata.ops import PopTake, key_of
+from broker.metadata.ops import key_of
 from broker.metadata.retry_topics import RetryOwner
 from broker.store.errors import StoreError
 from broker.topics.copies import retry_of
@@ -28,7 +29,6 @@ from trimq.message import properties
 from trimq.message.record import Record, unpack_records
 
 if TYPE_CHECKING:
-    from broker.consuming.pop.revive import PopRevive
     from broker.metadata.topics import Topic
     from broker.topics.queue import Queue
 
@@ -45,9 +45,9 @@ BATCH_MAX: Final = 64
 class StrandedRetries(Feature):
     """Moves the stranded retries of one replica group while this replica is the leader."""
 
-    def __init__(self, replica: ReplicaContext, revive: PopRevive) -> None:
+    def __init__(self, replica: ReplicaContext, cursors: Cursors) -> None:
         super().__init__(replica)
-        self._revive = revive
+        self._cursors = cursors
         self._copier = Copier(replica, "pop retry")
         self._keys: frozenset[int] = frozenset()
         """The queues of all topics that can hold pop retries."""
@@ -104,9 +104,7 @@ class StrandedRetries(Feature):
 
     def _unread(self, gid: int, queue: Queue) -> int:
         """Return the first offset that the group has neither finished nor leased."""
-        in_flight = self._admission.view.tables.pop.queue(gid, queue.key)
-        following = 0 if in_flight is None else in_flight.next
-        return max(queue.bounds()[0], following, self._admission.committed(gid, queue.key) or 0)
+        return self._cursors.at(gid, queue.key).first_unread(queue.bounds()[0])
 
     def _hand_to_pullers(self, owner: RetryOwner, queues: Sequence[Queue]) -> float | None:
         view, members = self._admission.view, self._clients.consumer_group(owner.group)
@@ -125,8 +123,11 @@ class StrandedRetries(Feature):
                 usage = Usage("pull", subscription.expression, subscription.expression_type)
                 self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
+        change = Change()
         for queue in unread:
-            self._revive.adopt(group.gid, queue.key)
+            self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
+        if change:
+            self._cursors.write(change)
         return BUSY_S
 
     # --- the retry topic name of earlier releases
@@ -163,8 +164,10 @@ class StrandedRetries(Feature):
             and self._queues.find(queue.key)
             and self._unread(group.gid, queue) == start
         ):
-            now, end = self._admission.log_time(), max(found.next_offset, start + 1)
-            self._copier.put(copies, [PopTake(group.gid, queue.topic.tid, queue.number, end, now, now, ())])
+            change = Change()
+            self._cursors.at(group.gid, queue.key).skip(change, max(found.next_offset, start + 1))
+            self._copier.put(copies, self._cursors.ops_of(change))
+            self._cursors.written(change)
         return True
 
     async def _owners_of(self, retry: Record, owners: Sequence[RetryOwner]) -> list[RetryOwner]:

@@ -10,7 +10,7 @@ to the pairs that watch it. `broker.consuming.long_poll.HeldRequests` enforces t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -55,6 +55,10 @@ class PopWait(HeldRequest):
     """Whether the request sets `count_max`."""
     expanded_max: int = -1
     """The limit on the response's decompressed size, or -1 to count compressed bodies at their stored size."""
+    reports_starts: bool = False
+    """Whether the consumer reports when a timeout is to use an attempt, and the log can store that."""
+    poller: str = ""
+    """The id by which the consumer can cancel the request."""
     query_only: bool = False
     by_priority: bool = False
     """Whether the last attempt read the queues from the highest priority down."""
@@ -132,8 +136,8 @@ class PopWaking(Component):
         self.full: set[tuple[int, int]] = set()  # membership only
         """The (consumer group id, queue key) pairs at the in-flight limit. Maintained by `PopSelector`."""
 
-    def acknowledged(self, gid: int, key: int) -> None:
-        """Wake the pops of a queue that was at the in-flight limit, after a message was acknowledged."""
+    def settled(self, gid: int, key: int, offsets: Sequence[int]) -> None:
+        """Wake the pops of a queue that was at the in-flight limit, after messages have left flight."""
         if (gid, key) in self.full:
             self.touched({key: 0})
 
@@ -158,7 +162,7 @@ class PopWaking(Component):
             self.run_soon((group, topic))
 
     def visible_again(self, gid: int, key: int) -> None:
-        """Like `wake`, but by consumer group id and queue key. Called by `PopRevive`."""
+        """Like `wake`, but by consumer group id and queue key."""
         tables = self._admission.view.tables
         group, topic = tables.groups.by_id.get(gid), tables.topics.by_id.get(tid_of(key))
         if group is not None and topic is not None:

@@ -122,10 +122,10 @@ async def test_extending_and_releasing_a_lease(autojump_clock: MockClock) -> Non
         await trio.sleep(30)
         assert await consumer.pop() == []
         new, one.handle = one.handle, old
-        assert await consumer.ack(one) == 208, "the old handle is replaced"
-        assert await consumer.hide(one, 5) == 208
-        one.handle = new
+        assert await consumer.hide(one, 60_000) == 0, "every handle of a delivery is valid"
+        one.handle = old
         assert await consumer.ack(one) == 0
+        one.handle = new
         assert await consumer.ack(one) == 0, "twice is harmless"
         assert await consumer.hide(one, 5_000) == 208
 

@@ -75,10 +75,12 @@ async def test_one_read_is_one_op(autojump_clock: MockClock, logged: list[int]) 
 
 async def test_a_stale_handle_fails_alone(autojump_clock: MockClock, logged: list[int]) -> None:
     async with popping(8) as (consumer, popped, acknowledge):
-        assert await consumer.hide(replace(popped[3]), 60_000) == 0
+        assert await consumer.hide(replace(popped[3]), 0) == 0
+        await trio.sleep(1)
+        logged.clear()
         assert await acknowledge([*popped, popped[0]]) == [0, 0, 0, ResponseCode.NO_MESSAGE, 0, 0, 0, 0, 0]
         assert logged == [3, 4]
-        assert [await committed(consumer, queue) for queue in range(2)] == [4, 1]
+        assert [await committed(consumer, queue) for queue in range(2)] == [4, 4]
 
 
 async def test_an_overloaded_leader_refuses_each(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from broker.consuming.pop.revive import PopRevive
+from broker.consuming.expiry import LeaseExpiry
 from broker.deferred import delay, delay_routing, timer
 from broker.deferred.transactions import GIVEN_UP_TOPIC, TransactionChecks
 from broker.log.requests import illegal
@@ -103,7 +103,7 @@ async def test_a_batch_that_the_log_refuses_is_quarantined_and_later_ones_are_de
 
 @pytest.mark.trio
 async def test_a_popped_message_that_fails_goes_to_the_dead_letters_of_its_group(monkeypatch, autojump_clock):
-    monkeypatch.setattr(PopRevive, "_copy", failing_for(PopRevive._copy, b"poison"))
+    monkeypatch.setattr(LeaseExpiry, "_copy", failing_for(LeaseExpiry._copy, b"poison"))
     async with open_local() as (_, user, _):
         for body in (b"before", b"poison", b"after"):
             await user.send("T", body)
@@ -160,7 +160,7 @@ def test_a_message_in_transit_that_fails_is_quarantined_and_can_be_redriven(erro
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("service", [TransactionChecks, Compaction, PopRevive])
+@pytest.mark.parametrize("service", [TransactionChecks, Compaction, LeaseExpiry])
 async def test_a_background_task_that_fails_is_restarted_and_the_replica_serves(service, monkeypatch, autojump_clock):
     original, failures = service.run_term, iter([KeyError("planted")] * 3)
 

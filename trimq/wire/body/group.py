@@ -8,6 +8,7 @@ from typing import Final, Self
 from trimq.wire.body.base import I32, I64, Body
 
 __all__ = [
+    "CANCEL_POP",
     "FEATURES",
     "FEATURE_OF_LEVEL",
     "KEY_RULE",
@@ -20,6 +21,8 @@ __all__ = [
 
 KEY_RULE: Final = "key-rule"
 """The broker chooses the queue of a FIFO message group among all replica groups."""
+CANCEL_POP: Final = "cancel-pop"
+"""The broker ends a held pop at its consumer's request."""
 FEATURES: Final = (
     "cbor",
     "sequences",
@@ -31,6 +34,7 @@ FEATURES: Final = (
     "level-5",
     "level-6",
     "level-7",
+    CANCEL_POP,
 )
 """The features of this release.
 

@@ -35,6 +35,10 @@ class PopLiteHeader(Header, frozen=True, kw_only=True):
     """trimq extension, as in `PopHeader`."""
     max_attempts: I32 = -1
     """trimq extension, as in `PopHeader`."""
+    reports_starts: bool | None = None
+    """trimq extension, as in `PopHeader`."""
+    poller: str = ""
+    """trimq extension, as in `PopHeader`."""
 
 
 class RelayLiteHeader(Header, frozen=True, kw_only=True):

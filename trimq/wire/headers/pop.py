@@ -9,12 +9,15 @@ from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
     "COUNT_MAX",
+    "FAILED",
     "INIT_MAX",
     "INIT_MIN",
     "LARGE_COUNT_MAX",
     "REJECTED_MAX",
+    "STARTED",
     "AckHeader",
     "BatchAckResponse",
+    "CancelPopHeader",
     "ChangeInvisibleHeader",
     "ChangeInvisibleResponse",
     "NotificationHeader",
@@ -32,6 +35,10 @@ COUNT_MAX = 32
 """The largest `max_msg_nums`."""
 LARGE_COUNT_MAX = 1_024
 """The largest `count_max`."""
+STARTED = "started"
+"""A handler may start with the message."""
+FAILED = "failed"
+"""The message's handler has failed, which ends its delivery."""
 REJECTED_MAX = 1_000
 """The maximum number of rejected messages that the response to a batch acknowledgement lists."""
 
@@ -69,12 +76,24 @@ class PopHeader(Header, frozen=True, kw_only=True):
     """trimq extension: the consumer's own limit, if it is above the default limit of a consumer group."""
     origin: str = ""
     """trimq extension: the client's address, if another replica group forwarded the request."""
+    reports_starts: bool | None = None
+    """trimq extension: a timeout uses an attempt only after the consumer has sent `STARTED` for the message."""
+    poller: str = ""
+    """trimq extension: the id by which the consumer can cancel this request while it is held."""
+
+
+class CancelPopHeader(Header, frozen=True, kw_only=True):
+    """Code 9093: end a consumer's held pop, which then gets an empty response."""
+
+    consumer_group: str
+    topic: str
+    poller: str
 
 
 class PopResponse(Header, frozen=True, kw_only=True):
     """The response to a pop or a peek. Clients read the first four fields of every response."""
 
-    quiet = frozenset({"large_pops", "unacknowledged"})
+    quiet = frozenset({"awaits_starts", "large_pops", "unacknowledged"})
 
     pop_time: I64 = 0
     invisible_time: I64 = 0
@@ -87,6 +106,12 @@ class PopResponse(Header, frozen=True, kw_only=True):
     """trimq extension, in an empty response: the messages in flight, if their number blocks a queue."""
     large_pops: bool = False
     """trimq extension, in a non-empty response: the broker honoured `count_max`."""
+    awaits_starts: bool = False
+    """trimq extension, in a non-empty response: the broker honoured `reports_starts`."""
+    returned: str = ""
+    """trimq extension: the messages that their queue has delivered before, in the format of `msg_offset_info`."""
+    suspects: str = ""
+    """trimq extension: those of them with which a consumer has gone silent."""
 
 
 class AckHeader(Header, frozen=True, kw_only=True):
@@ -136,6 +161,8 @@ class ChangeInvisibleHeader(Header, frozen=True, kw_only=True):
     bname: str = ""
     suspend: bool | None = None
     """If true, the redelivery after that time does not use up an attempt."""
+    event: str = ""
+    """trimq extension: `STARTED`, which leaves the invisible time as it is, or `FAILED`."""
 
 
 class ChangeInvisibleResponse(Header, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ __all__ = [
     "AtomicHeader",
     "PushReplyHeader",
     "SendBackHeader",
+    "SendBackResponse",
     "SendHeader",
     "SendHeaderV2",
     "SendResponse",
@@ -171,6 +172,17 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
     """trimq extension: the failure reason, stored with a dead letter."""
     error_type: str = ""
     """trimq extension: the class of the handler's exception, stored with a dead letter."""
+    handle: str = ""
+    """trimq extension: the handle of a popped message, whose lease ends in the same entry. `attempt` is then exact."""
+    handle_topic: str = ""
+    """The topic under which that message would be acknowledged."""
+
+
+class SendBackResponse(Header, frozen=True, kw_only=True):
+    """A trimq extension of the response to code 36."""
+
+    acknowledged: bool = False
+    """Whether the lease of `handle` has ended, so that no acknowledgement need follow."""
 
 
 class AtomicHeader(Header, frozen=True, kw_only=True):

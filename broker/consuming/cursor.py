@@ -1,0 +1,578 @@
+"""The owner of a consumer group's state in one queue. No other code builds lease ops or reads the lease table.
+
+For a consumer group, a message is unread, under a lease (`broker.metadata.leases`), or finished. Every change goes
+through a `Cursor`, which adds its ops to a `Change`. Writing that logs them in one entry, starts the timers of the new
+leases, and tells the listeners, so that derived state cannot miss an event.
+
+A *delivery* lasts from a pop until the message is acknowledged, fails, is released or times out. Its handles all have
+the same pop time, and a later delivery of the message has a later one. Settling a delivery is therefore safe to repeat,
+under any leader, and never affects another.
+
+A cursor reads the leader's view. It holds no state itself, and what it returns is valid until the next `await`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec.structs import replace
+
+from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
+from broker.hooks import Component, on_term_begin, on_term_end
+from broker.metadata import legacy
+from broker.metadata.leases import Lease, LeaseState, LeaseTable
+from broker.metadata.lite import bound_topic
+from broker.metadata.ops import LEVEL_7, LeasePut, OffsetsPut, Op, PopCopied, PopDone, queue_of, tid_of
+from broker.metadata.pop import CopiedDeliveries, Place
+from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
+from broker.topics.chained import ChainedQueue
+
+if TYPE_CHECKING:
+    from broker.log.admission import Admission
+    from broker.log.requests import Response
+    from broker.metadata.groups import GroupInfo
+    from broker.metadata.tables import Tables
+    from broker.topics.resolver import Queues
+
+__all__ = ["Change", "Cursor", "Cursors"]
+
+ADOPT_MAX: Final = 1_024
+"""The maximum number of messages in one queue that are adopted but not copied yet."""
+_NO_LEASES: Final = LeaseTable(0)
+_UNDELIVERED: Final = Lease(LeaseState.READY, 0, 0)
+
+
+@dataclass(slots=True)
+class Change:
+    """The changes of cursors that go into one entry."""
+
+    ops: list[Op] = field(default_factory=list)
+    finished: dict[Place, list[int]] = field(default_factory=dict)
+    copied: list[tuple[int, int, int, int]] = field(default_factory=list)
+    """The consumer group id, queue key, offset and pop time of each delivery that ends in a copy."""
+    leased: list[LeasePut] = field(default_factory=list)
+    """The new leases, whichever ops store them."""
+    batches: dict[Place, None] = field(default_factory=dict)
+    """The queues whose ordered leases change."""
+
+    def __bool__(self) -> bool:
+        return bool(self.ops or self.finished or self.copied)
+
+
+class Cursors(Component):
+    """The cursors of one replica, with their timers and listeners."""
+
+    def __init__(self, admission: Admission, queues: Queues) -> None:
+        self.timers = LeaseTimers()
+        self.on_available: list[Callable[[int, int], None]] = []
+        """Called with a consumer group id and a queue key when popped messages are ready again, or stop blocking."""
+        self.on_settled: list[Callable[[int, int, Sequence[int]], None]] = []
+        """Called with those and the offsets of messages that have become finished or ready."""
+        self.pulled: set[Place] = set()  # membership only
+        """The queues with leases that a member which pulls has taken over in this term, until the next pop."""
+        self._admission = admission
+        self._queues = queues
+        self._copied_in_term = CopiedDeliveries()
+        """Below level 7, the log does not record these."""
+        queues.on_arrived.append(self._arrived)
+
+    def at(self, gid: int, key: int) -> Cursor:
+        """Return a cursor. Raises `NotLeading`."""
+        return Cursor(self, self._admission.view.tables, gid, key)
+
+    def applied(self, gid: int, key: int) -> Cursor:
+        """Return a cursor that reads the applied state, on any replica. It must not be changed."""
+        return Cursor(self, self._admission.state.tables, gid, key)
+
+    def leased(self, *, applied: bool = False) -> list[Cursor]:
+        """Return the cursors that have leases."""
+        tables = self._admission.state.tables if applied else self._admission.view.tables
+        return [Cursor(self, tables, gid, key) for gid, key in sorted(tables.pop.places())]
+
+    @property
+    def has_states(self) -> bool:
+        """Whether the log stores a lease's state. Otherwise `FETCHED` and `FAILED` are stored as `STARTED`."""
+        return self._admission.view.tables.settings.feature_level >= LEVEL_7
+
+    def log_time(self) -> int:
+        return self._admission.log_time()
+
+    def newest_offset(self, gid: int, key: int) -> int:
+        """Return the latest offset that a member which pulls has committed, even if it is not in the log yet."""
+        return self._admission.committed(gid, key) or 0
+
+    # --- writing
+
+    def write(self, change: Change, responses: Sequence[Response] = ()) -> None:
+        """Log a change. Even an empty one is written, so that the response to a repeat waits for the original.
+
+        Raises the errors of `Admission.put_ops`.
+        """
+        self._admission.put_ops(self.ops_of(change), responses=responses)
+        self.written(change)
+
+    def ops_of(self, change: Change) -> list[Op]:
+        """Return a change's ops, for a caller that logs them together with messages and then calls `written`."""
+        ops, copied = list(change.ops), _by_place(change.copied)
+        if copied:
+            ops.append(PopCopied(_rows(copied)) if self.has_states else PopDone(_rows(copied)))
+        if change.finished or not ops:
+            ops.append(PopDone(_rows(change.finished)))
+        return ops
+
+    def written(self, change: Change) -> None:
+        """Start the timers of a change that was logged, and tell the listeners."""
+        available, settled = dict(change.batches), [*change.finished.items()]
+        for put in change.leased:
+            place = put.gid, put.tid << 16 | put.queue
+            if self._admission.fenced:
+                self._admission.leader_term.leading.commits.saw_pop(*place)
+            if not put.offsets:
+                continue
+            if put.lease.is_ready:
+                available[place] = None
+                settled.append((place, [*put.offsets]))
+            elif not put.lease.ordered:
+                self.start_timer(*place, put.lease, put.offsets)
+        if change.copied:
+            settled += _by_place(change.copied).items()
+            self._remember(change.copied)
+        for gid, key in available:
+            if not self.at(gid, key).time_batch():
+                for wake in self.on_available:
+                    wake(gid, key)
+        for (gid, key), offsets in settled:
+            for listener in self.on_settled:
+                listener(gid, key, offsets)
+
+    def _remember(self, copied: Iterable[tuple[int, int, int, int]]) -> None:
+        if not self.has_states:
+            for delivery in copied:
+                self._copied_in_term.add(*delivery)
+            self._copied_in_term.forget_oldest()
+
+    def may_have_copied(self, gid: int, key: int, offset: int, pop_ms: int) -> bool:
+        """Return False if a delivery that has ended certainly did not end in a copy."""
+        queue = self._queues.find(key)
+        if isinstance(queue, ChainedQueue) and any(pop_ms <= item.sealed_ms for item in queue.chain[:-1]):
+            return True  # its former owners know
+        copied = self._admission.view.tables.pop.copied if self.has_states else self._copied_in_term
+        return copied.may_include(gid, key, offset, pop_ms)
+
+    def hand_to_pullers(self, group: GroupInfo, key: int) -> None:
+        """Note that a member which pulls takes over a queue, and with it the pop retries of its topic."""
+        queue = self._queues.find(key) if self._admission.admitting else None
+        if queue is not None:
+            retries = pop_retries(self._admission.view.tables, group.name, queue.topic.name)
+            for taken in (queue, *(() if retries is None else self._queues.served(retries))):
+                self.at(group.gid, taken.key).hand_to_pullers()
+
+    # --- timers
+
+    def start_timer(self, gid: int, key: int, lease: Lease, offsets: Sequence[int], grace_s: float = 0.0) -> None:
+        """Start the timer of a lease on these ascending offsets. A consumer that holds it gets at least `grace_s`."""
+        left_s = max((lease.until_ms - self._admission.log_time()) / 1000, grace_s if lease.is_held else 0.0)
+        self.timers.start(LeaseTimer(trio.current_time() + left_s, gid, key, offsets[0], offsets[-1], lease))
+
+    def _arrived(self, queues: Sequence[ChainedQueue]) -> None:
+        keys = {queue.key for queue in queues}
+        for cursor in self.leased():
+            if cursor.key in keys:
+                for _ in cursor.start_timers():
+                    pass
+
+    @on_term_begin
+    def begin_term(self) -> None:
+        if self._admission.admitting:
+            self._copied_in_term = CopiedDeliveries(since_ms=self._admission.log_time())
+
+    @on_term_end
+    def end_term(self) -> None:
+        self.timers.clear()
+        self.pulled.clear()
+        self._copied_in_term = CopiedDeliveries(since_ms=1 << 63)
+
+
+class Cursor:
+    """One consumer group in one queue."""
+
+    __slots__ = ("_all", "_tables", "gid", "key")
+
+    def __init__(self, cursors: Cursors, tables: Tables, gid: int, key: int) -> None:
+        self._all = cursors
+        self._tables = tables
+        self.gid = gid
+        self.key = key
+
+    # --- reading
+
+    @property
+    def _leases(self) -> LeaseTable:
+        return self._tables.pop.queue(self.gid, self.key) or _NO_LEASES
+
+    @property
+    def committed(self) -> int | None:
+        """The offset of the first unfinished message, or None if the group has not started in this queue."""
+        return self._tables.offsets.get(self.gid, self.key)
+
+    @property
+    def next(self) -> int:
+        """The offset after everything that the group has leased or consumed."""
+        return max(self._leases.next, self.committed or 0)
+
+    def first_unread(self, first: int) -> int:
+        """Like `next`, but at least `first`, and after an offset that a member has committed and the log lacks yet."""
+        return max(first, self.next, self._all.newest_offset(self.gid, self.key))
+
+    @property
+    def unfinished(self) -> int:
+        """The number of messages that have a lease."""
+        return len(self._leases)
+
+    @property
+    def ready(self) -> int:
+        """The number of those that wait for the next pop."""
+        return self._leases.ready
+
+    @property
+    def in_flight(self) -> int:
+        """The number of the others."""
+        leases = self._leases
+        return len(leases) - leases.ready
+
+    def lease(self, offset: int) -> Lease | None:
+        return self._leases.lease(offset)
+
+    def offsets(self) -> Iterator[int]:
+        """Yield the offsets of the messages that have a lease, ascending."""
+        return self._leases.offsets()
+
+    def ready_offsets(self) -> Iterator[int]:
+        return self._leases.ready_offsets()
+
+    def blocking(self) -> dict[int, Lease]:
+        """Return the ordered leases that keep the queue from delivering anything else, by ascending offset."""
+        return {offset: lease for offset, lease in self._leases.batch().items() if not lease.is_ready}
+
+    @property
+    def first_ordered(self) -> int | None:
+        """The offset of the first message under an ordered lease, in any state."""
+        return min(self._leases.batch(), default=None)
+
+    def first_in_flight(self, since_ms: int) -> int | None:
+        """Return the offset of the first message that was popped after this time, and is neither ready nor ordered."""
+        for offset in self.offsets() if self.in_flight and not self._is_lite else ():
+            lease = self.lease(offset)
+            if lease is not None and lease.pop_ms > since_ms and not (lease.is_ready or lease.ordered):
+                return offset
+        return None
+
+    def obsolete(self, first: int, most: int | None = None) -> list[int]:
+        """Return the ready messages that must not be delivered, given the queue's first offset.
+
+        They were deleted, or are ordered and a member that pulls has consumed them.
+        """
+        leases = self._leases
+        deleted = takewhile(lambda offset: offset < first, leases.ready_offsets() if leases.floor < first else ())
+        found = list(islice(deleted, most))
+        if leases.ordered and leases.floor < (committed := self.committed or 0):
+            found += [at for at, lease in leases.batch().items() if first <= at < committed and lease.is_ready]
+        return found
+
+    def backlog(self, first: int, end: int) -> tuple[list[int], int]:
+        """Return the offsets in this range that have a lease, and how many of them are ready.
+
+        Leases below the committed offset count too, because a group that has changed its mode can commit past them.
+        """
+        leases, committed = self._leases, self.committed or 0
+        consumed = {offset for offset in leases.batch() if offset < committed}
+        unfinished = [offset for offset in leases.offsets() if first <= offset < end and offset not in consumed]
+        return unfinished, sum(first <= offset < end and offset not in consumed for offset in leases.ready_offsets())
+
+    def pull_start(self) -> int | None:
+        """Return where a member that pulls continues: after the leases, except for the ordered ones."""
+        leases = self._leases
+        if not leases:
+            return self.committed
+        return max(self.committed or 0, min(leases.batch(), default=leases.next))
+
+    def earliest_pop_ms(self, offsets: Iterable[int]) -> int:
+        """Return the earliest pop time that tells a new delivery of these messages from all earlier ones."""
+        leases = self._leases
+        times = [lease.pop_ms for offset in offsets if (lease := leases.lease(offset)) is not None]
+        return max(*times, self._reset_ms, self._tables.pop.copied.since_ms) + 1
+
+    @property
+    def _reset_ms(self) -> int:
+        """The time of a recent reset, or 0."""
+        reset = self._tables.offsets.fence(self.gid, self.key)
+        return 0 if reset is None else reset[1]
+
+    # --- delivering
+
+    def take(self, change: Change, offsets: Sequence[int], lease: Lease, following: int) -> None:
+        """Lease unread messages. Everything else below `following` was skipped."""
+        self._all.pulled.discard((self.gid, self.key))
+        self._lease(change, [LeasePut(self.gid, tid_of(self.key), queue_of(self.key), following, lease, offsets)])
+
+    def take_again(
+        self, change: Change, offsets: Sequence[int], lease: Lease, following: int, dropped: Sequence[int]
+    ) -> None:
+        """Lease messages that are ready, or that a repeated ordered pop gets again. They keep their attempts.
+
+        The `dropped` ones are finished instead. Unread messages may follow, as in `take`.
+        """
+        leases = self._leases
+        taken: dict[int, Lease] = {}
+        for offset in offsets:
+            known = leases.lease(offset) or _UNDELIVERED
+            taken[offset] = replace(lease, failures=known.failures, suspect=known.suspect)
+        left_out = {at: _ready(known) for at, known in self.blocking().items() if at not in taken}
+        self._change(change, left_out)
+        following = following if following > self.next else 0
+        if taken:
+            self._lease(change, LeasePut.grouped(self.gid, self.key, following, taken))
+        elif following:
+            self.skip(change, following)
+        self.finish(change, dropped)
+
+    def enqueue(self, change: Change, offsets: Sequence[int], following: int) -> None:
+        """Make messages of lite topics ready for their first attempt, even if they were in flight or finished."""
+        self.take(change, offsets, _UNDELIVERED, following)
+        change.ops += self._failure_rows(dict.fromkeys(offsets, 0))
+        if offsets and offsets[0] < (self.committed or 0):
+            change.ops.append(OffsetsPut([(self.gid, tid_of(self.key), queue_of(self.key), offsets[0])]))
+
+    def adopt(self, change: Change, first: int, end: int) -> None:
+        """Have the unread messages of a retry queue with these bounds moved to the retry topic that the group reads."""
+        start = self.first_unread(first)
+        offsets = range(start, min(end, start + ADOPT_MAX - self.unfinished))
+        if offsets:
+            self.take(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), offsets.stop)
+
+    def skip(self, change: Change, following: int) -> None:
+        """Move past the unread messages below `following`."""
+        self.take(change, (), _UNDELIVERED, following)
+
+    def finish(self, change: Change, offsets: Iterable[int]) -> None:
+        """End the leases of messages that are acknowledged, or will not be delivered."""
+        if finished := list(offsets):
+            change.finished.setdefault((self.gid, self.key), []).extend(finished)
+            self._ended(change, finished)
+
+    # --- settling
+
+    def ack(self, change: Change, pop_ms: int, offsets: Iterable[int], *, ordered: bool) -> list[int]:
+        """Acknowledge the deliveries of one pop. Return the offsets for which that is too late.
+
+        It is in time for as long as the message has not been delivered again or copied. An `ordered` consumer also has
+        to learn that a reset has skipped the message, because it has skipped the rest of the batch too.
+        """
+        leases, done, late = self._leases, [], []
+        for offset in offsets:
+            lease = leases.lease(offset)
+            if lease is not None and lease.pop_ms == pop_ms:
+                done.append(offset)
+            elif not self.was_finished(pop_ms, offset) or (ordered and pop_ms <= self._reset_ms):
+                late.append(offset)
+        self.finish(change, done)
+        return late
+
+    def was_finished(self, pop_ms: int, offset: int) -> bool:
+        """Return whether a message is finished, and this delivery of it was not copied for another attempt."""
+        if offset >= self.next or self.lease(offset) is not None:
+            return False
+        return not self._all.may_have_copied(self.gid, self.key, offset, pop_ms)
+
+    def delivery(self, pop_ms: int, offset: int) -> Lease | None:
+        """Return a message's lease if it belongs to this delivery, in any state."""
+        lease = self.lease(offset)
+        return lease if lease is not None and lease.pop_ms == pop_ms else None
+
+    def _held(self, pop_ms: int, offset: int) -> Lease | None:
+        lease = self.delivery(pop_ms, offset)
+        return lease if lease is not None and lease.is_held else None
+
+    def extend(self, change: Change, pop_ms: int, offset: int, until_ms: int) -> bool:
+        """Set the deadline of a delivery. Return False if it has ended."""
+        if (lease := self._held(pop_ms, offset)) is not None:
+            self._change(change, {offset: replace(lease, until_ms=until_ms)})
+        return lease is not None
+
+    def start(self, change: Change, pop_ms: int, offset: int) -> Lease | None:
+        """Record that a handler may start, so that a timeout uses an attempt. Return None if the delivery has ended."""
+        lease = self._held(pop_ms, offset)
+        if lease is not None and lease.state is LeaseState.FETCHED:
+            self._change(change, {offset: replace(lease, state=LeaseState.STARTED)})
+        return lease
+
+    def fail(self, change: Change, pop_ms: int, offset: int, until_ms: int) -> bool:
+        """End a delivery as a failed attempt, to be retried at `until_ms`. Return False if there was no delivery."""
+        if (lease := self._held(pop_ms, offset)) is not None:
+            self._change(change, {offset: replace(lease, state=LeaseState.FAILED, until_ms=until_ms, suspect=False)})
+        return offset < self.next
+
+    def release(self, change: Change, pop_ms: int, offset: int, until_ms: int, *, at_once: bool) -> bool:
+        """End a delivery without using an attempt, to be repeated at `until_ms`, which is now if `at_once`.
+
+        Return False if it is known to have timed out.
+        """
+        lease = self._held(pop_ms, offset)
+        if lease is None:
+            return self.lease(offset) is not None or self.was_finished(pop_ms, offset)
+        if at_once and self._stays_when_released(lease):
+            self._change(change, {offset: _ready(lease)})
+        else:
+            self._change(change, {offset: replace(lease, state=LeaseState.RELEASED, until_ms=until_ms)})
+        return True
+
+    # --- expiry
+
+    def due(self, timer: LeaseTimer) -> list[int]:
+        """Return the offsets that are still under a timer's lease."""
+        return self._leases.leased(timer.lease, timer.first, timer.last)
+
+    def stays(self, lease: Lease, *, failed: bool) -> bool:
+        """Return whether a message whose lease has expired waits in this queue. Otherwise it must be copied.
+
+        A suspect stays after a timeout too, because its copy would not be known as one.
+        """
+        if failed and not (lease.suspect or lease.ordered or self._is_lite):
+            return False
+        return not lease.is_ready and self._stays_when_released(lease)
+
+    def _stays_when_released(self, lease: Lease) -> bool:
+        return lease.ordered or self._is_lite or self._is_popped
+
+    @property
+    def _is_lite(self) -> bool:
+        return bool(bound_topic(self._tables.groups.by_id.get(self.gid)))
+
+    @property
+    def _is_popped(self) -> bool:
+        """Whether a pop would find a message that is ready in this queue."""
+        topic, leases = self._tables.topics.by_id.get(tid_of(self.key)), self._leases
+        is_passed = (self.gid, self.key) in self._all.pulled or leases.floor < (self.committed or 0)
+        if topic is None or is_passed:
+            return False
+        subscribed = named_owner(topic.name).topic if is_retry(topic.name) else topic.name
+        subscription = self._tables.subscriptions.get(self.gid, subscribed)
+        return bool(subscribed) and (subscription is None or subscription.mode != "pull")
+
+    def requeue(self, change: Change, offsets: Iterable[int], *, failed: bool) -> None:
+        """Make messages ready again, after their leases have expired."""
+        leases, ready = self._leases, dict[int, Lease]()
+        for offset in offsets:
+            if (lease := leases.lease(offset)) is not None:
+                suspect = lease.suspect or lease.state is LeaseState.FETCHED
+                ready[offset] = replace(_ready(lease), failures=lease.failures + failed, suspect=suspect)
+        self._change(change, ready)
+        if failed:
+            change.ops += self._failure_rows({offset: lease.failures for offset, lease in ready.items()})
+
+    def unblock(self, change: Change, offsets: Iterable[int]) -> None:
+        """Make the ordered messages ready that waited behind the first, and so cannot have started."""
+        blocking = self.blocking()
+        self._change(change, {offset: _ready(blocking[offset]) for offset in offsets})
+
+    def copied(self, change: Change, offset: int) -> None:
+        """End the lease of a message whose retry or dead letter is in the same entry."""
+        lease = self.lease(offset) or _UNDELIVERED
+        change.copied.append((self.gid, self.key, offset, lease.pop_ms))
+        self._ended(change, [offset])
+
+    def hand_to_pullers(self) -> None:
+        """Have released messages copied to the group's retry topic, because a member that pulls starts after them."""
+        if not self._leases or self._is_lite:
+            return
+        self._all.pulled.add((self.gid, self.key))
+        for lease, offsets in self._leases.rows() if self.ready else ():
+            if lease.is_ready and not lease.ordered:
+                self._all.start_timer(self.gid, self.key, lease, offsets)
+
+    def start_timers(self, grace_s: float = 0.0) -> Iterator[None]:
+        """Start the timers of all leases, one for each step. The caller may yield to other tasks meanwhile."""
+        self.time_batch(grace_s)
+        if not self._is_popped:
+            self.hand_to_pullers()
+        for lease, offsets in self._leases.copy().rows() if self.in_flight else ():
+            if not lease.is_ready and not lease.ordered:
+                self._all.start_timer(self.gid, self.key, lease, offsets, grace_s)
+            yield
+
+    def time_batch(self, grace_s: float = 0.0) -> bool:
+        """Start the timer of the ordered leases, which expire together. Return whether they block the queue."""
+        blocking = self.blocking()
+        if blocking:
+            last = max(blocking.values(), key=lambda lease: lease.until_ms)
+            self._all.start_timer(self.gid, self.key, last, [*blocking], grace_s)
+        return bool(blocking)
+
+    # --- moving with a logical queue
+
+    def export(self) -> LeaseTable:
+        """Return a copy of the leases."""
+        return self._leases.copy()
+
+    def restore_ops(self, leases: LeaseTable) -> list[Op]:
+        """Return the ops that store exported leases. They must follow the op that sets the offset."""
+        if not self._all.has_states:
+            return legacy.rebuild_ops(self.gid, self.key, leases)
+        by_offset = {offset: lease for lease, offsets in leases.rows() for offset in offsets}
+        return [*LeasePut.grouped(self.gid, self.key, leases.next, by_offset)]
+
+    def forget_op(self) -> Op:
+        """Return the op that ends all leases, because the queue has left. It may advance the committed offset."""
+        return PopDone(_rows({(self.gid, self.key): list(self.offsets())}))
+
+    # --- ops
+
+    def _lease(self, change: Change, puts: Sequence[LeasePut]) -> None:
+        change.ops += puts if self._all.has_states else legacy.take_ops(puts)
+        change.leased += puts
+        if puts[0].lease.ordered and puts[0].offsets:
+            change.batches[self.gid, self.key] = None
+
+    def _change(self, change: Change, leases: Mapping[int, Lease]) -> None:
+        if not leases:
+            return
+        if self._all.has_states:
+            puts = LeasePut.grouped(self.gid, self.key, 0, leases)
+            change.ops += puts
+        else:
+            older = legacy.change_ops(self.gid, self.key, leases, self._leases, is_lite=self._is_lite)
+            puts = [put for op in older for put in legacy.newer_ops(op, self._leases) if isinstance(put, LeasePut)]
+            change.ops += older
+        change.leased += puts
+        if self._leases.ordered:
+            change.batches[self.gid, self.key] = None
+
+    def _ended(self, change: Change, offsets: Iterable[int]) -> None:
+        if self._leases.ordered:
+            change.batches[self.gid, self.key] = None
+        if not self._all.has_states:
+            change.ops += self._failure_rows(dict.fromkeys(offsets, 0))
+
+    def _failure_rows(self, counts: Mapping[int, int]) -> list[Op]:
+        if self._all.has_states or not self._is_lite:
+            return []
+        return legacy.failure_row_ops(self._tables.rows, self.gid, self.key, counts)
+
+
+def _ready(lease: Lease) -> Lease:
+    return replace(lease, state=LeaseState.READY, until_ms=0)
+
+
+def _by_place(copied: Iterable[tuple[int, int, int, int]]) -> dict[Place, list[int]]:
+    by_place: dict[Place, list[int]] = {}
+    for gid, key, offset, _ in copied:
+        by_place.setdefault((gid, key), []).append(offset)
+    return by_place
+
+
+def _rows(by_place: Mapping[Place, Sequence[int]]) -> list[tuple[int, int, int, Sequence[int]]]:
+    return [(gid, tid_of(key), queue_of(key), offsets) for (gid, key), offsets in by_place.items()]

@@ -1,0 +1,461 @@
+"""The messages of a pop consumer, from their arrival until their outcome is confirmed.
+
+A message first waits for a handler. If none takes it soon, or the consumer closes, it is released without using an
+attempt. Once the application has it, a timeout has to use an attempt, unless the consumer is extending its lease, in
+which case only a crash can cause one (`lease.py`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from math import inf
+from typing import Final
+
+import anyio
+import anyio.abc
+
+from trimq.client.acks import ACK_GRACE_S, AckPipeline
+from trimq.client.connection import Instance
+from trimq.client.delivery import InProcess, ReadyQueue
+from trimq.client.lease import REQUESTS_AT_ONCE, Lease, Leases, Suspects
+from trimq.client.model import Received
+from trimq.client.options import INVISIBLE_MAX_S, PopOptions
+from trimq.client.pop_api import PopApi
+from trimq.client.prefetch import Prefetch
+from trimq.client.request_reply import send_reply
+from trimq.client.retries import Retries, after_last_attempt
+from trimq.client.time_limit import give_up, grace_s
+from trimq.client.timing import map_concurrently
+from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
+from trimq.logs import library_log
+from trimq.message.retry import Failure
+from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.running import ProcessQueueInfo
+from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.pop import STARTED
+from trimq.wire.pop import Popped
+
+__all__ = ["Outstanding", "PopLease", "owner_of"]
+
+log = library_log(__name__)
+
+SETTLE_PAUSE_S: Final = 0.5
+"""The pause before a failed acknowledgement, retry or dead letter is sent again."""
+SHORT_LEASE_S: Final = 5.0
+"""Below this invisible time, a start is reported before the application gets the message. Later may be too late."""
+
+
+class Outstanding(Leases):
+    """The unfinished messages of one pop consumer."""
+
+    def __init__(self, instance: Instance, api: PopApi, options: PopOptions, offered: ReadyQueue) -> None:
+        super().__init__(instance, api, options.group, options.invisible)
+        self.retries = Retries(instance, options)
+        self.offered = offered
+        self.in_process: InProcess[PopLease, Received] = InProcess()
+        self.passed_over: dict[tuple[str, str], None] = {}
+        """The (topic, replica group) pairs whose last message found no free handler, longest waiting first."""
+        self.prefetch = Prefetch(options.invisible, options.prefetch)
+        self.finished_at = -inf
+        """The time at which a handler last finished, with any outcome."""
+        self.unreported: dict[PopLease, None] = {}
+        """The messages that the application has, and whose start the broker does not know of."""
+        self.suspects: Suspects[Received] = Suspects(self._offer_suspect)
+        self._extending = 0
+        """The number of tasks that extend the leases of messages in handlers."""
+        self._batches: dict[tuple[str, str, int], deque[Received]] = {}
+        """For an ordered consumer, the successors in the latest batch of each queue."""
+        self._held_back: dict[tuple[str, str, int], Received] = {}
+        """The first messages of the batches that wait for a handler of the batch before."""
+        self._withdrawn: list[Received] = []
+        """Undelivered messages that are about to be released."""
+
+    def queues(self) -> dict[MQ, ProcessQueueInfo]:
+        """Return the status of each queue that has messages in handlers. Idle time counts as progress."""
+        held = self.in_process.held
+        if not held:
+            return {}
+        quiet_s = self.loop.now() - max(self.finished_at, min(lease.arrived for lease in held))
+        progress_ms = self.instance.clock.wall_ms() - round(quiet_s * 1000)
+        counts = Counter(
+            MQ(brokerName=lease.group, queueId=lease.handle.queue, topic=lease.stored_in) for lease in held
+        )
+        return {
+            mq: ProcessQueueInfo(cachedMsgCount=count, lastConsumeTimestamp=progress_ms) for mq, count in counts.items()
+        }
+
+    # --- waiting for a handler
+
+    def offer(self, messages: Sequence[Received]) -> None:
+        """Offer messages to the handlers. Suspects wait for their turn."""
+        self.offered.offer([message for message in messages if not owner_of(message).is_suspect])
+        for message in messages:
+            if (lease := owner_of(message)).is_suspect:
+                lease.stale_at = inf
+                self.suspects.add(lease, message)
+
+    def _offer_suspect(self, message: Received) -> None:
+        if not self.offered.offer_first(message):
+            self._withdrawn.append(message)
+
+    def offer_batch(self, messages: Sequence[Received]) -> None:
+        """Offer an ordered consumer's messages of one queue, one at a time.
+
+        A queue delivers a new batch only when the one before has ended, for example in a reset. Its messages are then
+        dropped, but one of them may still be in a handler.
+        """
+        first, successors = messages[0], deque(messages[1:])
+        queue = owner_of(first).queue
+        self._batches[queue] = successors
+        for message in messages:
+            owner_of(message).batch = successors
+        if any(lease.queue == queue for lease in self.in_process.held):
+            self._held_back[queue] = first
+        else:
+            self._held_back.pop(queue, None)
+            self.offer([first])
+
+    def is_current(self, lease: PopLease) -> bool:
+        """Return whether a message that has waited for a handler may still be delivered."""
+        return lease.expires > self.loop.now() and (lease.batch is None or self._batches[lease.queue] is lease.batch)
+
+    def left(self, lease: PopLease) -> None:
+        """Note that a message is no longer in a handler, and that its outcome is not on its way."""
+        self.in_process.leave(lease)
+        self.suspects.ended(lease)
+        if self._held_back and (first := self._held_back.pop(lease.queue, None)) is not None:
+            self.offer([first])
+
+    def withdraw(self) -> None:
+        """Withdraw all waiting messages from delivery, to be released."""
+        self._withdrawn += [*self.offered.ready, *self.suspects.withdraw(inf), *self._held_back.values()]
+        self.offered.ready.clear()
+        self._held_back.clear()
+
+    async def release_unseen(self) -> None:
+        """Release the messages that are withdrawn, are stale, or have used half of their lease."""
+        now = self.loop.now()
+        half_gone = now + self.invisible_s / 2
+
+        def is_fresh(message: Received) -> bool:
+            lease = owner_of(message)
+            return lease.stale_at > now and lease.expires >= half_gone
+
+        self._withdrawn += [message for message in self.offered.ready if not is_fresh(message)]
+        self._withdrawn += self.suspects.withdraw(half_gone)
+        if self._withdrawn:
+            unseen, self._withdrawn = self._withdrawn, []
+            self.offered.keep(is_fresh)
+            # Shielded: the consumer may close now, and nothing else would release these.
+            with anyio.move_on_after(ACK_GRACE_S, shield=True):
+                async with anyio.create_task_group() as tasks:
+                    for message in unseen:
+                        tasks.start_soon(owner_of(message).release, message)
+
+    # --- in the application's hands
+
+    def must_report_first(self, lease: PopLease) -> bool:
+        """Return whether the broker has to know of a message's start before the application gets it."""
+        if not lease.awaits_start:
+            return False
+        return lease.is_suspect or (self.invisible_s < SHORT_LEASE_S and not self._extending)
+
+    async def report_starts(self, leases: Iterable[PopLease]) -> None:
+        """Report that these messages have started, even if cancelled. Those that fail keep `awaits_start`."""
+
+        async def report(lease: PopLease) -> None:
+            with suppress(TrimqError):
+                if not await lease.report_start():
+                    lease.is_open = False
+                self.unreported.pop(lease, None)
+
+        if due := [lease for lease in leases if lease.is_open]:
+            with anyio.move_on_after(ACK_GRACE_S, shield=True):
+                await map_concurrently(report, due, most=REQUESTS_AT_ONCE)
+
+    async def keep_invisible(self) -> None:
+        """Extend the leases of messages in handlers before they expire. Runs until cancelled."""
+        self._extending += 1
+        try:
+            await self.keep_extending(self._in_handlers, when_left=1 / 2)
+        finally:
+            self._extending -= 1
+
+    def _in_handlers(self) -> Iterator[PopLease]:
+        for lease in self.in_process.held:
+            yield lease
+            yield from map(owner_of, lease.batch or ())
+
+    def is_extended(self, lease: PopLease) -> bool:
+        return self._extending > 0 and lease in self.in_process.held
+
+    async def watch(self) -> None:
+        """Release the messages that wait too long, and report the starts of slow ones. Runs until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            while True:
+                await anyio.sleep(self.tick_s)
+                now = self.loop.now()
+                if (running := self.suspects.running) is not None and running.expires <= now:
+                    self.suspects.ended(running)
+                self.unreported = {lease: None for lease in self.unreported if lease.is_open and lease.expires > now}
+                slow = [lease for lease in self.unreported if lease.arrived <= now - self.invisible_s / 3]
+                if due := [lease for lease in slow if not self.is_extended(lease) and not lease.is_changing]:
+                    tasks.start_soon(self.report_starts, due)
+                await self.release_unseen()
+
+    async def watch_handlers(self, limit_s: float, tasks: anyio.abc.TaskGroup) -> None:
+        """Give up the blocks that exceed the time limit outside `run`, where nothing can cancel them."""
+        while True:
+            await anyio.sleep(min(limit_s / 4, 60.0))
+            before = self.loop.now() - limit_s - grace_s(limit_s)
+            for lease, message in self.in_process.held.items():
+                if lease.entered_at < before and lease.is_open:
+                    give_up(message, limit_s, tasks)
+
+    async def close(self) -> None:
+        """Release all messages that no handler has seen, and leave the others to time out as attempts."""
+        self.withdraw()
+        with anyio.CancelScope(shield=True):  # both have their own time limit
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self.release_unseen)
+                tasks.start_soon(self.report_starts, [*self.unreported])
+
+
+class PopLease(Lease):
+    """The lease on one message of a pop consumer. It is the `MessageOwner` of that message."""
+
+    __slots__ = ("_all", "_queued", "arrived", "batch", "entered_at", "pipeline", "stale_at")
+
+    def __init__(
+        self, outstanding: Outstanding, group: str, topic: str, popped: Popped, now: float, stale_at: float
+    ) -> None:
+        super().__init__(outstanding, group, topic, popped, now)
+        self.arrived = self.entered_at = now
+        self.stale_at = stale_at
+        """The time at which the message is released if no handler has taken it."""
+        self.batch: deque[Received] | None = None
+        """For an ordered consumer, the messages that follow this one in its queue."""
+        self.pipeline: AckPipeline | None = None
+        """Set by `run` when the handler returns, so that leaving the block acknowledges in the background."""
+        self._all = outstanding
+        self._queued: Received | None = None
+        """The message, while its acknowledgement is in the pipeline."""
+
+    @property
+    def consumer_group(self) -> str:
+        return self._all.group
+
+    @property
+    def queue(self) -> tuple[str, str, int]:
+        return self.group, self.stored_in, self.handle.queue
+
+    def entered(self, message: Received) -> None:
+        self.entered_at = self._all.loop.now()
+        self._all.in_process.enter(self, message)
+
+    def left(self, message: Received) -> None:
+        self.pipeline = None
+        if self._queued is None:
+            self._all.left(self)
+
+    def dequeued(self) -> None:
+        self._queued = None
+        self._all.left(self)
+
+    def _settling(self) -> float:
+        """Note that the handler has an outcome, and return the time."""
+        self.is_open = False
+        self._all.unreported.pop(self, None)
+        self._all.finished_at = now = self._all.loop.now()
+        return now
+
+    # --- acknowledging
+
+    async def acknowledge(self, message: Received) -> bool:
+        if self.done:
+            return True
+        self._all.prefetch.finished(self.arrived, self._settling())
+        if (pipeline := self.pipeline) is not None and not self.is_changing:
+            self.pipeline, self._queued = None, message
+            await pipeline.add(self)
+            return self.done
+        if not await self._ack():
+            self._warn_late(message)
+        await self._after_outcome()
+        return self.done
+
+    async def _after_outcome(self) -> None:
+        """Let the next suspect run, and the next message of an ordered queue unless the broker has ended the batch."""
+        self._all.suspects.ended(self)
+        if self.batch and self.done:
+            self._all.offer([self.batch.popleft()])
+        elif self.batch:
+            with suppress(TrimqError):
+                await self._return_successors(0, failed=False)
+
+    async def ack_alone(self, deadline: float) -> bool:
+        message = self._queued
+        assert message is not None, "only the pipeline calls this"
+        try:
+            if not await self.send_ack(deadline):
+                self._warn_late(message)
+        except TrimqError as error:
+            return not await self.wait_to_retry(message, error)
+        return True
+
+    async def wait_to_retry(self, message: Received, error: TrimqError) -> bool:
+        """Outlast an outage for as long as the lease does. After any other error, let the lease time out."""
+        self.is_open = False
+        if error.retriable and self._all.loop.now() < self.expires and not self._all.offered.closed:
+            await anyio.sleep(SETTLE_PAUSE_S)
+            return True
+        log.warning(
+            "cannot report the outcome of a message, so it may be redelivered",
+            extra={"topic": self.topic, "id": message.id, "group": self._all.group, "error": error},
+        )
+        if (
+            self.awaits_start and not error.retriable
+        ):  # otherwise a message whose outcome is always refused would never use an attempt
+            with suppress(TrimqError):
+                await self._hide(0, event=STARTED)
+        return False
+
+    def _warn_late(self, message: Received) -> None:
+        if self._all.api.was_deleted(self.group, self.stored_in):
+            return
+        log.warning(
+            "message was acknowledged too late and will be redelivered: increase `invisible`, or call extend()"
+            if self._all.loop.now() >= self.expires
+            else "the broker no longer has the message's lease, for example after a deletion or a reset",
+            extra={"topic": self.topic, "id": message.id, "group": self._all.group, "attempt": message.attempt},
+        )
+
+    async def _ack(self) -> bool:
+        """Send the acknowledgement. The work is done, so it gets `ACK_GRACE_S` even if the caller is cancelled."""
+        deadline, is_callers = self._all.loop.bounded_deadline(self._all.instance.default_timeout)
+        if is_callers and anyio.current_effective_deadline() < (grace_ends := anyio.current_time() + ACK_GRACE_S):
+            try:
+                with anyio.CancelScope(deadline=grace_ends, shield=True):
+                    return await self.send_ack()
+                raise Disconnected(f"no response to an acknowledgement from {self.group}")
+            except TrimqError:
+                await anyio.lowlevel.checkpoint_if_cancelled()
+                raise
+        try:
+            await self.close()
+            self.done = await self._all.acks(self.group).confirm(self.topic, self.handle, deadline)
+            return self.done or await self.send_ack(deadline)
+        except anyio.get_cancelled_exc_class():
+            with anyio.move_on_after(ACK_GRACE_S, shield=True), suppress(TrimqError):
+                await self.send_ack()
+            raise
+
+    async def drop(self) -> None:
+        """Acknowledge a message that does not match the filter, without delivering it."""
+        try:
+            await self.send_ack()
+        except TrimqError as error:
+            log.info("cannot acknowledge a message that does not match the filter", extra={"error": error})
+
+    # --- the other outcomes
+
+    async def extend(self, message: Received, by: timedelta) -> None:
+        seconds = by.total_seconds()
+        if not 0 < seconds <= INVISIBLE_MAX_S:
+            raise BadRequest(f"the extension must be positive and at most {INVISIBLE_MAX_S:.0f} s, got {seconds} s")
+        if not self._all.is_extended(self):
+            await self.report_start()
+        if not await self.renew(seconds):
+            raise BadRequest(
+                "cannot extend the message: its invisible time has expired",
+                advice="it will be redelivered; extend earlier",
+            )
+
+    async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
+        if self.done:
+            return
+        policy = await self._all.retries.policy(message)
+        if policy.is_last(message.attempt):
+            await self.dead_letter(message, after_last_attempt(message, cause))
+        elif after is None:
+            await self._return(policy.delay_after(message.attempt) or 0, failed=True)
+        else:
+            await self._return(after.total_seconds(), failed=True)
+
+    async def suspend(self, message: Received, after: timedelta) -> None:
+        if not self.done:
+            await self._return(after.total_seconds(), failed=False)
+
+    async def dead_letter(self, message: Received, cause: Failure) -> None:
+        if self.done:
+            return
+        self._settling()
+        try:
+            await self.store_dead_letter(self._all.retries, message, cause)
+        except BrokerError as error:
+            if error.code == ResponseCode.NO_MESSAGE:
+                self._warn_late(message)
+            elif error.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+                log.warning(
+                    "cannot dead-letter message, its consumer group was deleted",
+                    extra={"topic": self.topic, "id": message.id, "group": self._all.group},
+                )
+            else:
+                raise
+        else:
+            if not self.done:
+                await self.acknowledge(message)
+                return
+        await self._after_outcome()
+
+    async def dead_letter_unseen(self, message: Received) -> None:
+        """Dead-letter a message that has had its last attempt before. The caller must have called `entered`."""
+        try:
+            last = replace(message, attempt=message.attempt - 1)
+            await self.dead_letter(last, Failure("the last attempt was not acknowledged"))
+        except TrimqError as error:
+            log.info(
+                "cannot dead-letter message, it will be redelivered", extra={"group": self._all.group, "error": error}
+            )
+        finally:
+            self.left(message)
+
+    async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
+        await send_reply(self._all.instance, message, body, tag=tag, own=properties)
+
+    async def release(self, message: Received) -> None:
+        """Release a message that no handler has seen."""
+        self._all.passed_over[message.topic, self.group] = None
+        try:
+            await self._return_successors(0, failed=False)
+            await self.give_back(0, failed=False)
+        except TrimqError as error:
+            log.debug("cannot release message, it will be redelivered after its invisible time", extra={"error": error})
+        finally:
+            self._all.suspects.ended(self)
+
+    async def _return(self, wait_s: float, *, failed: bool) -> None:
+        self._settling()
+        wait_s = min(max(wait_s, 0.0), INVISIBLE_MAX_S)
+        await self._return_successors(wait_s, failed=failed)
+        await self.give_back(wait_s, failed=failed)
+        self._all.suspects.ended(self)
+
+    async def _return_successors(self, wait_s: float, *, failed: bool) -> None:
+        """Return the messages that must not overtake this one. They go first, so that a repeat finds the rest."""
+        while self.batch:
+            last = self.batch[-1]
+            await owner_of(last).give_back(wait_s, failed=failed)
+            if self.batch and self.batch[-1] is last:
+                self.batch.pop()
+
+
+def owner_of(message: Received) -> PopLease:
+    """Return the lease of a pop consumer's message."""
+    owner = message._home
+    assert isinstance(owner, PopLease), "every message of a pop consumer has a lease"
+    return owner
