@@ -23,6 +23,7 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from enum import Enum
 from struct import Struct
@@ -315,23 +316,40 @@ async def run_consumer(
         await consumer.run(note)
 
 
-async def watch_offsets(client: Client, queues: Sequence[Queue], history: DrillHistory, stop: trio.Event) -> None:
-    """Poll the committed offsets of every consumer group until `stop` is set, and advance those that only commit."""
-    groups = [READERS_GROUP, *(f"drill-committer-{n}" for n in range(COMMITTING_GROUPS))]
-    async with trio.open_nursery() as nursery:
-        for name in groups:
-            nursery.start_soon(_watch_group, client, name, queues, history, stop)
-
-
-async def _watch_group(
-    client: Client, group: str, queues: Sequence[Queue], history: DrillHistory, stop: trio.Event
+async def watch_offsets(
+    client: Client,
+    queues: Sequence[Queue],
+    history: DrillHistory,
+    stop: trio.Event,
+    *,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    async with client.pull(group) as consumer:
+    """Poll the committed offsets of every consumer group until `stop` is set, and advance those that only commit.
+
+    However slow the machine is, every offset is read before this reports its start, and again after `stop`.
+    """
+
+    async def poll(consumer: PullConsumer, group: str) -> None:
+        for queue in queues:
+            with trio.move_on_after(_RESPONSE_TIMEOUT_S):
+                await _invoke(consumer, group, queue, history, moves=group != READERS_GROUP)
+
+    async def keep_polling(consumer: PullConsumer, group: str) -> None:
         while not stop.is_set():
-            for queue in queues:
-                with trio.move_on_after(_RESPONSE_TIMEOUT_S):
-                    await _invoke(consumer, group, queue, history, moves=group != READERS_GROUP)
             await trio.sleep(_POLL_INTERVAL_S)
+            await poll(consumer, group)
+        await poll(consumer, group)
+
+    groups = [READERS_GROUP, *(f"drill-committer-{n}" for n in range(COMMITTING_GROUPS))]
+    async with AsyncExitStack() as stack:
+        consumers = {group: await stack.enter_async_context(client.pull(group)) for group in groups}
+        async with trio.open_nursery() as nursery:
+            for group, consumer in consumers.items():
+                nursery.start_soon(poll, consumer, group)
+        task_status.started()
+        async with trio.open_nursery() as nursery:
+            for group, consumer in consumers.items():
+                nursery.start_soon(keep_polling, consumer, group)
 
 
 async def _invoke(consumer: PullConsumer, group: str, queue: Queue, history: DrillHistory, *, moves: bool) -> None:

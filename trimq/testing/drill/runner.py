@@ -128,7 +128,7 @@ class Drill:
                         load.start_soon(run_sender, sender, self.rate / PRODUCERS, stop)
                     for prober in self.probers.values():
                         load.start_soon(prober.run, stop)
-                    load.start_soon(watch_offsets, clients[0], queues, self.history, stop)
+                    await load.start(watch_offsets, clients[0], queues, self.history, stop)
                     try:
                         for number in range(self.rounds):
                             await self._round(remoting, number)
