@@ -4,7 +4,7 @@
 lists, sends change notifications, and logs each group's member set when it changes, at most once per second (op 9). For
 35 s, a new leader merges the logged sets with its own live table (clients send a heartbeat every 30 s), and then drops
 the members that stayed silent. Consumer lists therefore stay complete through a failover, and no consumer takes over
-queues that still have an owner.
+queues that still have an owner. A member's silence under earlier leaders counts towards those 35 s (`silence.py`).
 
 A gRPC client is connected to only one replica. If it shares queues with members that pull, it requests its assignment
 from the leader every few seconds, and counts as a member for 35 s after each request. Otherwise the leaders of a
@@ -23,16 +23,20 @@ count.
 
 **Queue locks** (`Leases`) for ordered consumption are served by the ready leader. Their owners are in the log (op 10)
 and their leases in memory (see `broker.metadata.locks` for both tables and the rule). This service starts the leases
-with each term, logs changes of owner, and responds only once they are applied.
+with each term, logs changes of owner, and responds only once they are applied. It also waits until the client's logged
+silence is cleared, or the next leader would shorten the lease that the response promises.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 
 import trio
 
+from broker.consuming.silence import STEP_S, Client, Silence
 from broker.feature import Feature, ReplicaContext
 from broker.hooks import Component, leader_task, on_term_begin, on_term_end
 from broker.log.admission import Admission
@@ -41,6 +45,7 @@ from broker.metadata.clients import NOT_SUBSCRIBED
 from broker.metadata.groups import settings_of
 from broker.metadata.locks import LockLeases
 from broker.metadata.ops import LocksPut, MembersPut, Op, queue_of, tid_of
+from broker.metadata.row_kinds import LOCK_SILENCE, MEMBER_SILENCE
 from broker.replication.base import NO_LEADER, NotLeading, Overloaded
 from broker.replication.forwarding import Forwarder
 from trimq.wire.codes import RequestCode
@@ -61,59 +66,100 @@ PAUSE_PER_MEMBER_S = 0.005
 """The minimum interval between a group's change notifications, per member."""
 
 
+@dataclass(slots=True)
+class _LockTerm:
+    """What a leader knows about locks besides the log."""
+
+    leases: LockLeases
+    silence: Silence
+    silent: set[Client]
+    """The inherited owners that have not requested a lock in this term."""
+
+
 class Leases(Component):
     """The lock service of one replica. It is usable between `begin_term` and `end_term`."""
 
     def __init__(self, admission: Admission, members: GroupMembers) -> None:
         self._admission = admission
         self._members = members
-        self._leases: LockLeases | None = None
+        self._term: _LockTerm | None = None
 
     @on_term_begin
     def begin_term(self) -> None:
-        """Give every lock in the log a full lease, now that this replica is the ready leader."""
-        self._leases = LockLeases(self._admission.view.tables.locks, trio.current_time())
+        """Give every lock in the log a lease, now that this replica is the ready leader."""
+        tables = self._admission.view.tables
+        silence = Silence(self._admission, LOCK_SILENCE, tables.rows.all(LOCK_SILENCE))
+        leases = LockLeases(tables.locks, trio.current_time(), silence.earlier_s)
+        self._term = _LockTerm(leases, silence, self._owners())
 
     @on_term_end
     def end_term(self) -> None:
-        self._leases = None
+        self._term = None
+
+    @leader_task
+    async def watch_inherited(self) -> None:
+        """Log the silence of the inherited owners, until each has shown up or has lost its locks."""
+        term = self._current()
+        while True:
+            await trio.sleep(STEP_S)
+            with suppress(Overloaded, Refused):  # the next step tries again
+                for gid, keys in term.leases.expired(trio.current_time()).items():
+                    self._admission.put_ops([_locks_op(gid, "", keys)])
+                term.silent &= self._owners()
+                term.silence.log(term.silent)
+                if not term.silent:
+                    return
+
+    def _owners(self) -> set[Client]:
+        return {(gid, client) for (gid, _), client in self._admission.view.tables.locks.all()}
 
     async def lock(self, gid: int, client: str, keys: Sequence[int]) -> list[int]:
         """Acquire or renew the locks on these queue keys, and return the keys that `client` now owns.
 
-        Wait until any change of owner is applied. Raises `NotLeading` if leadership is lost meanwhile, which the client
-        can safely retry.
+        Wait until any change of owner is applied, and the end of its silence. Raises `NotLeading` if leadership is lost
+        meanwhile, which the client can safely retry.
         """
         info = self._admission.view.tables.groups.by_id.get(gid)
         there = frozenset(self._members.consumer_ids(info.name)) if info is not None else frozenset()
-        result = self._current().lock(
+        term = self._current()
+        result = term.leases.lock(
             gid, client, list(dict.fromkeys(keys)), trio.current_time(), gone=lambda owner: owner not in there
         )
+        term.silent.discard((gid, client))
+        ops = term.silence.clearing((gid, client))
         if result.changed:
-            await self._admission.apply(
-                [LocksPut(gid, client, [(tid_of(key), queue_of(key)) for key in result.changed])]
-            )
+            ops.append(_locks_op(gid, client, result.changed))
+        if ops:
+            await self._admission.apply(ops)
+            term.silence.cleared((gid, client))
         return result.granted
 
     async def unlock(self, gid: int, client: str, keys: Sequence[int]) -> None:
         """Release the locks that `client` owns among these, and wait until that is applied."""
-        freed = self._current().unlock(gid, client, list(dict.fromkeys(keys)))
+        freed = self._current().leases.unlock(gid, client, list(dict.fromkeys(keys)))
         if freed:
-            await self._admission.apply([LocksPut(gid, "", [(tid_of(key), queue_of(key)) for key in freed])])
+            await self._admission.apply([_locks_op(gid, "", freed)])
 
     def holder(self, gid: int, key: int) -> str:
         """Return the client that holds an unexpired lock on a queue, or ""."""
         owner = self._admission.view.tables.locks.owner(gid, key)
-        return owner if owner and trio.current_time() < self._current().deadline(gid, key) else ""
+        return owner if owner and trio.current_time() < self._current().leases.deadline(gid, key) else ""
 
-    def inherit(self, gid: int, key: int, client: str) -> None:
-        """See `LockLeases.inherit`."""
-        self._current().inherit(gid, key, client, trio.current_time())
+    def inherit(self, gid: int, key: int, client: str) -> list[Op]:
+        """Return the ops that give the lock of a queue that has moved here to its owner, who gets a full lease."""
+        term = self._current()
+        term.leases.inherit(gid, key, client, trio.current_time())
+        term.silent.discard((gid, client))
+        return [_locks_op(gid, client, [key]), *term.silence.clearing((gid, client))]
 
-    def _current(self) -> LockLeases:
-        if self._leases is None:
+    def _current(self) -> _LockTerm:
+        if self._term is None:
             raise NotLeading(NO_LEADER)
-        return self._leases
+        return self._term
+
+
+def _locks_op(gid: int, client: str, keys: Iterable[int]) -> LocksPut:
+    return LocksPut(gid, client, [(tid_of(key), queue_of(key)) for key in keys])
 
 
 class Departures:
@@ -164,8 +210,7 @@ class GroupMembers(Feature):
         self._inherited: dict[str, set[str]] = {}
         self._requesting: dict[str, dict[str, float]] = {}
         """Consumer group → member that requested its assignment → when that membership expires."""
-        self._inherited_expired = False
-        """Whether the inherited members' time to send a heartbeat has run out."""
+        self._silence: Silence | None = None
         self._dirty: dict[str, None] = {}
         self._wake = trio.Event()
         self._opaque = 0
@@ -338,27 +383,20 @@ class GroupMembers(Feature):
     @leader_task
     async def run_term(self) -> None:
         """Write member sets to the log while this replica is the ready leader. Cancelled when the term ends."""
-        self._inherit()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._notify_pending)
             while True:
-                await self._wake.wait()
+                if not self._inherited:
+                    await self._wake.wait()
                 self._wake = trio.Event()
                 self.log_sets()
                 await trio.sleep(PERIOD_S)
-                if self._inherited and self._inherited_expired:
-                    self._drop_silent()
+                self._expire_inherited()
 
-    @leader_task
-    async def expire_inherited(self) -> None:
-        """Wake the loop when the inherited members expire."""
-        await trio.sleep(INHERIT_S)
-        self._inherited_expired = True
-        self._wake.set()
-
-    def _inherit(self) -> None:
-        self._inherited_expired = False
-        self._inherited.clear()
+    @on_term_begin
+    def begin_term(self) -> None:
+        """Inherit the members in the log."""
+        self._silence = Silence(self._admission, MEMBER_SILENCE, self._state.rows.all(MEMBER_SILENCE))
         left = self._departures.all()
         for gid, logged in self._state.members.all():
             info = self._state.groups.by_id.get(gid)
@@ -375,19 +413,36 @@ class GroupMembers(Feature):
         for group in list(self._unnotified):
             self._notify(group)
         self._inherited.clear()
+        self._silence = None
 
-    def _drop_silent(self) -> None:
-        inherited, self._inherited = self._inherited, {}
-        silent: list[str] = []
-        for group, ids in sorted(inherited.items()):
-            live = self._clients.consumer_group(group)
-            if ids - set(live.client_ids if live is not None else ()):
-                silent.append(group)
-        if silent:
-            self.changed(silent)
+    def _silent(self) -> list[Client]:
+        """Return the inherited members that are neither connected nor requesting an assignment."""
+        silent: list[Client] = []
+        for group, ids in self._inherited.items():
+            if (info := self._state.groups.get(group)) is not None:
+                silent += [(info.gid, client_id) for client_id in ids - self._present(group)]
+        return silent
+
+    def _expire_inherited(self) -> None:
+        """Drop the inherited members whose time to send a heartbeat has run out."""
+        for group, ids in sorted(self._inherited.items()):
+            info = self._state.groups.get(group)
+            if info is None or self._silence is None:
+                expired = set(ids)
+            else:
+                expired = {client_id for client_id in ids if self._silence.seconds((info.gid, client_id)) >= INHERIT_S}
+            ids -= expired
+            if not ids:
+                del self._inherited[group]
+            if expired - self._present(group):
+                self.changed([group])
+
+    def _present(self, group: str) -> set[str]:
+        live = self._clients.consumer_group(group)
+        return {*(live.client_ids if live is not None else ()), *self._requesting.get(group, ())}
 
     def log_sets(self) -> None:
-        """Write the changed member sets to the log. Also called ahead of time when leadership is transferred."""
+        """Log the changed member sets and silences. Also called ahead of time when leadership is transferred."""
         ops: list[Op] = []
         dirty, self._dirty = self._dirty, {}
         for name in dirty:
@@ -398,10 +453,11 @@ class GroupMembers(Feature):
             ids = () if found is not None and found.broadcast else tuple(self.consumer_ids(name))
             if tuple(self._state.members.get(info.gid) or ()) != ids:
                 ops.append(MembersPut(info.gid, ids))
-        if not ops:
-            return
         try:
-            self._admission.put_ops(ops)
+            if ops:
+                self._admission.put_ops(ops)
+            if self._silence is not None:
+                self._silence.log(self._silent())
         except (NotLeading, Overloaded, Refused):
             # Retry with the next change, or leave it to the next leader. This leader's lists stay correct meanwhile.
             self._dirty.update(dirty)

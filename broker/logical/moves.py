@@ -37,7 +37,7 @@ from broker.feature import Feature, ReplicaContext
 from broker.hooks import leader_task
 from broker.logical.handover import MovedInFlight
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
-from broker.metadata.ops import LEVEL_5, LEVEL_OF, LocksPut, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
+from broker.metadata.ops import LEVEL_5, LEVEL_OF, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
 from broker.metadata.queue_mapping import (
     UNDECIDED,
     Chain,
@@ -453,8 +453,7 @@ class Moves(Feature):
             if reader.inFlight is not None and self._admission.view.tables.settings.feature_level >= LEVEL_5:
                 leases = reader.inFlight.table(self._admission.log_time())
                 ops += self._cursors.at(gid, key_of(info.tid, queue)).restore_ops(leases)
-            ops.append(LocksPut(gid, reader.owner, [(info.tid, queue)]))
-            self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
+            ops += self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
         return ops
 
     async def _run_cleanup(self) -> None:

@@ -5,8 +5,8 @@ that a new leader can return consumer lists at once, and no consumer takes a que
 
 **Queue locks** of ordered consumers have two parts. `Locks` holds the owner of each queue. It is derived from op 10, so
 every replica has it. `LockLeases` holds the expiry times, on the leader only. Renewals are not logged, and a new leader
-gives every existing owner a full lease. So a failover never gives a queue to a second consumer while the first still
-trusts its lock.
+gives every existing owner a full lease, less the time for which earlier leaders have waited for it in vain. So a
+failover never gives a queue to a second consumer while the first still trusts its lock.
 
 As in RocketMQ (codes 41 and 42), the key is consumer group + queue and the owner is a client id. A lock expires 60 s
 after the last lock request. Clients renew every 20 s and trust their lock for 30 s.
@@ -126,12 +126,14 @@ class LockResult(NamedTuple):
 class LockLeases:
     """The leader's expiry times for a table of lock owners. `now` is in monotonic seconds."""
 
-    def __init__(self, locks: Locks, now: float) -> None:
+    def __init__(self, locks: Locks, now: float, silent_s: Mapping[tuple[int, str], float] | None = None) -> None:
+        """`silent_s` holds the owners' silence under earlier leaders, by consumer group id and client id."""
         self._locks = locks
         """The leader's view, so that grants in flight count."""
         self._leases: dict[tuple[int, int], tuple[str, float]] = {}
         """The client and expiry time of each lease. A lease counts only once the log has that owner."""
         self._began = now
+        self._silent_s = silent_s or {}
 
     def lock(
         self, gid: int, client: str, keys: Iterable[int], now: float, *, gone: Callable[[str], bool] = lambda _: False
@@ -166,9 +168,12 @@ class LockLeases:
         return freed
 
     def deadline(self, gid: int, key: int) -> float:
-        """Return when a lock expires. An owner inherited from the log has a full lease from the start of this term."""
-        client, until = self._leases.get((gid, key), ("", 0.0))
-        return until if client == self._locks.owner(gid, key) else self._began + LEASE_S
+        """Return when a lock expires. An owner inherited from the log has what its silence has left of a lease."""
+        owner = self._locks.owner(gid, key) or ""
+        client, until = self._leases.get((gid, key), (None, 0.0))
+        if client == owner:
+            return until
+        return self._began + LEASE_S - self._silent_s.get((gid, owner), 0.0)
 
     def expired(self, now: float) -> dict[int, list[int]]:
         """Return the expired locks as consumer group id → queue keys, to be freed by op 10."""

@@ -30,7 +30,10 @@ __all__ = [
     "KINDS",
     "KINDS_ELSEWHERE",
     "LITE_FAILURES",
+    "LITE_SILENCE",
     "LITE_SUBSCRIPTIONS",
+    "LOCK_SILENCE",
+    "MEMBER_SILENCE",
     "REDRIVEN",
     "SAVEPOINTS",
     "SAVEPOINT_ENDS",
@@ -82,6 +85,13 @@ LITE_FAILURES: Final = RowKind[tuple[int, int, int], int](
     "lite failures", (Part.GROUP, Part.QUEUE, Part.NUMBER), NUMBER
 )
 """Below level 7, the failed attempts of a lite topic's unfinished message, by consumer group, queue and offset."""
+
+MEMBER_SILENCE: Final = RowKind[tuple[int, str], int]("member silence", (Part.GROUP, Part.TEXT), NUMBER)
+"""By client id, the milliseconds for which leaders have waited for a member's heartbeat (`consuming/silence.py`)."""
+LOCK_SILENCE: Final = RowKind[tuple[int, str], int]("lock silence", (Part.GROUP, Part.TEXT), NUMBER)
+"""The same for a lock request from an owner of queue locks."""
+LITE_SILENCE: Final = RowKind[tuple[int, str], int]("lite silence", (Part.GROUP, Part.TEXT), NUMBER)
+"""The same for a request from a subscriber of lite topics."""
 
 # --- deferred messages
 
@@ -156,6 +166,9 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     KINDS_ELSEWHERE,
     LITE_FAILURES,
     LITE_SUBSCRIPTIONS,
+    LITE_SILENCE,
+    LOCK_SILENCE,
+    MEMBER_SILENCE,
     REDRIVEN,
     SAVEPOINTS,
     SAVEPOINT_ENDS,

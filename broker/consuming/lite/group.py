@@ -119,6 +119,7 @@ class LiteGroup(Feature):
 
     async def _remove_silent(self) -> bool:
         """Delete a slice of the subscriptions of silent clients. Return whether there may be more."""
+        self.members.log_silence()
         if not self.members.silent():
             return False
         async with self._bulk_work:

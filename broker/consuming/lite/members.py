@@ -1,7 +1,8 @@
 """The lite topic subscriptions of a consumer group's clients.
 
 Subscriptions are stored in the log so that a new leader can deliver immediately, since RocketMQ's clients resend theirs
-only every 30 s. The time of a client's last request is kept only in the leader's memory.
+only every 30 s. The time of a client's last request is kept only in the leader's memory, but the silence of
+clients that a leader inherits is logged (`broker.consuming.silence`).
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from typing import Final
 import trio
 
 from broker.consuming.lite.backlog import OPS_MAX, Subqueue
+from broker.consuming.silence import Silence
 from broker.log.admission import Admission
-from broker.metadata.row_kinds import LITE_SUBSCRIPTIONS
+from broker.metadata.row_kinds import LITE_SILENCE, LITE_SUBSCRIPTIONS
 
 __all__ = ["LiteMembers", "Member"]
 
@@ -48,11 +50,18 @@ class LiteMembers:
         self._by_name: dict[str, list[Member]] = {}
         self._gid = gid
         self._admission = admission
+        self._silence = Silence(admission, LITE_SILENCE, admission.view.tables.rows.of_group(LITE_SILENCE, gid))
+        self._unseen: set[str] = set()
+        """The inherited members that have made no request in this term."""
 
     def load(self) -> Iterator[None]:
         """Read the stored subscriptions, one for each step."""
         for _, name, client_id in self._admission.view.tables.rows.keys_of_group(LITE_SUBSCRIPTIONS, self._gid):
-            self._note(self.seen(client_id), name, subscribed=True)
+            if client_id not in self.by_id:
+                silent_s = self._silence.seconds((self._gid, client_id))
+                self.by_id[client_id] = Member(client_id, trio.current_time() - silent_s)
+                self._unseen.add(client_id)
+            self._note(self.by_id[client_id], name, subscribed=True)
             yield
 
     def seen(self, client_id: str) -> Member:
@@ -61,6 +70,7 @@ class LiteMembers:
         if member is None:
             member = self.by_id[client_id] = Member(client_id, 0.0)
         member.seen_s = trio.current_time()
+        self._unseen.discard(client_id)
         return member
 
     def of(self, name: str) -> list[Member]:
@@ -101,6 +111,11 @@ class LiteMembers:
         self.change(member, member.names, subscribed=False)
         member.ready.clear()
         self.by_id.pop(member.client_id, None)
+        self._unseen.discard(member.client_id)
+
+    def log_silence(self) -> None:
+        """Log for how long the inherited members have been silent. Called every few seconds."""
+        self._silence.log((self._gid, client_id) for client_id in self._unseen)
 
     def silent(self) -> list[Member]:
         """Return the members that have been silent for too long."""
