@@ -23,7 +23,6 @@ share is requested from the leader, which has the member list, and is cached for
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from dataclasses import replace
 from typing import Final
 
 import trio
@@ -39,9 +38,9 @@ from broker.metadata.lite import bound_topic
 from broker.metadata.ops import key_of
 from broker.topics.delivery import LAST_ATTEMPT_FAILED
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import ENTRIES_MAX, NODE, RECEIVE_DEFAULT_BYTES, Commands, Exchange, GrpcClient, Steps
+from trimq.grpc.backoff import retry_delay_ms
+from trimq.grpc.calls import ENTRIES_MAX, RECEIVE_DEFAULT_BYTES, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.route import Routing, assignment
-from trimq.grpc.settings import BACKOFF_S
 from trimq.grpc.status import OK, Code, Refusal, common, status_of, validate_name
 from trimq.message.names import LOGICAL_GROUP, check_group, dlq_topic, retry_topic
 from trimq.message.pop import ANY_QUEUE, NORMAL, real_topic
@@ -271,10 +270,8 @@ class Receiving(Feature):
         # A retry policy's delays are honoured, however short.
         wanted_ms = _invisible(max(milliseconds(request.invisible_duration), 1 if policy.delays else INVISIBLE_MIN_MS))
         failures = self._renewal.failures(request.receipt_handle)
-        if failures is not None and exchange.client.language == NODE and not request.suspend:
-            # The Node client does not support delay lists, and requests milliseconds where its policy means seconds.
-            delay_s = replace(policy, delays=policy.delays or BACKOFF_S).delay_after(failures + 1) or 0
-            wanted_ms = round(delay_s * 1000) if policy.delays else max(wanted_ms, round(delay_s * 1000))
+        if failures is not None and not request.suspend:
+            wanted_ms = retry_delay_ms(exchange.client, policy, failures + 1, wanted_ms)
         place = real_topic(topic, group, handle.retry)
         hide = hide_request(group, place, handle, wanted_ms, release=request.suspend)
         (response,) = yield [self._lite.routed(hide, group, handle.broker)]

@@ -40,6 +40,17 @@ async def test_a_client_that_knows_no_lists_gets_an_exponential_policy():
     assert (sent.initial.seconds, sent.max.seconds, sent.multiplier) == (2, 30, 3)
 
 
+@pytest.mark.parametrize(
+    ("delays", "expected"), [([10], (10_000, 10_000)), ([0.25, 3], (250, 3_000)), (Exponential(2, 30), (2_000, 30_000))]
+)
+async def test_the_node_client_that_reads_seconds_as_milliseconds_gets_milliseconds(delays, expected):
+    """Its ordered consumer waits between attempts by itself, so the broker cannot correct the delay afterwards."""
+    agent = pb.UserAgent(language=pb.NODE_JS, version="1.0.8")
+    said = pb.Settings(user_agent=agent, subscription=pb.Subscription(group=GROUP))
+    sent = respond(said, ordered=True, policy=RetryPolicy(delays=delays)).settings.backoff_policy.exponential_backoff
+    assert (sent.initial.seconds, sent.max.seconds) == expected
+
+
 async def test_a_suspended_message_uses_no_attempt(autojump_clock):
     async with open_local() as (replica, user, world), consumer_of(world, replica, "c@1") as consumer:
         await user.send("t", b"x")
