@@ -444,7 +444,7 @@ class Wiring:
         replica.queues.on_changed += hooks.on_queues_changed.methods(components)
         self.store.waiting += hooks.retains_log.methods(components)
         on_close = hooks.on_connection_closed.methods(components)
-        renewal = Renewal()
+        renewal = Renewal(replica.clients)
         open_calls(grpc, replica, dispatcher.serve, pop_waits, renewal, self.address, on_close)
         services = [
             partial(scan_ahead, self.store, replica.access),

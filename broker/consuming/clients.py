@@ -177,6 +177,7 @@ class ClientProcessor(Feature):
             from_where=consumer.consumeFromWhere,
             subscriptions=subscriptions,
             seen=trio.current_time(),
+            declared=bool(subscriptions) or not data.withoutSub,
         )
 
     def _enforce_strict_subscription(self, request: Request, data: HeartbeatData, consumer: ConsumerData) -> None:
@@ -186,7 +187,7 @@ class ClientProcessor(Feature):
             return
         newcomer = self._consumer(request, data, consumer)
         if data.withoutSub and (known := group.members.get(request.reply)) is not None:
-            newcomer.subscriptions = known.subscriptions
+            newcomer.subscriptions, newcomer.declared = known.subscriptions, known.declared
         problem = ""
         if differences := group.differences_from(newcomer):
             topic, texts = next(iter(differences.items()))

@@ -8,7 +8,7 @@ A response holds at most `RESPONSE_BYTES` decompressed bytes; the pop leaves the
 undecodable message is delivered alone, because a client that cannot decode one message drops the whole response. If the
 client is known to reject a message of that size, the message becomes a dead letter at once.
 
-Push consumers set `auto_renew`, and their leases are renewed while they are connected (`broker.grpc.renewal`).
+Push consumers set `auto_renew`, and their leases are renewed while they are members (`broker.grpc.renewal`).
 
 **QueryAssignment** returns the queues that a consumer should poll. Pop shares messages rather than queues, so every
 member gets the same list, with one "any queue" entry per replica group. Members of an ordered consumer group poll each

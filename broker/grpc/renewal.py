@@ -1,8 +1,8 @@
-"""Lease renewal, which keeps a push consumer's messages invisible while the client is connected.
+"""Lease renewal, which keeps a push consumer's messages invisible while the client is a connected member.
 
 A push consumer specifies no invisible time. Its messages are leased for one minute, and the lease is renewed until the
-client closes its telemetry stream or its connection. A slow handler thus keeps its message, and the messages of a dead
-client are redelivered within a minute.
+client closes its telemetry stream or its connection, and only while its heartbeats keep it in its consumer group. A
+slow handler thus keeps its message, and the messages of a dead or frozen client are redelivered a minute after that.
 
 Renewal gives a message a new handle that the client never sees, so this module maps the original handle to the current
 one. If the client moves to another replica, its handle is rejected there and the message is redelivered. To make that
@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from broker.metadata.clients import ClientTable
 from trimq.errors import ProtocolError
 from trimq.grpc.calls import Commands, GrpcClient, GrpcClients, Steps
 from trimq.grpc.status import Code, Refusal
@@ -46,6 +47,8 @@ class _Lease:
     since: float
     until: float
     """The time at which renewal stops."""
+    extended: float
+    """The time of the delivery, or of the last successful renewal."""
     renewing: bool = False
     """Whether a renewal is in flight."""
 
@@ -53,7 +56,8 @@ class _Lease:
 class Renewal:
     """The leases that push consumers hold through this replica. `run` must be running."""
 
-    def __init__(self) -> None:
+    def __init__(self, members: ClientTable) -> None:
+        self._members = members
         self._leases: dict[str, _Lease] = {}
         """Keyed by the receipt handle that the client holds."""
 
@@ -63,7 +67,7 @@ class Renewal:
         for each in found:
             failures = each.record.reconsume_times + each.count
             self._leases[receipt_of(each)] = _Lease(
-                client, group, each.topic, each.handle, failures, now, now + LONGEST_S
+                client, group, each.topic, each.handle, failures, now, now + LONGEST_S, now
             )
 
     def current(self, receipt: str) -> Handle:
@@ -108,15 +112,22 @@ class Renewal:
             for receipt, lease in list(self._leases.items()):
                 if lease.client.left or lease.until <= now:
                     del self._leases[receipt]
+                elif not self._is_member(lease):
+                    if now - lease.extended >= LEASE_MS / 1000:  # until then, the client may still return
+                        del self._leases[receipt]
                 elif now - lease.since >= EVERY_S and not lease.renewing:
                     clients.start(lease.client, self._renew(receipt, lease))
+
+    def _is_member(self, lease: _Lease) -> bool:
+        group = self._members.consumer_group(lease.group)
+        return group is not None and (lease.client in group.members or lease.client.id in group.client_ids)
 
     def _renew(self, receipt: str, lease: _Lease) -> Steps:
         lease.renewing = True
         (response,) = yield [hide_request(lease.group, lease.topic, lease.handle, LEASE_MS)]
         lease.renewing = False
         if response.code == ResponseCode.SUCCESS:
-            lease.handle = hidden(lease.handle, response.ext)
+            lease.handle, lease.extended = hidden(lease.handle, response.ext), trio.current_time()
         elif response.code == ResponseCode.NO_MESSAGE:
             self.settled(receipt)
         return ()

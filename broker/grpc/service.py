@@ -6,7 +6,8 @@ authorization, limits and forwarding to the leader work as for any request.
 The telemetry stream, heartbeats and termination notices maintain a gRPC client's group membership. A client declares
 its role in its settings, and is then registered with the same heartbeat request as a remoting client. As a result,
 operators see it, its consumer group counts it, and transactions are checked with the producers that declared the
-message's topic.
+message's topic. A consumer that has not sent its settings to this replica is registered by its heartbeats, without
+subscriptions: after a restart, the Go client works for minutes before it opens a new stream.
 
 A transaction check is sent as a command on the telemetry stream. A producer without a stream cannot receive checks, so
 it is unregistered until it has one. Otherwise, undelivered checks would count towards the limit.
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from msgspec import structs
 
@@ -60,6 +61,8 @@ class ClientRegistry(Feature):
         self._renewal = renewal
         self._sent: WeakKeyDictionary[GrpcClient, bytes] = WeakKeyDictionary()
         """The settings last sent to each client."""
+        self._terminated: WeakSet[GrpcClient] = WeakSet()
+        """The clients that have announced their shutdown. A heartbeat may still be on its way."""
 
     def on_telemetry(self, client: GrpcClient, command: pb.TelemetryCommand) -> None:
         """Respond to a client's settings. Other commands are replies that nothing waits for, and are ignored."""
@@ -107,12 +110,16 @@ class ClientRegistry(Feature):
             raise Refusal(Code.FORBIDDEN, refusal.remark) from None
 
     def heartbeat(self, exchange: Exchange, request: pb.HeartbeatRequest) -> Steps:
-        settings = exchange.client.data
-        if settings is None:  # The client came from another replica, and is about to send its settings here.
+        client, settings = exchange.client, exchange.client.data
+        if settings is not None:
+            if settings.HasField("subscription"):
+                self._send_settings(client, settings)  # the group's retry policy may have changed
+            heartbeat = _heartbeat(client, settings, self._clock.wall_ms())
+        elif request.group.name and request.client_type != pb.PRODUCER and client not in self._terminated:
+            heartbeat = _heartbeat_without_settings(client, request.group.name)
+        else:
             return pb.HeartbeatResponse(status=OK)
-        if settings.HasField("subscription"):
-            self._send_settings(exchange.client, settings)  # the group's retry policy may have changed
-        (response,) = yield [_heartbeat(exchange.client, settings, self._clock.wall_ms())]
+        (response,) = yield [heartbeat]
         return pb.HeartbeatResponse(status=status_of(response))
 
     def unregister(self, exchange: Exchange, request: pb.NotifyClientTerminationRequest) -> Steps:
@@ -121,6 +128,7 @@ class ClientRegistry(Feature):
         if request.group.name:
             leaving.append(_leave(UnregisterClientHeader(client_id=client.id, consumer_group=request.group.name)))
         client.data = None
+        self._terminated.add(client)
         yield from self._renewal.release(client)
         yield leaving
         return pb.NotifyClientTerminationResponse(status=OK)
@@ -182,6 +190,12 @@ def _heartbeat(client: GrpcClient, settings: pb.Settings, version: int) -> Comma
     else:
         producers = [ProducerData(groupName=topic.name) for topic in settings.publishing.topics]
     heartbeat = HeartbeatData(clientID=client.id, consumerDataSet=consumers, producerDataSet=producers)
+    return Command(code=RequestCode.HEART_BEAT, body=heartbeat.to_json())
+
+
+def _heartbeat_without_settings(client: GrpcClient, group: str) -> Command:
+    consumer = ConsumerData(groupName=group, consumeType="CONSUME_POP")
+    heartbeat = HeartbeatData(clientID=client.id, consumerDataSet=[consumer], withoutSub=True)
     return Command(code=RequestCode.HEART_BEAT, body=heartbeat.to_json())
 
 

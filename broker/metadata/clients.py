@@ -200,6 +200,8 @@ class Consumer:
     subscriptions: dict[str, DeclaredSubscription]
     seen: float
     login: Login | None = None
+    declared: bool = True
+    """False while its heartbeats on this connection have all omitted the subscriptions, which are then unknown."""
     _wanted: dict[str, tuple[str, str]] | None = field(default=None, repr=False, compare=False)
 
     def wanted(self) -> dict[str, tuple[str, str]]:
@@ -215,6 +217,7 @@ class Consumer:
     def follow(self, known: Consumer, given: Mapping[str, DeclaredSubscription] | None) -> bool:
         """Inherit the subscriptions of `known`, updated by `given`. Return whether the member changed."""
         self.subscriptions = known.subscriptions
+        self.declared = self.declared or known.declared
         changed = given is not None and _replace(self.subscriptions, given)
         self._wanted = None if changed else known._wanted
         return changed or known.client_id != self.client_id
@@ -300,17 +303,18 @@ class ConsumerGroup:
 
         Members that pop may read different topics, since they own no queues.
         """
-        if (newest := self.newest) is None or all(each.wanted() == newest.wanted() for each in self.members.values()):
+        declared = [member for member in self.members.values() if member.declared]
+        if all(member.wanted() == declared[-1].wanted() for member in declared):
             return {}
-        found = differences({member.client_id: member.wanted() for member in self.members.values()})
+        found = differences({member.client_id: member.wanted() for member in declared})
         if self.has_push_members or any(each.consume_type == "CONSUME_ACTIVELY" for each in self.members.values()):
             return found
         return {topic: texts for topic, texts in found.items() if sum(text != NOT_SUBSCRIBED for text in texts) > 1}
 
     def differences_from(self, newcomer: Consumer) -> dict[str, tuple[str, ...]]:
         """Return the subscriptions in which a current or joining member differs from the others."""
-        others = [each for each in self.members.values() if each.link is not newcomer.link]
-        if not others:
+        others = [member for member in self.members.values() if member.link is not newcomer.link and member.declared]
+        if not others or not newcomer.declared:
             return {}
         return differences({"": newcomer.wanted(), others[0].client_id: others[0].wanted()})
 

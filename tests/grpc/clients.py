@@ -125,6 +125,11 @@ class Consumer(Http2Client):
             await self.read()
         return stream_id
 
+    async def heartbeat(self):
+        request = pb.HeartbeatRequest(group=pb.Resource(name="g"), client_type=pb.PUSH_CONSUMER)
+        [response] = await self.request("Heartbeat", request)
+        return response.status.code
+
     def poll(self, auto_renew=True, **fields):
         """Poll as a push consumer does, without an invisible time."""
         request = pb.ReceiveMessageRequest(

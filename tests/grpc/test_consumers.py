@@ -10,6 +10,8 @@ import trio
 
 from broker.consuming.pop.waits import PopWait
 from broker.grpc import renewal
+from broker.metadata.clients import SILENCE_S
+from broker.server.metrics import SAMPLE_S
 from tests.broker.helpers.transactions import send_half
 from tests.broker.support import open_local
 from tests.grpc.clients import Consumer, consumer_of
@@ -17,6 +19,8 @@ from trimq.grpc import calls
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import NODE, Exchange, GrpcClient
 from trimq.grpc.status import Code
+from trimq.wire.body.heartbeat import ConsumerIdList
+from trimq.wire.codes import RequestCode, ResponseCode
 
 pytestmark = pytest.mark.trio
 
@@ -28,6 +32,7 @@ async def test_a_slow_handler_keeps_its_message_while_its_client_is_there(autoju
         _, [message] = await slow.receive()
         async with consumer_of(world, replica, "other@2") as other:
             for _ in range(30):  # ten minutes of polls
+                await slow.heartbeat()
                 assert await other.receive() == (Code.MESSAGE_NOT_FOUND, [])
             assert await slow.ack(message) == Code.OK
             assert await slow.ack(message) == Code.INVALID_RECEIPT_HANDLE
@@ -58,8 +63,65 @@ async def test_a_handler_that_hangs_does_not_keep_its_message_for_ever(autojump_
         begun = trio.current_time()
         async with consumer_of(world, replica, "other@2") as other:
             while not (await other.receive())[1]:
-                pass
+                await hangs.heartbeat()
         assert 300 <= trio.current_time() - begun <= 300 + renewal.LEASE_MS / 1000 + renewal.EVERY_S
+
+
+async def test_a_frozen_client_loses_its_message_with_its_membership(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "frozen@1") as frozen:
+        await user.send("t", b"work")
+        await frozen.subscribe()
+        await frozen.receive()
+        begun = trio.current_time()
+        async with consumer_of(world, replica, "other@2") as other:
+            with trio.fail_after(SILENCE_S + SAMPLE_S + renewal.LEASE_MS / 1000 + 5):
+                while not (await other.receive())[1]:
+                    pass
+        assert trio.current_time() - begun > SILENCE_S
+
+
+async def test_renewal_resumes_for_a_client_that_is_a_member_again(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "paused@1") as paused:
+        await user.send("t", b"work")
+        await paused.subscribe()
+        _, [message] = await paused.receive()
+        await trio.sleep(SILENCE_S + SAMPLE_S + renewal.EVERY_S)
+        async with consumer_of(world, replica, "other@2") as other:
+            for _ in range(6):
+                await paused.heartbeat()
+                assert await other.receive() == (Code.MESSAGE_NOT_FOUND, [])
+        assert await paused.ack(message) == Code.OK
+
+
+async def members_of(user):
+    response = await user.request(RequestCode.GET_CONSUMER_LIST_BY_GROUP, {"consumerGroup": "g"})
+    return ConsumerIdList.from_json(response.body).consumerIdList if response.code == ResponseCode.SUCCESS else []
+
+
+@pytest.mark.parametrize("strict", [False, True])
+async def test_a_consumer_is_a_member_before_it_sends_its_settings_again(autojump_clock, caplog, strict):
+    """After a broker's restart, the Go client sends heartbeats for minutes before it opens a new stream."""
+    async with (
+        open_local(strict_subscription=strict) as (replica, user, world),
+        consumer_of(world, replica, "go@1") as running,
+        consumer_of(world, replica, "new@2") as new,
+    ):
+        await user.send("t", b"work")
+        assert await running.heartbeat() == Code.OK
+        await user.heartbeat("push@3", "g", {"t": "*", "%RETRY%g": "*"})
+        await new.subscribe()
+        assert [await running.heartbeat(), await new.heartbeat()] == [Code.OK, Code.OK]
+        assert await members_of(user) == ["go@1", "new@2", "push@3"]
+        assert "different subscriptions" not in caplog.text
+
+
+async def test_a_heartbeat_that_follows_the_termination_notice_does_not_register_the_client_again(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
+        await consumer.subscribe()
+        await consumer.heartbeat()
+        await consumer.request("NotifyClientTermination", pb.NotifyClientTerminationRequest(group={"name": "g"}))
+        await consumer.heartbeat()
+        assert await members_of(user) == []
 
 
 async def test_polls_and_streams_end_gracefully_when_the_server_stops(autojump_clock):
@@ -122,6 +184,7 @@ async def test_an_invisible_time_over_the_limit_has_its_own_code(autojump_clock)
 async def test_an_acknowledgement_that_races_with_a_renewal_must_be_retried(autojump_clock):
     async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
         await user.send("t", b"work")
+        await consumer.subscribe()
         _, [message] = await consumer.receive()
         with pytest.MonkeyPatch.context() as patch:
             held = []
