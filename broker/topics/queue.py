@@ -229,7 +229,10 @@ class LocalQueue(Queue):
     def _unexpired(self, reader: QueueReader, wanted: Selection) -> Selection | Unexpired:
         context, topic = self._context, reader.topic
         rows = context.state.tables.rows
-        if rows.single(EXPIRING_RETRIES) and (rows.get(EXPIRING_TOPICS, topic) or topic.startswith(RETRY_PREFIX)):
+        stored_in = self.topic.name  # a pop reads retries under the name of their original topic
+        if rows.single(EXPIRING_RETRIES) and (
+            stored_in.startswith(RETRY_PREFIX) or rows.get(EXPIRING_TOPICS, stored_in)
+        ):
             count = partial(context.counters.add, "expired_messages", 1, topic, reader.group)
             return Unexpired(wanted, context.clock.wall_ms, count)
         return wanted

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 import trio
 
+from broker.metadata.row_kinds import EXPIRING_TOPICS
 from trimq import Message, Sql, Start, Tag
 from trimq.admin.placement import Placement
 from trimq.admin.session import Session
@@ -85,3 +86,19 @@ async def test_an_invalid_time_to_live_is_refused(sim: Simulation) -> None:
         await mq.admin.create_topic("T")
         with pytest.raises(BadRequest, match=r"time to live|ttl"):
             await mq.repeat("T", b"x", name="hourly", cron="0 * * * *", ttl=LONG)
+
+
+@simulate(1, settings=SETTINGS)
+async def test_a_redriven_message_expires_even_if_its_topic_never_had_one_that_does(sim: Simulation) -> None:
+    """A restored topic lacks the messages that had expired, whereas their dead letters are restored."""
+    async with sim.client() as mq:
+        await mq.admin.create_topic("T", queues=1)
+        async with mq.pop("T", group="G", start=Start.FIRST) as consumer:
+            await mq.send("T", "x", ttl=3 * SHORT)
+            await (await anext(consumer)).dead_letter("not now")
+        await trio.sleep(4)
+        await sim.replica(sim.leader("broker-a"), "broker-a").admission.apply([EXPIRING_TOPICS.delete("T")])
+        async with mq.admin.dead_letters("G") as letters:
+            assert [done.ok async for done in letters.redrive()] == [True]
+        async with mq.pop("T", group="G") as consumer:
+            assert not await consumer.receive(wait=10)
