@@ -31,7 +31,7 @@ from broker.consuming.offset_resets import OffsetResets
 from broker.feature import Feature, ReplicaContext
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupDel, queue_of, tid_of
-from broker.metadata.retry_topics import deletions_with_group
+from broker.metadata.retry_topics import deletions_with_group, owners
 from broker.metadata.topics import Topic
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
@@ -41,6 +41,7 @@ from broker.store.pulls import Found
 from broker.topics.queue import Queue
 from trimq.errors import ProtocolError, RecordError
 from trimq.message.ids import parse_offset_message_id
+from trimq.message.names import RETRY_PREFIX
 from trimq.message.record import unpack_record
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList, SubscriptionGroupTable
@@ -243,19 +244,27 @@ class OffsetAdmin(Feature):
 
     @route(RequestCode.CLONE_GROUP_OFFSET, right=CLONE_OFFSETS)
     async def clone(self, request: Request) -> bytes:
-        """Copy one consumer group's offsets to another, for one topic or for all of the source's topics."""
+        """Copy one consumer group's offsets to another, for one topic or for all but the source's retry topics."""
         header = CloneOffsetHeader.from_ext(request.ext)
         source = self._group(header.src_group)
         target = self._admission.view.group(header.dest_group) or self._admission.ensure_group(header.dest_group)
-        wanted = self._topic(header.topic).tid if header.topic else None
-        offsets = self._state.offsets.of_group(source.gid)
-        targets = {key: offset for key, offset in offsets.items() if wanted in (None, tid_of(key))}
-        for topic in [each for each in self._subscriptions.topics(source) if wanted in (None, each.tid)]:
+        if header.topic:
+            topics = [self._topic(header.topic)]
+        else:
+            topics = [topic for topic in self._subscriptions.topics(source) if not self._holds_retries(topic, source)]
+        tids, offsets = {topic.tid for topic in topics}, self._state.offsets.of_group(source.gid)
+        targets = {key: offset for key, offset in offsets.items() if tid_of(key) in tids}
+        for topic in topics:
             for queue in self._queues.served(topic):
                 if (start := self._subscriptions.start(source.name, topic, queue.number)) is not None:
                     targets.setdefault(queue.key, max(start, queue.bounds()[0]))
         await self._resets.apply(target, targets, request.reply.peer)
         return request.success()
+
+    def _holds_retries(self, topic: Topic, group: GroupInfo) -> bool:
+        if not topic.name.startswith(RETRY_PREFIX):
+            return False
+        return any(owner.group == group.name for owner in owners(self._state.tables, topic.name))
 
     @route(RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS, right=see_progress("group"))
     async def positions(self, request: Request) -> bytes:

@@ -509,7 +509,7 @@ class GroupAdmin(AdminBase):
         return await self.reset(group, topic, to=Start.LAST)
 
     async def clone(self, source: str, destination: str, topic: str = "") -> None:
-        """Copy one consumer group's offsets to another, for one topic or for all of the source's topics."""
+        """Copy one consumer group's offsets to another, for one topic or for all but the source's retry topics."""
         header = CloneOffsetHeader(src_group=source, dest_group=destination, topic=topic)
         names = await (self._groups_of(topic) if topic else self._every_group())
         await self._where_known(names, RequestCode.CLONE_GROUP_OFFSET, header.to_ext())

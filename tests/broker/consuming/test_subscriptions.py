@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.metadata.ops import OffsetsPut
+from broker.metadata.ops import OffsetsPut, tid_of
 from tests.broker.helpers.cron_schedules import CALM
 from tests.broker.helpers.first_offset import reported
 from tests.broker.helpers.pop import create
@@ -90,3 +90,17 @@ async def test_a_clone_gets_the_backlog_of_queues_that_its_source_has_not_starte
         await trio.sleep(2)
         assert (await user.request(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "g", "destGroup": "h"})).code == 0
         assert [await reported(user, "T", queue, group="h", default=False) for queue in range(2)] == [0, 0]
+
+
+@pytest.mark.trio
+async def test_a_clone_does_not_read_the_retry_topics_of_its_source(autojump_clock: MockClock) -> None:
+    own, deliberate = ["%RETRY%g", "%RETRY%g+T", "%RETRY%g_T"], ["T", "%DLQ%g", "%RETRY%other"]
+    async with open_local() as (replica, user, _):
+        admission, state = replica.admission, replica.state
+        for name in own + deliberate:
+            await admission.apply([admission.topic_op(name, read_queues=1, write_queues=1)])
+        gid = admission.ensure_group("g").gid
+        await admission.apply([OffsetsPut([(gid, state.topics.get(n.encode()).tid, 0, 0) for n in own + deliberate])])
+        assert (await user.request(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "g", "destGroup": "h"})).code == 0
+        cloned = state.offsets.of_group(state.groups.get("h").gid)
+        assert {state.topics.by_id[tid_of(key)].name for key in cloned} == set(deliberate)
