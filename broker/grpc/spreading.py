@@ -12,13 +12,13 @@ import trio
 from msgspec import structs
 
 from broker.auth.rights import SUBSCRIBE_LITE
+from broker.consuming.lite.reach import must_reach_all
 from broker.feature import Feature
-from broker.metadata.lite import LiteSettings
 from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.topics.owners import AGAIN_S, WAIT_S
-from trimq.wire.body.lite import CURRENT, LiteSubscription, LiteSubscriptionRequest
+from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.lite import SpreadLiteResponse
@@ -62,15 +62,9 @@ class LiteSpreading(Feature):
         return request.success(SpreadLiteResponse(replica_groups=applied).to_ext())
 
     def _may_be_missed(self, change: LiteSubscription) -> bool:
-        """Return whether the next complete set fully makes up for a change, so that missing it only delays messages.
-
-        That set neither seeks nor takes a lite topic over from another client.
-        """
-        if change.action != "PARTIAL_ADD":
-            return change.action == "COMPLETE_ADD"
-        group = self._state.groups.get(change.group)
-        is_exclusive = group is not None and LiteSettings.of(group.settings).exclusive
-        return not is_exclusive and (change.offsetOption or CURRENT) == CURRENT
+        """Return whether the next complete set makes up for a change, so that missing it only delays messages."""
+        is_addition = change.action in ("PARTIAL_ADD", "COMPLETE_ADD")  # a gRPC client polls on without a new set
+        return is_addition and not must_reach_all(self._state.tables, change)
 
     async def _other_groups(self, topic: str) -> list[str]:
         """Return the topic's other replica groups. The catalog has those that are down, and the route the newest."""

@@ -19,7 +19,6 @@ KNOWN = {
     "attempts-in-memory": "A push member counts the attempts of an ordered message in memory, and its successor at 1.",
     "outcome-lost": "A new leader rejects a repeated acknowledgement or extension.",
     "retention-drops-retry": "A popped message that waits for its retry is deleted with its topic's old messages.",
-    "stale-lite-routes": "A member sends changes of its lite topics only to the replica groups in its cached route.",
     "reset-needs-idle-member": "An ordered pop member continues with its old messages after a reset.",
     "reset-repeats": "A push member applies a reset twice, and a new leader repeats it.",
     "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",

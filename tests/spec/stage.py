@@ -10,7 +10,6 @@ import trio
 
 import trimq
 from tests.spec.deployment import SECRET, Deployment, OpenBlock, Output, open_sender
-from tests.spec.known import is_known
 from tests.spec.members import Member, member_of
 from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, Message, Model, Subscription, Violation
 from tests.spec.workers import Worker
@@ -39,7 +38,6 @@ class Stage:
         """Ids of the messages that the transaction check commits. It rolls back all others."""
         self.fifo: dict[str, bool] = {}
         """Whether each consumer group that was configured for gRPC is ordered."""
-        self._routes_changed_at = 0.0
         self._nursery = deployment.sim.nursery
         self._clients: dict[str, OpenBlock] = {}
 
@@ -92,7 +90,6 @@ class Stage:
 
     async def routes_changed(self) -> None:
         await trio.sleep(0.1)  # until the name server has them
-        self._routes_changed_at = trio.current_time()
         if fresh := self._clients.pop("fresh", None):
             await fresh.close()
 
@@ -141,11 +138,6 @@ class Stage:
     async def rejoin(self, sub: Subscription) -> None:
         if not sub.online and self.can_join(sub.source, sub.mode):
             await self.join(sub.group, sub.source, sub.tag, sub.start, sub.mode)
-
-    async def leave_if_stale(self, sub: Subscription) -> None:
-        """Stop a member with stale routes, because it sends lite topic changes only to replica groups in them."""
-        if is_known("stale-lite-routes") and sub.online and sub.online_since < self._routes_changed_at:
-            await self.leave(sub.group)
 
     def can_join(self, source: str, mode: str) -> bool:
         if mode in LITE:

@@ -544,7 +544,6 @@ class ToggleLiteTopic(OnGroup):
 
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
-        await stage.leave_if_stale(sub)
         stage.model.toggle_lite_topic(sub, self.name)
         if sub.online:
             await stage.members[self.group].change(self.name, self.name in sub.lite_topics)
@@ -559,7 +558,6 @@ class SeekLiteTopic(ToggleLiteTopic):
 
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
-        await stage.leave_if_stale(sub)
         await stage.rejoin(sub)
         await stage.settle(sub)
         await trio.sleep(0.1)

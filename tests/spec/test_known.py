@@ -7,22 +7,17 @@ from tests.spec.job_steps import AddWorker, SendMany, SendSlow, StartWorker, Tra
 from tests.spec.known import KNOWN, strict
 from tests.spec.program import Program, replay
 from tests.spec.steps import (
-    AddQueues,
     CheckLag,
-    CreateParent,
     CreateTopic,
     DeleteTopic,
     Failover,
     Join,
-    JoinLite,
     Leave,
     Redrive,
     Reset,
-    SeekLiteTopic,
     Send,
     SendBatch,
     SendDelayed,
-    ToggleLiteTopic,
     Wait,
 )
 
@@ -47,18 +42,6 @@ SHOWN = {
     "retention-drops-retry": (
         "lost",
         program(CreateTopic(kind="limited"), StartWorker(), SendSlow(handling="fail once", takes=12), Wait(seconds=15)),
-    ),
-    "stale-lite-routes": (
-        "not owed",
-        program(
-            CreateParent(only_on="broker-a"),
-            JoinLite(),
-            ToggleLiteTopic(name="k2"),
-            AddQueues(),
-            Send(key="k2"),
-            SeekLiteTopic(name="k2", to="last"),
-            Wait(seconds=35),
-        ),
     ),
     "reset-needs-idle-member": (
         "order",

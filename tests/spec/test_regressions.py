@@ -2,10 +2,13 @@
 
 from tests.spec.program import check
 from tests.spec.steps import (
+    AddQueues,
+    CreateParent,
     CreateTopic,
     DeleteTopic,
     Drain,
     Join,
+    JoinLite,
     Leave,
     MoveQueue,
     Purge,
@@ -13,12 +16,14 @@ from tests.spec.steps import (
     RemoveQueue,
     Reset,
     Restart,
+    SeekLiteTopic,
     Send,
     SendBatch,
     SendByGrpc,
     SendDelayed,
     SendInTransaction,
     SendTombstone,
+    ToggleLiteTopic,
     ToggleRight,
     Visit,
     Wait,
@@ -31,6 +36,18 @@ def test_a_running_producer_follows_a_topic_that_shrinks() -> None:
 
 def test_a_running_producer_follows_a_topic_to_another_replica_group() -> None:
     check(CreateTopic(kind="logical"), MoveQueue(), SendDelayed(), RecreateTopic(only_on="broker-a"), SendBatch())
+
+
+def test_a_lite_seek_reaches_a_replica_group_that_was_just_added() -> None:
+    check(
+        CreateParent(only_on="broker-a"),
+        JoinLite(),
+        ToggleLiteTopic(name="k2"),
+        AddQueues(),
+        Send(key="k2"),
+        SeekLiteTopic(name="k2", to="last"),
+        Wait(seconds=35),
+    )
 
 
 def test_a_reset_that_a_pop_has_followed_does_not_rewind_a_later_pull() -> None:

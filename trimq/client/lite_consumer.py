@@ -22,13 +22,13 @@ from trimq.client.pop_api import PopApi
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import map_concurrently
-from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.errors import BadRequest, NoRoute, TrimqError, group_is_down
 from trimq.message.lite import ALL_LITE_TOPICS, check_lite_topic
 from trimq.wire.body.base import UNSET
 from trimq.wire.body.lite import EARLIEST, LATEST, LiteAction, LiteSubscription, LiteSubscriptionRequest, OffsetOption
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.lite import UNSUBSCRIBED, PopLiteHeader
+from trimq.wire.headers.lite import ALSO_NEEDED_IN, UNSUBSCRIBED, PopLiteHeader
 from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteConsumer", "open_lite_consumer"]
@@ -104,10 +104,15 @@ class LiteConsumer(PopConsumer):
         Raises:
             BadRequest: if a name is invalid.
             BrokerError: if the consumer group's quota is exceeded.
+            NoRoute: if `start` is given or the group is exclusive, and a replica group of the parent topic is down.
         """
         names = [name if name == ALL_LITE_TOPICS else check_lite_topic(name) for name in lite_topics]
         option = None if start is None else _offset_option(start)
-        await self._change(partial(self._send, "PARTIAL_ADD", names, option), partial(self._names.update, names))
+        if option is not None:
+            await self._refresh_route()
+        await self._change(
+            partial(self._request_change, "PARTIAL_ADD", names, option), partial(self._names.update, names)
+        )
 
     async def unsubscribe(self, *lite_topics: str) -> None:
         """Unsubscribe from lite topics.
@@ -116,25 +121,69 @@ class LiteConsumer(PopConsumer):
         """
         names = sorted(self._names.intersection(lite_topics))
         await self._change(
-            partial(self._send, "PARTIAL_REMOVE", names, None), partial(self._names.difference_update, names)
+            partial(self._request_change, "PARTIAL_REMOVE", names, None), partial(self._names.difference_update, names)
         )
 
-    async def _change(self, send: Callable[[str], Awaitable[None]], note: Callable[[], None]) -> None:
+    async def _change(self, send: Callable[[str], Awaitable[Command]], note: Callable[[], None]) -> None:
         if self._stopped:
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
         async with self._changing:
             try:
-                await map_concurrently(send, self._replica_groups(), most=GROUPS_AT_ONCE)
+                reached = await self._spread(send)
             except BaseException:
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
+            self._synced = {group: time for group, time in self._synced.items() if group in reached}
             note()
+
+    async def _spread(self, send: Callable[[str], Awaitable[Command]]) -> Collection[str]:
+        """Send a change to the parent's replica groups, and return those that applied it.
+
+        The cached route may be outdated, and no route lists a group that is down. So the brokers name the groups that
+        must not miss the change. The others get the whole subscription before their next pop.
+        """
+        responses: dict[str, Command] = {}
+
+        async def visit(group: str) -> None:
+            if group not in responses:
+                response = responses[group] = await send(group)
+                if response.code not in (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST):
+                    raise refusal(response, group)
+
+        def applied() -> list[str]:
+            return [group for group, response in responses.items() if response.code == ResponseCode.SUCCESS]
+
+        def missed() -> list[str]:
+            named = ",".join(response.ext.get(ALSO_NEEDED_IN, "") for response in responses.values())
+            return sorted(set(named.split(",")) - {"", *responses})
+
+        await map_concurrently(visit, self._replica_groups(), most=GROUPS_AT_ONCE)
+        if missed() or not applied():
+            await self._refresh_route()
+            await map_concurrently(visit, self._replica_groups(), most=GROUPS_AT_ONCE)
+        if responses and not applied():
+            raise refusal(responses[min(responses)], min(responses))
+        route = self._instance.routes.known(self._parent)
+        if down := [group for group in missed() if route is None or route.group(group) is None]:
+            raise group_is_down(*down)
+        return applied()
+
+    async def _refresh_route(self) -> None:
+        with suppress(NoRoute):  # without a name server, the cached route serves
+            await self._instance.routes.refresh(self._parent)
 
     def _replica_groups(self) -> list[str]:
         route = self._instance.routes.known(self._parent)
         return [] if route is None else [group.name for group in route.groups if group.perm & PERM_READ]
 
     async def _send(self, action: LiteAction, names: list[str], option: OffsetOption | None, group: str) -> None:
+        response = await self._request_change(action, names, option, group)
+        if response.code != ResponseCode.SUCCESS:
+            raise refusal(response, group)
+
+    async def _request_change(
+        self, action: LiteAction, names: list[str], option: OffsetOption | None, group: str
+    ) -> Command:
         change = LiteSubscription(
             action=action,
             clientId=self._client_id,
@@ -144,9 +193,7 @@ class LiteConsumer(PopConsumer):
             offsetOption=option or UNSET,
         )
         body = LiteSubscriptionRequest(subscriptionSet=[change]).to_json()
-        response = await self._instance.call(group, Command(code=RequestCode.LITE_SUBSCRIPTION_CTL, body=body))
-        if response.code != ResponseCode.SUCCESS:
-            raise refusal(response, group)
+        return await self._instance.call(group, Command(code=RequestCode.LITE_SUBSCRIPTION_CTL, body=body))
 
     async def _discover(self) -> None:
         self._instance.routes.want(self._parent)

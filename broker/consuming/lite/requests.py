@@ -19,6 +19,7 @@ from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import LiteGroup, LiteWait
+from broker.consuming.lite.reach import reach_fields
 from broker.consuming.long_poll import HeldRequests
 from broker.consuming.pop.checks import check_amount, check_wait, topic_of
 from broker.consuming.pop.requests import FORWARDED_HOLD_MAX_S, HOLD_MAX_S
@@ -249,7 +250,7 @@ class LiteProcessor(Feature):
             elif lite.bound_topic(self._admission.view.group(change.group)):
                 await (await self.group(change.group)).change(change)
         await self._admission.settle()
-        return request.success()
+        return request.success(reach_fields(self._state.tables, changes))
 
     @route(RequestCode.RELAY_LITE_REQUEST, pool="relay", needs=Needs.NOTHING, right=ACK)
     async def relay(self, request: Request) -> bytes:

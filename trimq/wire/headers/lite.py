@@ -5,6 +5,7 @@ from __future__ import annotations
 from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
+    "ALSO_NEEDED_IN",
     "UNSUBSCRIBED",
     "LiteClientHeader",
     "LiteGroupHeader",
@@ -16,6 +17,8 @@ __all__ = [
 
 UNSUBSCRIBED = "unsubscribed"
 """A trimq field in the response to 200070: the comma-separated lite topics that other clients have taken over."""
+ALSO_NEEDED_IN = "alsoNeededIn"
+"""A trimq field in the response to 200071: the comma-separated other replica groups that must not miss the change."""
 
 
 class PopLiteHeader(Header, frozen=True, kw_only=True):

@@ -1,0 +1,75 @@
+"""A change of lite subscriptions reaches replica groups that the consumer's route lacks, or fails if it must."""
+
+import pytest
+import trio
+
+from trimq import Start
+from trimq.errors import NoRoute
+from trimq.message.lite import REWIND_ON_UNSUBSCRIBE, SUBSCRIPTION_MODEL
+from trimq.sim import SimSettings, simulate
+from trimq.sim.cluster import CLIENT_IP
+
+SETTINGS = SimSettings(nodes=1, groups=2, broker={"admin_allow": (CLIENT_IP,)})
+
+
+async def restart_with(sim, *groups):
+    """Restart the only machine, and its name server, with these replica groups."""
+    await sim.nodes[0].kill()
+    sim.groups[:] = groups
+    await sim.nodes[0].start()
+    assert await sim.until(lambda: all(map(sim.leader, groups)), 60)
+    await trio.sleep(2)
+
+
+async def lose_a_replica_group(sim, attributes=None):
+    """Store a message in `broker-b`, take that group out of the route, and return the message's lite topic."""
+    async with sim.client() as mq:
+        await mq.admin.create_topic("chats", queues=1, lite=True)
+        await trio.sleep(0.5)
+        receipts = {name: await mq.send("chats", "history", lite_topic=name) for name in "ab"}
+        for replica in sim.nodes[0].replicas():
+            await replica.admission.apply(replica.admission.group_ops("web", attributes))
+    await restart_with(sim, "broker-a")
+    return next(name for name, receipt in receipts.items() if receipt.queue.group == "broker-b")
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_a_seek_fails_while_a_replica_group_is_missing_but_a_subscription_catches_up(sim):
+    name = await lose_a_replica_group(sim)
+    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics="other") as chats:
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            await chats.subscribe(name, start=Start.FIRST)
+        assert chats.lite_topics == {"other"}
+        await chats.unsubscribe("other")
+        await chats.subscribe(name)
+        await restart_with(sim, "broker-a", "broker-b")
+        assert [message.body for message in await chats.receive(wait=120)] == [b"history"]
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_a_takeover_fails_while_a_replica_group_is_missing(sim):
+    name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
+    async with sim.client() as mq, mq.lite("chats", group="web") as chats:
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            await chats.subscribe(name)
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_an_unsubscription_that_rewinds_fails_while_a_replica_group_is_missing(sim):
+    name = await lose_a_replica_group(sim, {REWIND_ON_UNSUBSCRIBE: "true"})
+    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=name) as chats:
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            await chats.unsubscribe(name)
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_a_replica_group_that_has_deleted_the_parent_does_not_fail_a_change(sim):
+    async with sim.client() as mq, sim.client() as operator:
+        await operator.admin.create_topic("chats", queues=1, lite=True)
+        await trio.sleep(0.5)
+        async with mq.lite("chats", group="web") as chats:
+            await trio.sleep(60)
+            await operator.admin.delete_topic("chats", broker="broker-b")
+            await chats.subscribe("a")
+            await operator.send("chats", "hello", lite_topic="a")
+            assert [message.body for message in await chats.receive(wait=5)] == [b"hello"]
