@@ -39,6 +39,9 @@ STORED = [
     (kinds.EXPIRING_TOPICS, "jobs", True, ProgressPut("expiring", "jobs", 1)),
     (kinds.KINDS_ELSEWHERE, "T", {"b": "x", "a": "y"}, ProgressPut("topic kind", "T", b"\x82\xa1a\xa1y\xa1b\xa1x")),
     (kinds.KINDS_ELSEWHERE, "T", {}, ProgressPut("topic kind", "T", b"")),
+    (kinds.LITE_SILENCE, (5, "a b"), 9, ProgressPut("lite silence", "5 a b", 9)),
+    (kinds.LOCK_SILENCE, (5, "a b"), 9, ProgressPut("lock silence", "5 a b", 9)),
+    (kinds.MEMBER_SILENCE, (5, "a b"), 9, ProgressPut("member silence", "5 a b", 9)),
     (kinds.REDRIVEN, (5, QUEUE), [1, 20], ProgressPut("redriven", f"5:{QUEUE}", "1 20")),
     (kinds.REDRIVEN, (5, QUEUE), [], ProgressPut("redriven", f"5:{QUEUE}", "")),
     (kinds.SAVEPOINTS, "v1", SAVEPOINT, ProgressPut("cut", "v1", SAVEPOINT.to_json())),
@@ -164,6 +167,11 @@ def rows_after(*ops: Op) -> list[ProgressPut]:
 def test_rows_are_deleted_with_their_owner_or_when_the_level_rises(deletions: list[Op], left: list[Op]) -> None:
     assert rows_after(RISE, *OWNERS, *EVERY_ROW, *deletions) == left
     assert rows_after(*OWNERS, *EVERY_ROW, *deletions, RISE) == left
+
+
+def test_a_group_that_keeps_its_offsets_loses_the_rows_of_its_members() -> None:
+    silence = kinds.MEMBER_SILENCE.put((5, "client"), 3_000)
+    assert rows_after(RISE, *OWNERS, REDRIVEN, silence, GroupDel(5, False)) == [REDRIVEN]
 
 
 def test_below_the_level_only_subscriptions_are_deleted_as_in_released_versions() -> None:

@@ -9,10 +9,12 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from broker.consuming.consumer_groups import INHERIT_S
+from broker.consuming.consumer_groups import INHERIT_S, Leases
 from broker.consuming.lite import members
 from broker.consuming.silence import STEP_S
 from broker.metadata.locks import GONE_S, LEASE_S
+from broker.metadata.ops import key_of
+from broker.metadata.row_kinds import LOCK_SILENCE
 from tests.broker.machines import Cluster, open_cluster
 from tests.broker.support import User, open_user
 from trimq.wire.body.heartbeat import MQ, ConsumerIdList, LockRequest, LockResponse
@@ -124,6 +126,18 @@ async def test_a_renewal_is_answered_only_when_no_leader_can_count_the_earlier_s
         await change_leader(cluster)
         await trio.sleep(GONE_S - 2)
         assert not await lock(cluster, "heir")
+
+
+async def test_a_lock_that_arrives_with_a_moved_queue_ends_its_owners_silence(autojump_clock: MockClock) -> None:
+    """The owner has renewed that lock in another replica group."""
+    async with inherited_owner() as cluster:
+        await trio.sleep(TERM_S)
+        replica = (await cluster.ready()).replica()
+        [(gid, owner)] = replica.state.rows.all(LOCK_SILENCE)
+        leases = Leases(replica.admission, members=None)
+        leases.begin_term()
+        await replica.admission.apply(leases.inherit(gid, key_of(replica.state.topics.get(b"T").tid, 1), owner))
+        assert not replica.state.rows.all(LOCK_SILENCE)
 
 
 async def test_a_heartbeat_ends_a_members_silence(autojump_clock: MockClock) -> None:
