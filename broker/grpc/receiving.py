@@ -35,7 +35,7 @@ from broker.grpc.messages import milliseconds, received, set_time, timestamp
 from broker.grpc.renewal import LEASE_MS, Renewal, receipt_of
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.lite import bound_topic
-from broker.metadata.ops import key_of
+from broker.metadata.ops import LEVEL_7, key_of
 from broker.topics.delivery import LAST_ATTEMPT_FAILED
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.backoff import retry_delay_ms
@@ -248,7 +248,8 @@ class Receiving(Feature):
             raise Refusal(
                 Code.BAD_REQUEST, f"the request has {len(request.entries)} entries, over the limit of {ENTRIES_MAX}"
             )
-        handles = [self._renewal.current(entry.receipt_handle) for entry in request.entries]
+        stay_valid = self._state.settings.feature_level >= LEVEL_7
+        handles = [self._renewal.current(entry.receipt_handle, during_renewal=stay_valid) for entry in request.entries]
         acks = [ack_request(group, real_topic(topic, group, each.retry), each) for each in handles]
         if {each.broker for each in handles} != {self._config.broker_name}:
             acks = [self._lite.routed(ack, group, each.broker) for ack, each in zip(acks, handles, strict=True)]
@@ -264,7 +265,7 @@ class Receiving(Feature):
 
     def change_invisible(self, exchange: Exchange, request: pb.ChangeInvisibleDurationRequest) -> Steps:
         group, topic = request.group.name, request.topic.name
-        handle = self._renewal.current(request.receipt_handle)
+        handle = self._renewal.current(request.receipt_handle)  # a renewal that arrived later would undo this change
         known = self._state.groups.get(group)
         policy = retry_policy(known.settings if known is not None else {})
         # A retry policy's delays are honoured, however short.

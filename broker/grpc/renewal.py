@@ -4,9 +4,9 @@ A push consumer specifies no invisible time. Its messages are leased for one min
 client closes its telemetry stream or its connection, and only while its heartbeats keep it in its consumer group. A
 slow handler thus keeps its message, and the messages of a dead or frozen client are redelivered a minute after that.
 
-Renewal gives a message a new handle that the client never sees, so this module maps the original handle to the current
-one. If the client moves to another replica, its handle is rejected there and the message is redelivered. To make that
-rare, a lease is renewed only after it has been held for a while.
+Every handle of a delivery stays valid until the delivery ends, so the client can settle a renewed message through any
+replica. Below feature level 7 the leader may be of an earlier release, whose renewals replace the handle. For that case
+this module maps the client's handle to the current one, and renews a lease only after it has been held for a while.
 """
 
 from __future__ import annotations
@@ -70,12 +70,15 @@ class Renewal:
                 client, group, each.topic, each.handle, failures, now, now + LONGEST_S, now
             )
 
-    def current(self, receipt: str) -> Handle:
-        """Return the current handle of a message whose handler has finished. Raises `Refusal`."""
+    def current(self, receipt: str, *, during_renewal: bool = False) -> Handle:
+        """Return the current handle of a message whose handler has finished.
+
+        Raises `Refusal` if it is invalid, or if a renewal is in flight and the caller does not allow `during_renewal`.
+        """
         lease = self._leases.get(receipt)
         if lease is not None:
             lease.until = min(lease.until, trio.current_time() + EVERY_S)  # in case the client stops retrying
-            if lease.renewing:
+            if lease.renewing and not during_renewal:
                 raise Refusal(Code.TOO_MANY_REQUESTS, "the message's invisible time is being renewed: try again")
             return lease.handle
         try:

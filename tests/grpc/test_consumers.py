@@ -13,7 +13,7 @@ from broker.grpc import renewal
 from broker.metadata.clients import SILENCE_S
 from broker.server.metrics import SAMPLE_S
 from tests.broker.helpers.transactions import send_half
-from tests.broker.support import open_local
+from tests.broker.support import World, open_local
 from tests.grpc.clients import Consumer, consumer_of
 from trimq.grpc import calls
 from trimq.grpc import rocketmq_pb2 as pb
@@ -35,7 +35,7 @@ async def test_a_slow_handler_keeps_its_message_while_its_client_is_there(autoju
                 await slow.heartbeat()
                 assert await other.receive() == (Code.MESSAGE_NOT_FOUND, [])
             assert await slow.ack(message) == Code.OK
-            assert await slow.ack(message) == Code.INVALID_RECEIPT_HANDLE
+            assert await slow.ack(message) == Code.OK
             for _ in range(6):
                 assert await other.receive() == (Code.MESSAGE_NOT_FOUND, [])
 
@@ -181,8 +181,12 @@ async def test_an_invisible_time_over_the_limit_has_its_own_code(autojump_clock)
         assert response.status.code == Code.ILLEGAL_INVISIBLE_TIME
 
 
-async def test_an_acknowledgement_that_races_with_a_renewal_must_be_retried(autojump_clock):
-    async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
+@pytest.mark.parametrize(("level", "code"), [(6, Code.TOO_MANY_REQUESTS), (7, Code.OK)])
+async def test_an_acknowledgement_waits_for_a_renewal_only_if_an_earlier_release_may_lead(autojump_clock, level, code):
+    async with (
+        open_local(max_feature_level=level) as (replica, user, world),
+        consumer_of(world, replica, "me@1") as consumer,
+    ):
         await user.send("t", b"work")
         await consumer.subscribe()
         _, [message] = await consumer.receive()
@@ -190,10 +194,25 @@ async def test_an_acknowledgement_that_races_with_a_renewal_must_be_retried(auto
             held = []
             patch.setattr(GrpcClient, "send", lambda *response: held.append(response))
             await trio.sleep(2 * renewal.EVERY_S + 1)
-        assert await consumer.ack(message) == Code.TOO_MANY_REQUESTS
+        assert await consumer.ack(message) == code
         [response] = held
         GrpcClient.send(*response)
         assert await consumer.ack(message) == Code.OK
+        for _ in range(6):
+            assert await consumer.receive() == (Code.MESSAGE_NOT_FOUND, [])
+
+
+async def test_a_renewed_message_is_acknowledged_after_a_restart(autojump_clock):
+    world = World()
+    async with open_local(world) as (replica, user, _), consumer_of(world, replica, "slow@1") as slow:
+        await user.send("t", b"work")
+        await slow.subscribe()
+        _, [message] = await slow.receive()
+        await trio.sleep(3 * renewal.EVERY_S)
+    async with open_local(world) as (replica, _, _), consumer_of(world, replica, "slow@1") as slow:
+        assert await slow.ack(message) == Code.OK
+        for _ in range(6):
+            assert await slow.receive() == (Code.MESSAGE_NOT_FOUND, [])
 
 
 async def test_retries_of_a_nodejs_push_consumer_back_off(autojump_clock):
