@@ -42,6 +42,7 @@ from broker.consuming.consumers import ConsumerProcessor
 from broker.consuming.cursor import Cursors
 from broker.consuming.delayed_retries import DelayedRetryCounts
 from broker.consuming.expiry import LeaseExpiry
+from broker.consuming.holds import QueueHolds
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.lite.requests import LiteProcessor
 from broker.consuming.long_poll import HeldRequests, HoldTable, LongPolling
@@ -193,6 +194,7 @@ class Wiring:
             add(MessageGroups(replica, peers, backlog)),
             ChainItems(replica, consuming.pulls),
             consuming.requests,
+            consuming.queue_holds,
             consuming.send_back,
             producing.transactions,
         )
@@ -335,11 +337,23 @@ class Wiring:
         add(PopCancelling((pops.waits, lite.waits), PopResponses(config.broker_name, replica.clock)))
         add(LiteAdmin(replica, lite))
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
+        queue_holds = QueueHolds(
+            self.admission,
+            self.replicator,
+            replica.clients,
+            members,
+            commits,
+            pending,
+            leaderless,
+            cursors,
+            lambda: self.store.log.lineage,
+        )
         return _Consuming(
             members=members,
             leases=leases,
             cursors=cursors,
             commits=commits,
+            queue_holds=add(queue_holds),
             resets=OffsetResets(replica, reach, members.consumer_ids, replica.queues.notify),
             leaderless=leaderless,
             requests=add(ConsumerProcessor(replica, members, leases, pending, leaderless, cursors)),
@@ -474,6 +488,7 @@ class _Consuming:
     leases: Leases
     cursors: Cursors
     commits: OffsetCommits
+    queue_holds: QueueHolds
     resets: OffsetResets
     leaderless: Leaderless
     requests: ConsumerProcessor

@@ -22,6 +22,7 @@ from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList
 from trimq.wire.body.heartbeat import CheckClientRequest, HeartbeatData, LockRequest
+from trimq.wire.body.holds import HoldRequest
 from trimq.wire.body.lite import LiteSubscriptionRequest
 from trimq.wire.body.pop import BatchAckRequest, QueryAssignmentRequest
 from trimq.wire.body.topic_config import CreateTopicList
@@ -160,6 +161,14 @@ def _locked_topics(command: Command) -> Iterable[str]:
     return {queue.topic for queue in LockRequest.from_json(command.body).mqSet}
 
 
+def _holding_group(command: Command) -> Iterable[str]:
+    return [HoldRequest.from_json(command.body).consumerGroup]
+
+
+def _held_topics(command: Command) -> Iterable[str]:
+    return {change.mq.topic for change in HoldRequest.from_json(command.body).changes}
+
+
 def _checked_topic(command: Command) -> Iterable[str]:
     return [CheckClientRequest.from_json(command.body).subscriptionData.topic]
 
@@ -180,6 +189,7 @@ SEND_ALL: Final[Right] = (Need(TOPIC, (PUB,), _in_batch),)
 CONSUME_ALL: Final[Right] = (Need(TOPIC, (SUB,), _ack_topics), Need(GROUP, (SUB,), _ack_groups))
 HEARTBEAT: Final[Right] = (Need(GROUP, (SUB,), _heartbeat_groups, True), Need(TOPIC, (SUB,), _heartbeat_topics, True))
 LOCK: Final[Right] = (Need(GROUP, (SUB,), _locking_group), Need(TOPIC, (SUB,), _locked_topics, optional=True))
+HOLD: Final[Right] = (Need(GROUP, (SUB,), _holding_group), Need(TOPIC, (SUB,), _held_topics, optional=True))
 CHECK: Final[Right] = (Need(TOPIC, (SUB,), _checked_topic), Need(GROUP, (SUB,), _checked_group))
 ASSIGN: Final[Right] = (Need(TOPIC, (SUB,), _assigned_topic), Need(GROUP, (SUB,), _assigned_group))
 

@@ -15,17 +15,21 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from broker.auth.rights import CONSUME
 from broker.consuming.long_poll import HeldPull
 from broker.consuming.subscriptions import Usage
 from broker.feature import Feature, ReplicaContext
 from broker.log.requests import Refused
+from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Reset, queue_of
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.request import TypedRequest, client_of, later, success
 from broker.server.routes import Needs, hot_route
 from broker.topics.queue import Queue
 from trimq.remoting.server import Connection
+from trimq.wire.body.holds import NO_PROGRESS
 from trimq.wire.body.subscriptions import StartPolicy
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.offset import UpdateOffsetHeader
@@ -75,8 +79,7 @@ class OffsetCommits(Feature):
                 )
         key = (header.consumer_group, header.topic, header.queue_id)
         self._counters.offsets_committed += 1
-        newest = self._newest.get(key)
-        newest_puller = newest is not None and newest.peer == (header.origin or reply.peer)
+        newest_puller = self.pulled_last(*key, header.origin or reply.peer)
         if (
             queue is not None
             and self._is_tool(request, reply)
@@ -84,6 +87,8 @@ class OffsetCommits(Feature):
             and self._set(request, reply, queue)
         ):
             return None
+        if header.set_back and queue is not None:
+            self._forget_progress(header.consumer_group, queue.key)
         self._admission.commit_offset(
             header.consumer_group,
             header.topic,
@@ -95,6 +100,20 @@ class OffsetCommits(Feature):
         )
         self._subscribe(header.consumer_group, header.topic, reply)
         return None
+
+    def pulled_last(self, group: str, topic: str, queue: int, peer: str) -> bool:
+        """Return whether this connection made the consumer group's latest pull of a queue."""
+        newest = self._newest.get((group, topic, queue))
+        return newest is not None and newest.peer == peer
+
+    def _forget_progress(self, name: str, key: int) -> None:
+        """Forget what push consumers have finished above the offset, because a client is seeking."""
+        view = self._admission.view
+        if (group := view.group(name)) is None:
+            return
+        hold = view.tables.rows.get(HOLDS, (group.gid, key))
+        if hold is not None and hold.progress != NO_PROGRESS:
+            self._admission.put_ops([HOLDS.put((group.gid, key), replace(hold, progress=NO_PROGRESS))])
 
     def _subscribe(self, group: str, topic: str, reply: ReplyTo) -> None:
         """Create the subscription on a group's first commit in a topic."""

@@ -45,7 +45,7 @@ from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
-from trimq.wire.headers.pull import PullFlag, PullHeader
+from trimq.wire.headers.pull import OFFSET_RESET, PullFlag, PullHeader
 from trimq.wire.reasons import Reason
 from trimq.wire.requests import decode_pull
 from trimq.wire.responses import encode_pull_head
@@ -373,7 +373,7 @@ class PullProcessor(Feature):
             self._wait_in_line(pull, may_hold)
             return
         if self._admission.fenced and (target := self._admission.moved_to(pull.group, pull.key)) is not None:
-            self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark="OFFSET_RESET")
+            self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark=OFFSET_RESET)
             return
         if not self._replicator.serves_reads:
             if not (may_hold and self._hold(pull)):

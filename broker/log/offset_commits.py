@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from broker.log.requests import Refused, Response, failure_frame, plain_ok
+from broker.metadata.holds import HOLDS
 from broker.metadata.offsets import FENCE_MS
 from broker.metadata.ops import GroupDel, OffsetsPut, Op, Reset, TopicDel, encode_op, key_of, queue_of, tid_of
 from broker.replication.base import OK, Settled, WriteOutcome
@@ -173,6 +174,9 @@ class CommitBuffer:
     def _fence(self, gid: int, key: int) -> tuple[int, int] | None:
         fence = self._view.tables.offsets.fence(gid, key)
         if fence is None or (gid, key) in self._lifted:
+            return None
+        hold = self._view.tables.rows.get(HOLDS, (gid, key))
+        if hold is not None and not hold.reset_pending:
             return None
         # No commit passes a fence, so a different stored offset means that an earlier leader lifted it.
         return fence if self._view.offset(gid, key) in (None, fence[0]) else None

@@ -4,8 +4,8 @@ The queue's owner carries out a move, no matter which tool requested it:
 
 1. It *seals* the queue with one entry, which names the new owner. From that entry on, it accepts no messages, offsets
    or locks for the queue.
-2. It *hands over* the chain and the consumers' offsets, locks and in-flight messages. The new owner stores them and
-   starts serving the queue.
+2. It *hands over* the chain and the consumers' offsets, locks, holds and in-flight messages. The new owner stores
+   them and starts serving the queue.
 3. It records that the queue has arrived.
 
 A queue therefore never has two owners. Between steps 1 and 3, every leader of the old owner retries step 2, which the
@@ -36,8 +36,9 @@ from broker.deferred.cron_schedules import cron_schedules_of
 from broker.feature import Feature, ReplicaContext
 from broker.hooks import leader_task
 from broker.logical.handover import MovedInFlight
+from broker.metadata.holds import HOLDS, Hold
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
-from broker.metadata.ops import LEVEL_5, LEVEL_OF, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
+from broker.metadata.ops import LEVEL_5, LEVEL_7, LEVEL_OF, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
 from broker.metadata.queue_mapping import (
     UNDECIDED,
     Chain,
@@ -92,6 +93,7 @@ class _Reader(Body, frozen=True, kw_only=True):
     """Whether an operator has reset the offset and no consumer has picked that up yet."""
     owner: str
     inFlight: MovedInFlight | None = None
+    hold: Hold | None = None
 
 
 class _HandOver(Body, frozen=True, kw_only=True):
@@ -369,7 +371,8 @@ class Moves(Feature):
             for queue in chains:
                 key = key_of(info.tid, queue)
                 offset, owner = self._admission.committed(consumers.gid, key), self._leases.holder(consumers.gid, key)
-                if offset is not None or owner:
+                hold = tables.rows.get(HOLDS, (consumers.gid, key))
+                if offset is not None or owner or hold is not None:
                     reset = self._admission.moved_to(consumers.name, key) is not None
                     leases = self._cursors.at(consumers.gid, key).export()
                     in_flight = MovedInFlight.of(leases, self._admission.log_time()) if leases else None
@@ -381,7 +384,7 @@ class Moves(Feature):
                         in_flight = None
                     capacity -= in_flight.op_bytes if in_flight is not None else 0
                     body.readers.setdefault(queue, {})[consumers.name] = _Reader(
-                        offset=offset, reset=reset, owner=owner, inFlight=in_flight
+                        offset=offset, reset=reset, owner=owner, inFlight=in_flight, hold=hold
                     )
                     body.settings[consumers.name] = {
                         name: value for name, value in consumers.settings.items() if not isinstance(value, bytes)
@@ -453,8 +456,17 @@ class Moves(Feature):
             if reader.inFlight is not None and self._admission.view.tables.settings.feature_level >= LEVEL_5:
                 leases = reader.inFlight.table(self._admission.log_time())
                 ops += self._cursors.at(gid, key_of(info.tid, queue)).restore_ops(leases)
+            ops += self._hold_ops(reader.hold, (gid, key_of(info.tid, queue)))
             ops += self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
         return ops
+
+    def _hold_ops(self, hold: Hold | None, place: tuple[int, int]) -> list[Op]:
+        """Return the ops that replace the hold which a queue may have left here with the one that it brings."""
+        if self._admission.view.tables.settings.feature_level < LEVEL_7:
+            return []
+        if hold is None:
+            return [HOLDS.delete(place)]
+        return [HOLDS.put(place, hold)]
 
     async def _run_cleanup(self) -> None:
         while True:

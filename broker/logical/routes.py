@@ -6,7 +6,7 @@ Most of them just run their ordinary handler, which reads a `Queue`. The rest ar
 - sends of a FIFO message group whose queue is in another replica group (`broker.logical.message_groups`)
 - reads of one mapping item by the queue's owner (`broker.logical.chain_items`)
 - atomic sends to queues that have moved, and the first pop, which raises the feature level
-- locks, which are split by owner
+- locks and holds, which are split by owner
 - send-backs and ends of transactions, which give a log position but not its replica group
 """
 
@@ -22,6 +22,7 @@ from msgspec import structs
 
 from broker.accounts import PUB, SUB
 from broker.consuming.consumers import LOCKS_MAX, ConsumerProcessor
+from broker.consuming.holds import QueueHolds, read_request
 from broker.consuming.send_back import SendBackProcessor
 from broker.deferred.transactions import TransactionProcessor
 from broker.feature import Feature, ReplicaContext
@@ -37,6 +38,7 @@ from trimq.errors import ProtocolError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.body.heartbeat import MQ, LockRequest, LockResponse
+from trimq.wire.body.holds import HoldChange, HoldResponse, HoldResult
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import encode
@@ -69,6 +71,7 @@ class LogicalRoutes(Feature):
         message_groups: MessageGroups,
         items: ChainItems,
         consumers: ConsumerProcessor,
+        holds: QueueHolds,
         send_back: SendBackProcessor,
         transactions: TransactionProcessor,
     ) -> None:
@@ -80,6 +83,7 @@ class LogicalRoutes(Feature):
         self._message_groups = message_groups
         self._items = items
         self._consumers = consumers
+        self._holds = holds
         self._send_back = send_back
         self._transactions = transactions
 
@@ -93,6 +97,7 @@ class LogicalRoutes(Feature):
                 for code in (Code.INVOKE_BROKER_TO_RESET_OFFSET, Code.PEEK_MESSAGE)
             },
             **dict.fromkeys((Code.LOCK_BATCH_MQ, Code.UNLOCK_BATCH_MQ), self._detach_locks),
+            Code.HOLD_QUEUES: self._detach_holds,
             Code.POP_MESSAGE: partial(self._detach_pop, routes[Code.POP_MESSAGE]),
             Code.SEND_ATOMIC: partial(self._detach_atomic, routes[Code.SEND_ATOMIC]),
             Code.CONSUMER_SEND_MSG_BACK: self._detach_send_back,
@@ -148,7 +153,7 @@ class LogicalRoutes(Feature):
         await self._replicator.barrier()
         return _serve_hot(route, request)
 
-    # --- locks
+    # --- locks and holds
 
     def _detach_locks(self, request: Request) -> Slow | None:
         return self._locks if _LOGICAL_NAME in request.command.body else None
@@ -162,12 +167,10 @@ class LogicalRoutes(Feature):
         here: list[MQ] = []
         away: dict[tuple[str, str], list[MQ]] = {}
         for mq in body.mqSet:
-            logical = mq.brokerName == LOGICAL_GROUP and len(body.mqSet) <= LOCKS_MAX
-            topic = await owners.after_handover(mq.topic, mq.queueId) if logical else None
-            if topic is None or mq.queueId in topic.mapping.owned:
+            owner = await self._other_owner(request, mq) if len(body.mqSet) <= LOCKS_MAX else None
+            if owner is None:
                 here.append(mq)
             else:
-                owner = await owners.next_owner(topic, mq.queueId, shortcut="hops" not in request.ext)
                 away.setdefault((mq.topic, owner), []).append(mq)
         locking = request.command.code == Code.LOCK_BATCH_MQ
         owned = await self._consumers.change_locks(structs.replace(body, mqSet=here), locking=locking)
@@ -176,6 +179,38 @@ class LogicalRoutes(Feature):
             response = succeeded(await owners.forward(part, request.reply.peer, name, owner))
             owned += LockResponse.from_json(response.body).lockOKMQSet
         return request.success(body=LockResponse(lockOKMQSet=owned).to_json())
+
+    async def _other_owner(self, request: Request, mq: MQ) -> str | None:
+        """Return the replica group to ask about a queue, or None for this one."""
+        topic = await self._owners.after_handover(mq.topic, mq.queueId) if mq.brokerName == LOGICAL_GROUP else None
+        if topic is None or mq.queueId in topic.mapping.owned:
+            return None
+        return await self._owners.next_owner(topic, mq.queueId, shortcut="hops" not in request.ext)
+
+    def _detach_holds(self, request: Request) -> Slow | None:
+        return self._change_holds if _LOGICAL_NAME in request.command.body else None
+
+    async def _change_holds(self, request: Request) -> bytes:
+        """Change each hold at its queue's owner. The queues of an owner that fails get no result, and are retried."""
+        body = read_request(request.command.body)
+        here: list[HoldChange] = []
+        away: dict[tuple[str, str], list[HoldChange]] = {}
+        for change in body.changes:
+            with suppress(Refused):
+                if (owner := await self._other_owner(request, change.mq)) is None:
+                    here.append(change)
+                else:
+                    away.setdefault((change.mq.topic, owner), []).append(change)
+        results = await self._holds.change(structs.replace(body, changes=here), request)
+        for (name, owner), changes in away.items():
+            part = structs.replace(request.command, body=structs.replace(body, changes=changes).to_json())
+            with suppress(Refused):
+                response = await self._owners.forward(part, request.reply.peer, name, owner)
+                if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                    results += [HoldResult(mq=change.mq, status="missing") for change in changes]
+                else:
+                    results += HoldResponse.from_json(succeeded(response).body).results
+        return request.success(body=HoldResponse(results=results).to_json())
 
     # --- requests that give a log position
 

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 import cbor2
 import msgspec
 
+from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
 from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes
@@ -163,6 +164,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     ADOPTED_KEY_RULE,
     DELAY_OFFSETS,
     EXPIRING_TOPICS,
+    HOLDS,
     KINDS_ELSEWHERE,
     LITE_FAILURES,
     LITE_SUBSCRIPTIONS,

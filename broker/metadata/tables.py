@@ -10,6 +10,7 @@ from typing import Any
 
 from broker.metadata.accounts import AccountDel, AccountPut, Accounts, Audited
 from broker.metadata.groups import Groups
+from broker.metadata.holds import HOLDS
 from broker.metadata.locks import Locks, Members
 from broker.metadata.offsets import Offsets, OffsetsOverlay, OffsetsView
 from broker.metadata.ops import (
@@ -122,6 +123,8 @@ class Tables:
                 for tid, queue, offset in resets:
                     self.offsets.reset(gid, key_of(tid, queue), offset, log_time)
                     self.pop.drop(gid, key_of(tid, queue))
+                    if (hold := self.rows.get(HOLDS, (gid, key_of(tid, queue)))) is not None:
+                        self.apply(HOLDS.put((gid, key_of(tid, queue)), hold.after_reset()), log_time)
             case MembersPut(gid=gid, clients=clients):
                 self.members.put(gid, clients)
             case LocksPut(gid=gid, client=client, queues=queues):

@@ -29,18 +29,18 @@ class SlowApi:
 async def _overtaken() -> None:
     """A commit in flight during a reset is acknowledged but ignored, so the same offset must be sent again."""
     api, consumed = SlowApi(), {QUEUE: 10}
-    store = OffsetStore(cast(BrokerApi, api), "g", lambda: consumed)
+    store = OffsetStore(cast(BrokerApi, api), "g")
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(store.flush)
+        tasks.start_soon(store.flush, consumed)
         await anyio.wait_all_tasks_blocked()
         store.assume(QUEUE, 0)  # the brokers reset the group and ignore the commit in flight
         api.response.set()
-    await store.flush()  # everything was consumed again
+    await store.flush(consumed)  # everything was consumed again
     assert api.requested == [10, 10]
-    await store.flush()
+    await store.flush(consumed)
     assert api.requested == [10, 10], "what is committed is not sent twice"
     store.forget(QUEUE)  # a pull returned "moved", so the committed offset is unknown
-    await store.flush()
+    await store.flush(consumed)
     assert api.requested == [10, 10, 10]
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trimq.client.queue_history import QueueHistory
 from trimq.client.queue_reader import ProcessQueue
+from trimq.wire.body.holds import NO_PROGRESS, PAIRS_MAX
 
 
 def test_an_empty_queue_commits_where_it_reads_next() -> None:
@@ -49,3 +53,26 @@ def test_nothing_unfinished_is_ever_below_the_commit_offset(data: st.DataObject)
         assert queue.commit_offset == min(unfinished, default=count)
         assert moved == (queue.commit_offset != before)
         assert len(queue) == len(unfinished) == queue.bytes_held
+
+
+@given(st.sets(st.integers(0, 40)), st.data())
+def test_a_series_of_owners_skips_exactly_what_is_finished(stored: set[int], data: st.DataObject) -> None:
+    offset, progress, finished = 0, NO_PROGRESS, set()
+    for _ in range(3):
+        queue, history = ProcessQueue(offset), QueueHistory(progress)
+        end = data.draw(st.integers(offset, 41))
+        fetched = [SimpleNamespace(offset=at, attempt=1) for at in sorted(stored) if offset <= at < end]
+        delivered = [message.offset for message in history.unfinished(fetched)]
+        assert delivered == sorted(at for at in stored - finished if at < end)
+        queue.add(delivered, end, 0)
+        for at in delivered:
+            if data.draw(st.booleans()):
+                queue.finish(at, 0)
+                finished.add(at)
+        offset = queue.commit_offset
+        progress = history.progress(offset, queue.finished_ranges())
+
+
+def test_finished_ranges_that_do_not_fit_are_left_out() -> None:
+    ranges = [(at, at + 1) for at in range(1, 4 * PAIRS_MAX, 2)]
+    assert QueueHistory().progress(0, ranges).finished == tuple(ranges[:PAIRS_MAX])

@@ -5,7 +5,8 @@ for a queue that appeared after the consumer subscribed, so that no new message 
 queue. The offset is committed immediately, even for an empty queue, so that a later owner or a restart does not choose
 again.
 
-Releasing a queue commits its offset before unlocking it, so that the next owner starts where this one stopped.
+Releasing a queue commits its offset before unlocking it, so that the next owner starts where this one stopped. The next
+owner of a held queue (`Holds`) waits for that, so such a queue is released only when its running handlers have ended.
 """
 
 from __future__ import annotations
@@ -19,11 +20,14 @@ import anyio.abc
 import anyio.to_thread
 
 from trimq.client.connection import Instance
+from trimq.client.delivery import HandlerQueue
+from trimq.client.holds import Holds, Taken
 from trimq.client.model import Filter, Queue, Rebalance, Start, Tag
-from trimq.client.offset_store import PARALLEL, LocalOffsets, OffsetStore
+from trimq.client.offset_store import PARALLEL, LocalOffsets
 from trimq.client.options import PushOptions
+from trimq.client.queue_history import QueueHistory
 from trimq.client.queue_locks import LOCK_RENEW_S, QueueLocks
-from trimq.client.queue_reader import Reader, Sink
+from trimq.client.queue_reader import Reader
 from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
@@ -59,6 +63,9 @@ SETTLE_S = 10.0
 FLUSH_S = 3.0
 """The timeout of the final commit."""
 
+LAST_COMMIT_S = 1.0
+"""If that fails, the time for leaving the offsets with a replica that has no leader."""
+
 
 class Assignment:
     """The queues that one member holds. Call `discover`, `join` and `run`, and finally `leave`."""
@@ -68,7 +75,8 @@ class Assignment:
         instance: Instance,
         options: PushOptions,
         readers: dict[Queue, Reader],
-        sink: Sink,
+        sink: HandlerQueue,
+        holds: Holds,
         tasks: anyio.abc.TaskGroup,
         changed: Callable[[Rebalance], None],
     ) -> None:
@@ -101,7 +109,10 @@ class Assignment:
         self._shares = Shares(instance, self._api, group, options.allocation, everything=options.broadcast)
         self._released: dict[Queue, int | None] = {}
         """The uids of released queues whose final offsets are being stored."""
-        self._offsets = OffsetStore(self._api, group, self.consumed, self._uid_of)
+        self._holds = holds
+        self._offsets = holds.offsets
+        self._draining: set[Reader] = set()  # membership only
+        """The readers of queues that are no longer assigned, and are released when their handlers have ended."""
         path = options.offsets_file
         self._local = LocalOffsets(Path(path), group, self.consumed, self._uid_of) if path is not None else None
         self._locks = QueueLocks(self._api, group)
@@ -214,7 +225,7 @@ class Assignment:
                     if self._local is not None:
                         tasks.start_soon(self._local.run)
                     elif not self._broadcast:
-                        tasks.start_soon(self._offsets.run)
+                        tasks.start_soon(self._holds.run)
                     if self._ordered:
                         tasks.start_soon(self._keep_locks)
                     task_status.started()
@@ -226,14 +237,17 @@ class Assignment:
         if self._local is not None:
             await self._local.flush()
         elif not self._broadcast:
-            await self._offsets.flush()
+            await self._holds.flush()
 
     def reset(self, offsets: Mapping[Queue, int]) -> None:
         """Seek the assigned queues to the offsets to which the brokers have reset the group."""
-        moved = {queue: offset for queue, offset in offsets.items() if queue in self.readers}
-        for queue, offset in moved.items():
-            self._offsets.assume(queue, offset)
-            self.readers[queue].seek(offset)
+        held = [queue for queue in offsets if self._holds.is_held(queue)]
+        if held:
+            self._holds.check_soon(held)
+        moved = [queue for queue in offsets if queue in self.readers and not self._holds.is_held(queue)]
+        for queue in moved:
+            self._offsets.assume(queue, offsets[queue])
+            self.readers[queue].seek(offsets[queue])
         if moved:
             log.info("offsets reset", extra={"group": self._group, "queues": len(moved)})
 
@@ -242,7 +256,9 @@ class Assignment:
         self._scope.cancel()
         with anyio.move_on_after(2 * FLUSH_S + SETTLE_S, shield=True):
             await self._ended.wait()
-            await self._release(tuple(self.readers))
+            for queue in self._holds.unread:
+                self._holds.release(queue)
+            await self._release(tuple(self.readers), last=True)
             if self._ordered:
                 # locks that were acquired for queues without a reader yet
                 await self._locks.release(self._locks.held)
@@ -271,35 +287,87 @@ class Assignment:
 
     async def _rebalance_locked(self) -> bool:
         topics = {topic: topic != self.retry_topic for topic in self.topics}
-        change = await self._shares.change(topics, frozenset(self.readers))
-        if change.lost:
-            await self._release(change.lost)
-        free = change.gained
+        active = frozenset(queue for queue, reader in self.readers.items() if reader not in self._draining)
+        change = await self._shares.change(topics, active)
+        released = await self._hand_over(change.lost)
+        await self._give_back(keep=frozenset(change.gained))
+        free = tuple(queue for queue in change.gained if queue not in self.readers and queue not in self._released)
         if self._ordered and free:
             free = await self._locks.take(free)
-        taken = await self._acquire_all(free)
-        if taken or change.lost:
-            self._notify(frozenset(taken), frozenset(change.lost))
+        if self._broadcast:
+            taken = await self._acquire_all(dict.fromkeys(free, Taken()))
+        else:
+            taken = await self._acquire_all(await self._holds.take(free))
+        if taken or released:
+            self._notify(frozenset(taken), frozenset(released))
         return change.complete and len(taken) == len(change.gained)
 
-    async def _acquire_all(self, queues: Iterable[Queue]) -> list[Queue]:
+    async def _hand_over(self, queues: Iterable[Queue]) -> tuple[Queue, ...]:
+        """Release queues and return them, except those that wait for their handlers in the background."""
+        idle: list[Queue] = []
+        for queue in queues:
+            reader = self.readers.get(queue)
+            if reader is None or reader in self._draining:
+                continue
+            if self._holds.is_held(queue):
+                self._sink.retire(reader)
+                if self._sink.is_busy(queue):
+                    self._draining.add(reader)
+                    self._tasks.start_soon(self._drain, reader)
+                    self._holds.flush_soon()  # a member without holds starts at the committed offset now
+                    continue
+            idle.append(queue)
+        if idle:
+            await self._release(tuple(idle))
+        return tuple(idle)
+
+    async def _drain(self, reader: Reader) -> None:
+        await self._sink.drain(reader.queue)
+        await self._revoke(reader)
+
+    def hold_lost(self, queue: Queue) -> None:
+        """Give up a queue that another member has taken, because the broker took this one for dead."""
+        log.warning("another member has taken this queue", extra={"group": self._group, "queue": str(queue)})
+        reader = self.readers[queue]
+        self._sink.retire(reader)
+        self._draining.add(reader)
+        self._tasks.start_soon(self._revoke, reader)
+
+    async def _revoke(self, reader: Reader) -> None:
+        if self.readers.get(reader.queue) is reader:
+            await self._release((reader.queue,))
+            self._notify(frozenset(), frozenset([reader.queue]))
+            self.rebalance_soon()
+        self._draining.discard(reader)
+
+    async def _give_back(self, keep: frozenset[Queue]) -> None:
+        """Release the holds and locks of queues that were never read, and are no longer assigned."""
+        for queue in self._holds.unread:
+            if queue not in keep:
+                self._holds.release(queue)
+                self._holds.flush_soon()
+        needed = keep.union(self.readers, self._released)
+        with anyio.move_on_after(FLUSH_S):
+            await self._locks.release([queue for queue in self._locks.held if queue not in needed])
+
+    async def _acquire_all(self, queues: Mapping[Queue, Taken]) -> list[Queue]:
         """Acquire queues concurrently, so that one without a leader does not delay the others."""
         taken: list[Queue] = []
         limiter = anyio.CapacityLimiter(PARALLEL)
 
         async def acquire(queue: Queue) -> None:
             async with limiter:
-                if await self._acquire(queue):
+                if await self._acquire(queue, queues[queue]):
                     taken.append(queue)
 
         async with anyio.create_task_group() as tasks:
-            for queue in queues:
+            for queue in sorted(queues):
                 tasks.start_soon(acquire, queue)
         return taken
 
-    async def _acquire(self, queue: Queue) -> bool:
+    async def _acquire(self, queue: Queue, taken: Taken) -> bool:
         try:
-            offset = await self._first_offset(queue)
+            offset = await self._first_offset(queue) if taken.offset is None else taken.offset
         except TrimqError as error:
             level = self._refusals.setdefault(queue, FailureStreak()).level(error)
             log.log(level, "cannot acquire queue yet", extra={"queue": str(queue), "error": error})
@@ -308,10 +376,18 @@ class Assignment:
         wanted = self.topics.get(queue.topic)
         if wanted is None:
             return False  # its topic was removed meanwhile
-        moved = partial(self._offsets.forget, queue)
-        uid = self._local.uids.get(queue) if self._local is not None else None
         reader = self.readers[queue] = Reader(
-            self._instance, self._api, self._group, queue, wanted, offset, self._sink, moved, uid
+            self._instance,
+            self._api,
+            self._group,
+            queue,
+            wanted,
+            offset,
+            self._sink,
+            partial(self._holds.corrected, queue),
+            self._local.uids.get(queue) if self._local is not None else None,
+            history=QueueHistory(taken.progress),
+            check_hold=partial(self._holds.check, queue),
         )
         self._tasks.start_soon(reader.run)
         return True
@@ -350,13 +426,17 @@ class Assignment:
             return await self._api.offset_at(queue, joined_ms)
         return await self._api.offset_of(queue, start)
 
-    async def _release(self, queues: tuple[Queue, ...]) -> None:
+    async def _release(self, queues: tuple[Queue, ...], *, last: bool = False) -> None:
         """Release queues. This is shielded, because a partly released queue would stay locked for a minute."""
         with anyio.CancelScope(shield=True):
             if self._ordered:
                 await self._settle(queues)
             with anyio.move_on_after(FLUSH_S):
-                await self._commit_and_unlock(queues)
+                await self._commit_and_unlock(queues, last=last)
+            with anyio.move_on_after(LAST_COMMIT_S):
+                await self._holds.commit_unreleased()
+            for queue in queues:
+                self._released.pop(queue, None)
 
     async def _settle(self, queues: tuple[Queue, ...]) -> None:
         """Wait for the queues' running handlers, so that in strict order the next owner starts after their work."""
@@ -364,34 +444,30 @@ class Assignment:
         with anyio.move_on_after(SETTLE_S):
             async with anyio.create_task_group() as tasks:
                 for reader in readers:
-                    reader.scope.cancel()
                     tasks.start_soon(self._sink.settle, reader.lease)
 
-    async def _commit_and_unlock(self, queues: tuple[Queue, ...]) -> None:
+    async def _commit_and_unlock(self, queues: tuple[Queue, ...], *, last: bool) -> None:
+        """With `last`, also repeat the earlier releases that failed."""
         consumed: dict[Queue, int] = {}
-        busy: list[Queue] = []
         for queue in queues:
             reader = self.readers.pop(queue, None)
             if reader is None:
                 continue  # already released: a rebalance and a lost lock coincided
             consumed[queue], self._released[queue] = reader.process.commit_offset, reader.uid
-            if not self._sink.is_settled(reader.lease):
-                busy.append(queue)
-            reader.drop()
-        if self._local is not None:
-            await self._local.flush(consumed)
-        elif not self._broadcast:
-            await self._offsets.flush(consumed)
-        for queue in consumed:
-            self._offsets.forget(queue)
-            self._released.pop(queue, None)
-        if self._ordered:
-            for queue in busy:
+            if self._ordered and not self._sink.is_settled(reader.lease):
                 log.warning(
                     "handler has not finished, its queue stays locked until the lock expires",
                     extra={"queue": str(queue)},
                 )
                 self._locks.forget(queue)
+            self._holds.release(queue, reader)
+            reader.drop()
+        if self._local is not None:
+            await self._local.flush(consumed)
+        await self._holds.flush(None if last else consumed)
+        for queue in consumed:
+            self._offsets.forget(queue)
+        if self._ordered:
             await self._locks.release(consumed)
 
     def _notify(self, gained: frozenset[Queue], lost: frozenset[Queue]) -> None:

@@ -331,6 +331,12 @@ class Instance:
         """Return the addresses to try for a request to a replica group's leader, best first."""
         return self._targets(self.routes.group(group))
 
+    def was_trimq(self, group: str) -> bool:
+        """Return whether a replica group's brokers were trimq's when one last responded. Raises `Disconnected`."""
+        if group not in self._is_trimq:
+            raise Disconnected(f"no broker of {group} has responded")
+        return self._is_trimq[group]
+
     def note_leader(self, view: GroupView, response: Command) -> bool:
         """Apply a response's leader hint, if it has one, and return whether the leader changed."""
         hint = LeaderHint.find(response.ext)

@@ -19,9 +19,10 @@ import anyio.abc
 from trimq.client.admin_requests import ConsumerStats
 from trimq.client.callbacks import report_recovery
 from trimq.client.connection import Instance
+from trimq.client.crash_guard import CrashGuard, Store
 from trimq.client.encoding import DELAY_LEVELS_S, delay_level
 from trimq.client.model import Queue, Received
-from trimq.client.options import PushOptions
+from trimq.client.options import DEFAULT_PROCESS_S, PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
@@ -226,6 +227,7 @@ class HandlerQueue:
         readers: Mapping[Queue, Reader],
         running: ConsumerStats,
         tasks: anyio.abc.TaskGroup,
+        store: Store,
     ) -> None:
         self.offered = ReadyQueue()
         self.in_process: InProcess[tuple[QueueLease, int], tuple[Received, float]] = InProcess()
@@ -237,7 +239,11 @@ class HandlerQueue:
         self._running = running
         self._retries = Retries(instance, options)
         self._tasks = tasks
-        self._settled = anyio.Event()
+        self._guard = CrashGuard(self, store, self._retries, tasks)
+        self._loose: set[tuple[QueueLease, int]] = set()  # membership only
+        """The messages that the application has received, but neither settled nor begun a block for."""
+        self._less_busy: anyio.Event | None = None
+        """Set when a message stops being processed. None while nothing waits for that."""
         self._now = EventLoop().now
         self._bytes_held = 0
         self._paused: set[Queue] = set()
@@ -246,6 +252,27 @@ class HandlerQueue:
         self._received_any = False
 
     # Called by the consumer
+
+    def admit(self, lease: QueueLease, message: Received) -> bool:
+        """Return whether a message from `offered` may go to the application now, and if so record that it does."""
+        if lease.leaving or lease.process.dropped or self.offered.closed:
+            return False
+        history, guard = lease.history, self._guard
+        if (history.probation or history.suspects or guard.is_isolating) and not guard.admits(lease, message):
+            return False
+        self._loose.add((lease, message.offset))
+        return True
+
+    def take_back(self, lease: QueueLease, message: Received) -> None:
+        """Undo `admit`."""
+        self._let_go(lease, message)
+        self.offer_again([message])
+
+    def offer_again(self, messages: list[Received]) -> None:
+        """Put messages at the front of `offered`, in this order."""
+        for message in reversed(messages):
+            if not _lease_of(message).is_over:
+                self.offered.offer_first(message)
 
     def pause(self, queues: Iterable[Queue]) -> None:
         """Stop reading these queues."""
@@ -268,7 +295,7 @@ class HandlerQueue:
         """Stop fetching and delivering, which ends all iteration."""
         self.offered.ready.clear()
         for reader in self._readers.values():
-            reader.scope.cancel()
+            self.retire(reader)
         self.offered.close()
 
     def warn_unacknowledged(self) -> None:
@@ -327,12 +354,16 @@ class HandlerQueue:
 
     def forgot(self, lease: QueueLease) -> None:
         self._bytes_held -= lease.process.bytes_held
+        self._guard.forget(lease)
+        if self._loose:
+            self._loose = {key for key in self._loose if key[0] is not lease}
 
     # Called by the messages
 
     def entered(self, message: Received) -> None:
-        now = self._now()
-        self.in_process.enter((_lease_of(message), message.offset), (message, now))
+        now, key = self._now(), (_lease_of(message), message.offset)
+        self._loose.discard(key)
+        self.in_process.enter(key, (message, now))
         self._running.entered(message, now)
 
     def left(self, message: Received) -> None:
@@ -342,16 +373,15 @@ class HandlerQueue:
             return  # its handler was given up, and the next attempt may be running
         self.in_process.leave((lease, message.offset))
         self._running.left(message)
+        if self._less_busy is not None:
+            self._wake_waiters()
         if self._options.ordered:
             self._let_next(lease.reader.queue)
 
     def _let_next(self, queue: Queue) -> None:
-        """Wake whatever waits for an ordered queue, once it has no message in a handler."""
+        """Continue an ordered queue that waits for a message from before a seek, once that has left its handler."""
         if self._in_flight(queue):
             return
-        if self._settled.statistics().tasks_waiting:
-            self._settled.set()
-            self._settled = anyio.Event()
         reader = self._readers.get(queue)
         if reader is not None and reader.lease.waits and reader.lease.successors:
             reader.lease.waits = False
@@ -367,6 +397,10 @@ class HandlerQueue:
         process.finish(message.offset, len(message.body))
         if len(process) == before:
             return
+        if self._loose:
+            self._let_go(lease, message)
+        if lease.history.attempts:
+            lease.history.attempts.pop(message.offset, None)
         self._running.handled(message, ok=True)
         was_full = self._bytes_held >= self._limits.bytes
         self._bytes_held -= len(message.body)
@@ -383,15 +417,69 @@ class HandlerQueue:
         if not lease.process.is_finished(message.offset):
             await self._offer_later(lease, message, after.total_seconds(), attempt=message.attempt)
 
-    async def settle(self, lease: QueueLease) -> None:
+    # Waiting for the application
+
+    def retire(self, reader: Reader) -> None:
+        """Stop reading a queue, and start no more of its messages."""
+        reader.scope.cancel()
+        lease = reader.lease
         lease.leaving = True
         lease.successors = None
-        self.offered.keep(lambda message: message._home is not lease)
-        while not self.is_settled(lease):
-            await self._settled.wait()
+        self._guard.forget(lease)
+
+    async def settle(self, lease: QueueLease) -> None:
+        self.retire(lease.reader)
+        await self._wait_until(lambda: self.is_settled(lease))
 
     def is_settled(self, lease: QueueLease) -> bool:
         return not self._in_flight(lease.reader.queue)
+
+    def is_busy(self, queue: Queue) -> bool:
+        """Return whether the application may be processing a message of this queue."""
+        return self._in_flight(queue) or any(lease.reader.queue == queue for lease, _ in self._loose)
+
+    async def drain(self, queue: Queue) -> None:
+        """Wait until the application has finished with the messages of a queue that delivers no more.
+
+        A message outside a block is waited for only briefly, because the application may never settle it.
+        """
+        with anyio.move_on_after(self._patience_s):
+            with anyio.move_on_after(CLOSE_GRACE_S):
+                await self._wait_until(lambda: not self.is_busy(queue))
+            await self._wait_until(lambda: not self._in_flight(queue))
+
+    async def wait_idle(self) -> None:
+        """Like `drain`, for all queues. Messages outside blocks count until the application asks for more."""
+        with anyio.move_on_after(self._patience_s):
+            while self._loose or self.in_process.held:
+                with anyio.move_on_after(CLOSE_GRACE_S):
+                    await self._wait_until(lambda: not self._loose and not self.in_process.held)
+                if self.offered.waiting:
+                    self._loose.clear()
+
+    @property
+    def _patience_s(self) -> float:
+        """How long other work waits for a handler: until its timeout is settled, or by the default limit."""
+        limit_s = self._limits.process_s
+        if limit_s == inf:
+            limit_s = DEFAULT_PROCESS_S
+        return limit_s + grace_s(limit_s) + CLOSE_GRACE_S
+
+    async def _wait_until(self, is_true: Callable[[], bool]) -> None:
+        while not is_true():
+            self._less_busy = self._less_busy or anyio.Event()
+            await self._less_busy.wait()
+
+    def _wake_waiters(self) -> None:
+        if self._less_busy is not None:
+            self._less_busy.set()
+            self._less_busy = None
+
+    def _let_go(self, lease: QueueLease, message: Received) -> None:
+        self._loose.discard((lease, message.offset))
+        self._wake_waiters()
+
+    # Outcomes other than success
 
     async def send_back(self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
         if lease.process.is_finished(message.offset):
@@ -430,11 +518,16 @@ class HandlerQueue:
     ) -> None:
         """Redeliver a message locally after a delay. Until it is finished, the commit offset cannot pass it."""
 
+        again = replace(message, attempt=message.attempt + 1 if attempt is None else attempt)
+
         async def later() -> None:
             await anyio.sleep(delay_s)
-            if not lease.process.dropped and not lease.leaving:
-                self.offered.offer([replace(message, attempt=message.attempt + 1 if attempt is None else attempt)])
+            if not lease.is_over:
+                self.offered.offer([again])
 
+        if again.attempt > message.attempt:
+            lease.history.attempts[message.offset] = again.attempt
+        self._let_go(lease, message)
         self._first = None
         self._tasks.start_soon(later)
         await anyio.lowlevel.checkpoint()

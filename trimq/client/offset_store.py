@@ -128,14 +128,11 @@ def _from_rows(rows: list[tuple[str, str, int, int]]) -> dict[Queue, int]:
 
 
 class OffsetStore:
-    """The committer of one consumer group's offsets. `current` returns the offset of each assigned queue."""
+    """The committer of one consumer group's offsets in the queues that are not held (`Holds`)."""
 
-    def __init__(
-        self, api: BrokerApi, consumer_group: str, current: Callable[[], Mapping[Queue, int]], uid_of: UidOf = _unknown
-    ) -> None:
+    def __init__(self, api: BrokerApi, consumer_group: str, uid_of: UidOf = _unknown) -> None:
         self._api = api
         self._group = consumer_group
-        self._current = current
         self._uid_of = uid_of
         self._committed: dict[Queue, int] = {}
         self._turns: dict[Queue, int] = {}
@@ -151,15 +148,8 @@ class OffsetStore:
         self._committed.pop(queue, None)
         self._turns[queue] = self._turns.get(queue, 0) + 1
 
-    async def run(self) -> None:
-        """Commit every five seconds until cancelled."""
-        while True:
-            await anyio.sleep(COMMIT_EVERY_S)
-            await self.flush()
-
-    async def flush(self, queues: Mapping[Queue, int] | None = None) -> None:
+    async def flush(self, offsets: Mapping[Queue, int]) -> None:
         """Commit the offsets that have changed. Failures are logged, and retried at the next flush."""
-        offsets = self._current() if queues is None else queues
         dirty = [(queue, offset) for queue, offset in offsets.items() if self._committed.get(queue) != offset]
         if not dirty:
             return

@@ -19,6 +19,7 @@ from trimq.client.assignment import Assignment
 from trimq.client.connection import Instance
 from trimq.client.delivery import HandlerQueue, check_concurrency, run_handlers
 from trimq.client.filter_conflicts import require_no_conflict
+from trimq.client.holds import Holds
 from trimq.client.model import EVERYTHING, Filter, Queue, Rebalance, Received, Start
 from trimq.client.options import ConsumerOptions, PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
@@ -133,7 +134,8 @@ class PushConsumer:
     Iterate over it as above, or pass a handler to `run`. Messages are prefetched up to the consumer's `Limits`.
 
     Delivery is at-least-once: a message is redelivered until it is acknowledged or dead-lettered. The committed offset
-    of a queue is that of its oldest unfinished message. With `ordered=True`, a lock on the broker gives each queue a
+    of a queue is that of its oldest unfinished message. trimq's brokers also store which later ones are finished, so a
+    graceful stop or a rebalance repeats none of them. With `ordered=True`, a lock on the broker gives each queue a
     single reader in the group. Its messages are delivered one at a time, and a failed one is retried before the next.
 
     When the block exits, running handlers get five seconds to finish. The consumer then commits its offsets and leaves
@@ -149,8 +151,9 @@ class PushConsumer:
         self._changes = RebalanceListeners()
         readers: dict[Queue, Reader] = {}
         self._running = ConsumerStats(instance, options, readers)
-        self._delivery = HandlerQueue(instance, options, readers, self._running, tasks)
-        self._assignment = Assignment(instance, options, readers, self._delivery, tasks, self._changed)
+        holds = Holds(instance, options.group, readers, self._hold_lost)
+        self._delivery = HandlerQueue(instance, options, readers, self._running, tasks, holds.flush)
+        self._assignment = Assignment(instance, options, readers, self._delivery, holds, tasks, self._changed)
         self._instance = instance
         self._options = options
         self._since_ms = instance.clock.wall_ms()
@@ -171,7 +174,7 @@ class PushConsumer:
             message = await self._delivery.offered.take()
             owner = message._home
             if isinstance(owner, QueueLease):
-                if owner.process.dropped:
+                if not self._delivery.admit(owner, message):
                     continue
                 if self._pace is not None and not await self._wait_for_rate_limit(self._pace, message, owner):
                     continue
@@ -185,9 +188,11 @@ class PushConsumer:
         try:
             await anyio.sleep(pace.wait_s(anyio.current_time()))
         except BaseException:
-            self._delivery.offered.ready.appendleft(message)
+            self._delivery.take_back(owner, message)
             raise
-        return not owner.process.dropped
+        if owner.is_over:
+            self._delivery.take_back(owner, message)
+        return not owner.is_over
 
     async def run(
         self,
@@ -317,6 +322,9 @@ class PushConsumer:
     def _running_info(self) -> ConsumerRunningInfo:
         """Return the report that `mqadmin consumerStatus` shows."""
         return self._running.info(self._described.subscriptionDataSet, self._since_ms)
+
+    def _hold_lost(self, queue: Queue) -> None:
+        self._assignment.hold_lost(queue)
 
     def _changed(self, change: Rebalance) -> None:
         self._delivery.rebalanced(change.lost)

@@ -18,8 +18,9 @@ order of finishing.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
+from itertools import pairwise
 from typing import Protocol
 
 import anyio
@@ -27,6 +28,7 @@ import anyio
 from trimq.client.connection import Instance
 from trimq.client.encoding import decode_records
 from trimq.client.model import Filter, Queue, Received
+from trimq.client.queue_history import QueueHistory
 from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi, Pulled
 from trimq.client.routes import LEADER_ID
@@ -34,6 +36,7 @@ from trimq.client.timing import Backoff
 from trimq.errors import Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
+from trimq.wire.body.holds import QueueProgress
 from trimq.wire.codes import ResponseCode
 
 __all__ = ["HOLD_S", "ProcessQueue", "QueueLease", "Reader", "Sink"]
@@ -76,6 +79,11 @@ class ProcessQueue:
         """Return whether the message at this offset is finished."""
         order = self._order
         return not order or offset < order[0] or offset in self._done
+
+    def finished_ranges(self) -> list[tuple[int, int]]:
+        """Return the offsets above the commit offset that are finished or were filtered out, as `(first, end)`."""
+        unfinished = [offset for offset in self._order if offset not in self._done]
+        return [(offset + 1, end) for offset, end in pairwise([*unfinished, self._end]) if offset + 1 < end]
 
     def add(self, offsets: Iterable[int], next_offset: int, size: int) -> None:
         """Add the ascending offsets of fetched messages, and set the next offset to read.
@@ -164,12 +172,13 @@ class QueueLease:
     effect.
     """
 
-    __slots__ = ("leaving", "process", "reader", "sink", "successors", "waits")
+    __slots__ = ("history", "leaving", "process", "reader", "sink", "successors", "waits")
 
-    def __init__(self, sink: Sink, reader: Reader, offset: int) -> None:
+    def __init__(self, sink: Sink, reader: Reader, offset: int, history: QueueHistory | None = None) -> None:
         self.sink = sink
         self.reader = reader
         self.process = ProcessQueue(offset)
+        self.history = history or QueueHistory()
         self.successors: deque[Received] | None = None
         """For an ordered consumer, the messages that wait for the current one to finish."""
         self.waits = False
@@ -180,6 +189,15 @@ class QueueLease:
     @property
     def consumer_group(self) -> str:
         return self.reader._consumer_group
+
+    @property
+    def is_over(self) -> bool:
+        """True once no more of its messages may start."""
+        return self.leaving or self.process.dropped
+
+    def progress(self) -> QueueProgress:
+        """Return what the next owner must know besides the commit offset."""
+        return self.history.progress(self.process.commit_offset, self.process.finished_ranges())
 
     def entered(self, message: Received) -> None:
         self.sink.entered(message)
@@ -228,13 +246,18 @@ class Reader:
         sink: Sink,
         moved: Callable[[], None] = lambda: None,
         uid: int | None = None,
+        *,
+        history: QueueHistory | None = None,
+        check_hold: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self.queue = queue
         self.uid = uid
         """The uid of the queue that the offsets refer to. None if not requested yet, or 0 if the broker has none."""
         self._moved = moved
         """Called when the broker redirects the reader to another offset, which invalidates the cached commit."""
-        self.lease = QueueLease(sink, self, offset)
+        self._check_hold = check_hold
+        """Called when a pull reports a reset. It returns True if the queue is held, and then seeks if necessary."""
+        self.lease = QueueLease(sink, self, offset, history)
         """The lease of the unfinished messages. A seek replaces it."""
         self.scope = anyio.CancelScope()
         self._instance = instance
@@ -266,9 +289,9 @@ class Reader:
         """The next offset to read."""
         return self.process.next_offset
 
-    def seek(self, offset: int) -> None:
+    def seek(self, offset: int, history: QueueHistory | None = None) -> None:
         """Continue from another offset, and discard the messages that were already fetched."""
-        self._begin_at(offset)
+        self._begin_at(offset, history)
         self.uid = None
         self.interrupt()
         self.nudge()
@@ -278,9 +301,9 @@ class Reader:
         if self._reading is not None:
             self._reading.cancel()
 
-    def _begin_at(self, offset: int) -> None:
+    def _begin_at(self, offset: int, history: QueueHistory | None) -> None:
         self._forget()
-        self.lease = QueueLease(self._sink, self, offset)
+        self.lease = QueueLease(self._sink, self, offset, history)
 
     def drop(self) -> None:
         """Stop reading, because the queue was released."""
@@ -364,6 +387,9 @@ class Reader:
         )
         self.last_pull_ms = self._instance.clock.wall_ms()
         self.last_pull_s = anyio.current_time() - began
+        if pulled.is_reset and self._check_hold is not None and await self._check_hold():
+            await anyio.sleep(QUIET_S)  # a seek cancels this
+            return
         if lease is self.lease:
             self._take(pulled, offset)
         if pulled.code == ResponseCode.PULL_OFFSET_MOVED:
@@ -384,14 +410,15 @@ class Reader:
                 else "offset is out of range and was corrected by the broker",
                 extra={"queue": str(self.queue), "offset": offset, "corrected": pulled.next_offset},
             )
-            self._begin_at(pulled.next_offset)
+            was_deleted = pulled.next_offset > offset and not (self._recreated or pulled.is_reset)
+            self._begin_at(pulled.next_offset, self.lease.history if was_deleted else None)
             self._moved()
             return
         self.uid = self.uid or pulled.uid
         lease = self.lease
         messages: list[Received] = []
         if pulled.code == ResponseCode.SUCCESS:
-            messages = decode_records(pulled.body, self.queue, self._wanted, lease)
+            messages = lease.history.unfinished(decode_records(pulled.body, self.queue, self._wanted, lease))
         size = sum(len(message.body) for message in messages)
         lease.process.add([message.offset for message in messages], max(pulled.next_offset, offset), size)
         if messages:

@@ -42,7 +42,7 @@ from trimq.wire.headers.offset import (
     SearchOffsetHeader,
     UpdateOffsetHeader,
 )
-from trimq.wire.headers.pull import PullFlag, PullHeader, PullResponse
+from trimq.wire.headers.pull import OFFSET_RESET, PullFlag, PullHeader, PullResponse
 from trimq.wire.headers.send import SendBackHeader, SendBackResponse
 from trimq.wire.headers.transaction import ListTimersHeader, ListTimersResponse, RecallHeader, make_handle
 
@@ -91,6 +91,8 @@ class Pulled:
     """The id of the broker to pull from next."""
     uid: int = 0
     """The queue's unique id, which changes when its topic is recreated. 0 if it was not requested or not reported."""
+    is_reset: bool = False
+    """Whether the offset has moved because the consumer group was reset."""
 
 
 class BrokerApi:
@@ -475,6 +477,7 @@ class BrokerApi:
             renumbered(response.body, queue.id, got.offset_delta) if got.offset_delta else bytes(response.body),
             got.suggest_which_broker_id,
             got.queue_uid or 0,
+            response.code == ResponseCode.PULL_OFFSET_MOVED and response.remark == OFFSET_RESET,
         )
 
 

@@ -228,6 +228,8 @@ class RequestCode(IntEnum):
     SPREAD_LITE_SUBSCRIPTION = 9092
     """Pass a change of lite subscriptions to the other replica groups of the parent topic."""
     CANCEL_POP = 9093
+    HOLD_QUEUES = 9094
+    """trimq extension: take, keep or release the queues of a push consumer. Body: `trimq.wire.body.holds`."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

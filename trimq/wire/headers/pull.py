@@ -9,6 +9,7 @@ import msgspec
 from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
+    "OFFSET_RESET",
     "PullFlag",
     "PullHeader",
     "PullResponse",
@@ -17,6 +18,9 @@ __all__ = [
     "ViewMessageHeader",
     "ViewMessageResponse",
 ]
+
+OFFSET_RESET = "OFFSET_RESET"
+"""RocketMQ's status code for a pull that a reset redirects. It is sent as the remark of PULL_OFFSET_MOVED."""
 
 
 class QueryMessageHeader(Header, frozen=True, kw_only=True):

@@ -1,0 +1,121 @@
+"""The rules by which a push consumer takes, keeps and releases a queue. They do no I/O.
+
+- A *take* is refused while the holder is alive. One that finds a holder which left without a release is a crash.
+- A *keep* stores the holder's offset and progress, unless the group was reset or the log has lost what the holder
+  read. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
+- A *release* stores the same, and frees the queue.
+
+The first crash puts the queue's messages on probation. A crash on probation makes suspects of those in the window, and
+a crash while a suspect runs counts as an attempt of that message. `trimq.client.crash_guard` is the consumer's side.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from broker.metadata.holds import Hold
+from trimq.wire.body.holds import HoldChange, HoldRequest, HoldResult, QueueProgress
+
+__all__ = ["Decision", "QueueFacts", "decide"]
+
+
+class QueueFacts(NamedTuple):
+    """What the leader knows about one consumer group in one queue."""
+
+    hold: Hold | None
+    committed: int | None
+    end: int
+    fenced: bool
+    """Whether no consumer has followed the last reset yet."""
+    holder_is_alive: bool
+    may_lower: bool
+    """Whether the requester made the latest pull, which allows it to commit a lower offset."""
+
+
+class Decision(NamedTuple):
+    result: HoldResult
+    hold: Hold | None = None
+    """The hold to store."""
+    offset: int | None = None
+    """The offset to commit."""
+    crashed: str = ""
+    """The client id of a holder that left without a release."""
+
+
+def decide(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decision:
+    """Return the response to one change, and what to store for it."""
+    hold = facts.hold
+    if hold is None:  # it is new, or was deleted under a running consumer
+        hold = Hold(token=request.token, resets=change.resets or 0)
+        if facts.fenced:
+            hold = hold.after_reset()
+    if hold.token == request.token:
+        if change.serial < hold.serial:
+            return Decision(HoldResult(mq=change.mq, status="retry"))
+    elif not _may_succeed(request, change, hold, facts):
+        return Decision(HoldResult(mq=change.mq, status="refused", holder=hold.client))
+    if change.action == "take":
+        return _take(request, change, hold, facts)
+    return _store(request, change, hold, facts)
+
+
+def _may_succeed(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFacts) -> bool:
+    """Return whether the requester may follow another consumer as the holder."""
+    if change.action == "take":
+        return not facts.holder_is_alive or hold.client == request.clientId  # a process that was restarted
+    return not facts.holder_is_alive and change.resets is None and change.offset is not None
+
+
+def _take(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFacts) -> Decision:
+    progress, crashed = hold.progress_at(facts.committed), ""
+    if hold.client and hold.token != request.token:
+        progress, crashed = _after_crash(progress, facts.end), hold.client
+    taken = replace(
+        hold,
+        client=request.clientId,
+        token=request.token,
+        serial=change.serial,
+        offset=facts.committed or 0,
+        progress=progress,
+    )
+    result = HoldResult(mq=change.mq, status="held", resets=hold.resets, offset=facts.committed, progress=progress)
+    return Decision(result, taken, crashed=crashed)
+
+
+def _after_crash(progress: QueueProgress, end: int) -> QueueProgress:
+    after = replace(progress, probation=end, window=0, suspects=max(progress.suspects, progress.window), running=None)
+    if progress.running is None:
+        return after
+    attempts = dict(progress.attempts)
+    attempts[progress.running] = attempts.get(progress.running, 1) + 1
+    return replace(after, attempts=tuple(sorted(attempts.items())), blamed=progress.running)
+
+
+def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFacts) -> Decision:
+    hold = replace(hold, client=request.clientId, token=request.token, serial=change.serial)
+    result = HoldResult(mq=change.mq, status="held", resets=hold.resets)
+    if change.action == "release":
+        hold, result = replace(hold, client=""), replace(result, status="released")
+    if change.offset is None:
+        return Decision(result, hold)
+    if _is_outdated(change, hold, facts):
+        if change.action == "keep":
+            progress = hold.progress_at(facts.committed)
+            result = replace(result, status="moved", offset=facts.committed or 0, progress=progress)
+        return Decision(result, hold)
+    offset = change.offset
+    if not facts.may_lower:
+        offset = max(offset, facts.committed or 0)
+    return Decision(result, replace(hold, reset_pending=False, offset=offset, progress=change.progress), offset)
+
+
+def _is_outdated(change: HoldChange, hold: Hold, facts: QueueFacts) -> bool:
+    """Return whether the progress is from before a reset, or from a part of the log that is lost."""
+    reached = max([change.offset or 0, *(end for _, end in change.progress.finished)])
+    if reached > facts.end or (facts.committed is not None and facts.committed < change.confirmed):
+        return True
+    if change.resets is None:
+        return facts.fenced
+    return change.resets != hold.resets

@@ -1,0 +1,247 @@
+"""HOLD_QUEUES: trimq's push consumers take, keep and release queues (`broker.consuming.hold_rules`).
+
+A request becomes at most one entry, so a release stores its offset and its progress together. A consumer whose take was
+refused is notified when the queue is released.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec.structs import replace
+
+from broker.auth.rights import HOLD
+from broker.consuming.hold_rules import Decision, QueueFacts, decide
+from broker.hooks import Component, on_term_end
+from broker.metadata.holds import HOLDS
+from broker.metadata.ops import LEVEL_7, OffsetsPut, Op, key_of, queue_of, tid_of
+from broker.replication.base import TooFewInSync
+from broker.server.request import Refused, Request
+from broker.server.routes import Needs, route
+from trimq.wire.body.holds import PAIRS_MAX, HoldChange, HoldRequest, HoldResponse, HoldResult
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import FLAG_ONEWAY, Command, encode
+
+if TYPE_CHECKING:
+    from broker.consuming.consumer_groups import GroupMembers
+    from broker.consuming.cursor import Cursors
+    from broker.consuming.leaderless import Leaderless
+    from broker.consuming.offsets import OffsetCommits
+    from broker.consuming.pending_offsets import PendingCollector
+    from broker.log.admission import Admission
+    from broker.metadata.clients import ClientTable
+    from broker.replication.base import Replicator
+
+__all__ = ["SILENT_S", "QueueHolds", "read_request"]
+
+log = logging.getLogger(__name__)
+
+SILENT_S: Final = 60.0
+"""A member loses a hold that another one wants if it does not mention it for this long. Holders do so every 20 s."""
+
+
+def read_request(body: bytes | memoryview) -> HoldRequest:
+    """Decode and validate a request. Raises `Refused` or `ProtocolError`."""
+    request = HoldRequest.from_json(body)
+    if sum(change.progress.pairs for change in request.changes) > PAIRS_MAX:
+        raise _invalid(f"a request may contain at most {PAIRS_MAX} finished ranges and attempts")
+    if len({(change.mq.topic, change.mq.queueId) for change in request.changes}) < len(request.changes):
+        raise _invalid("a request may name each queue only once")
+    for change in request.changes:
+        bounds = [bound for pair in change.progress.finished for bound in pair]
+        if bounds != sorted(set(bounds)):
+            raise _invalid(f"the finished ranges of topic {change.mq.topic} must be ascending and disjoint")
+    return request
+
+
+def _invalid(remark: str) -> Refused:
+    return Refused(ResponseCode.INVALID_PARAMETER, remark)
+
+
+def _unsupported(why: str) -> Refused:
+    return Refused(ResponseCode.REQUEST_CODE_NOT_SUPPORTED, f"queues cannot be held: {why}")
+
+
+@dataclass(slots=True)
+class _Wish:
+    """A take that was refused."""
+
+    client: str
+    asked_at: float
+    silent_since: float
+    """When the holder last mentioned the queue, or else the first refusal."""
+
+
+class QueueHolds(Component):
+    """Serves the holds of one replica group on its leader."""
+
+    def __init__(
+        self,
+        admission: Admission,
+        replicator: Replicator,
+        clients: ClientTable,
+        members: GroupMembers,
+        commits: OffsetCommits,
+        pending: PendingCollector,
+        leaderless: Leaderless,
+        cursors: Cursors,
+        lineage: Callable[[], int],
+    ) -> None:
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._members = members
+        self._commits = commits
+        self._pending = pending
+        self._leaderless = leaderless
+        self._cursors = cursors
+        self._lineage = lineage
+        self._wishes: dict[tuple[int, int], _Wish] = {}
+        """By consumer group id and queue key, in the order in which they were last asked for."""
+
+    @on_term_end
+    def end_term(self) -> None:
+        self._wishes.clear()
+
+    @route(RequestCode.HOLD_QUEUES, pool="client", needs=Needs.READY_OR_SLAVE, right=HOLD)
+    async def serve(self, request: Request) -> bytes:
+        """Apply a consumer's changes, and respond once they are durable."""
+        results = await self.change(read_request(request.command.body), request)
+        return request.success(body=HoldResponse(results=results).to_json())
+
+    async def change(self, body: HoldRequest, request: Request) -> list[HoldResult]:
+        """Apply the changes to this replica group's queues. Raises `Refused`, and the errors of `Admission.apply`."""
+        if self._leaderless.alone:
+            raise _unsupported("the master is down")
+        await self._pending.complete()
+        if self._admission.view.tables.settings.feature_level < LEVEL_7:
+            raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
+        try:
+            return await self._change(body, request.ext.get("origin") or request.reply.peer)
+        except TooFewInSync as error:
+            raise _unsupported(str(error)) from None
+
+    async def _change(self, body: HoldRequest, peer: str) -> list[HoldResult]:
+        gid = self._admission.ensure_group(body.consumerGroup).gid
+        members = frozenset(self._members.consumer_ids(body.consumerGroup))
+        self._forget_old_wishes()
+        results: list[HoldResult] = []
+        ops: list[Op] = []
+        waiting: set[str] = set()
+        for change in body.changes:
+            key = self._locate(change)
+            if isinstance(key, HoldResult):
+                results.append(key)
+                continue
+            facts = self._facts(body, change, (gid, key), members, peer)
+            decision = decide(body, change, facts)
+            ops += self._ops(body, change, (gid, key), facts, decision)
+            results.append(self._result(change, decision, gid, key))
+            waiting.update(self._note_wish(body, change, (gid, key), decision))
+        if ops:
+            await self._admission.apply(ops)
+        else:  # the results may rest on entries in flight, or on the view of a deposed leader
+            await self._admission.settle()
+            await self._replicator.barrier()
+        self._notify(body.consumerGroup, waiting)
+        return results
+
+    def _locate(self, change: HoldChange) -> int | HoldResult:
+        """Return the key of the change's queue, or the result if it is not here."""
+        topic, number = self._admission.view.topic(change.mq.topic.encode()), change.mq.queueId
+        if topic is None or not 0 <= number < topic.queue_count:
+            return HoldResult(mq=change.mq, status="missing")
+        if topic.end(number, self._admission.view.next_offset) is None:  # a logical queue that has just moved
+            return HoldResult(mq=change.mq, status="retry")
+        if change.uid and change.uid != str(topic.queue_uid(self._lineage(), number)):
+            return HoldResult(mq=change.mq, status="missing")
+        return key_of(topic.tid, number)
+
+    def _facts(
+        self, body: HoldRequest, change: HoldChange, place: tuple[int, int], members: frozenset[str], peer: str
+    ) -> QueueFacts:
+        view, (gid, key) = self._admission.view, place
+        hold, wish = view.tables.rows.get(HOLDS, place), self._wishes.get(place)
+        is_silent = wish is not None and trio.current_time() - wish.silent_since >= SILENT_S
+        return QueueFacts(
+            hold=hold,
+            committed=self._admission.committed(gid, key),
+            end=view.tables.topics.by_id[tid_of(key)].end(queue_of(key), view.next_offset) or 0,
+            fenced=self._admission.moved_to(body.consumerGroup, key) is not None,
+            holder_is_alive=hold is not None and hold.client in members and not is_silent,
+            may_lower=self._commits.pulled_last(body.consumerGroup, change.mq.topic, change.mq.queueId, peer),
+        )
+
+    def _ops(
+        self, body: HoldRequest, change: HoldChange, place: tuple[int, int], facts: QueueFacts, decision: Decision
+    ) -> list[Op]:
+        (gid, key), offset = place, decision.offset
+        ops: list[Op] = []
+        stored = self._admission.view.offset(gid, key)
+        if offset is not None and facts.committed != stored:  # a pending commit would be written after these ops
+            self._admission.commit_offset(body.consumerGroup, change.mq.topic, change.mq.queueId, offset, forced=True)
+        if offset is not None and offset != stored:
+            ops.append(OffsetsPut([(gid, tid_of(key), queue_of(key), offset)]))
+        if decision.hold is not None and decision.hold != facts.hold:
+            ops.append(HOLDS.put(place, decision.hold))
+        if decision.crashed and facts.hold is not None and facts.hold.progress.running is not None:
+            log.warning(
+                "a consumer died while it processed only this message, which has used an attempt",
+                extra={
+                    "group": body.consumerGroup,
+                    "topic": change.mq.topic,
+                    "queue": change.mq.queueId,
+                    "offset": facts.hold.progress.running,
+                    "client": decision.crashed,
+                },
+            )
+        return ops
+
+    def _result(self, change: HoldChange, decision: Decision, gid: int, key: int) -> HoldResult:
+        if change.action != "take" or decision.result.status != "held":
+            return decision.result
+        self._cursors.hand_to_pullers(self._admission.view.tables.groups.by_id[gid], key)
+        cursor = self._cursors.at(gid, key)
+        if cursor.pull_start() != cursor.committed:
+            return replace(decision.result, offset=None)  # the group continues after the messages that it has popped
+        return decision.result
+
+    def _note_wish(
+        self, body: HoldRequest, change: HoldChange, place: tuple[int, int], decision: Decision
+    ) -> list[str]:
+        """Keep track of who waits for a queue, and return that client if the queue is free now."""
+        now, wish, hold = trio.current_time(), self._wishes.get(place), decision.hold
+        if hold is None:
+            if change.action == "take" and decision.result.status == "refused":
+                self._wishes.pop(place, None)
+                self._wishes[place] = _Wish(body.clientId, now, wish.silent_since if wish is not None else now)
+            return []
+        if wish is None:
+            return []
+        if change.action == "keep":
+            wish.silent_since = now
+            return []
+        del self._wishes[place]
+        return [] if hold.client else [wish.client]
+
+    def _forget_old_wishes(self) -> None:
+        since = trio.current_time() - SILENT_S
+        while self._wishes:
+            place, wish = next(iter(self._wishes.items()))
+            if wish.asked_at >= since:
+                return
+            del self._wishes[place]
+
+    def _notify(self, group: str, client_ids: set[str]) -> None:
+        """Make these members rebalance. One that is not connected to this replica retries within a second."""
+        live = self._clients.consumer_group(group)
+        if live is None or not client_ids:
+            return
+        notice = Command(code=RequestCode.NOTIFY_CONSUMER_IDS_CHANGED, flag=FLAG_ONEWAY, ext={"consumerGroup": group})
+        for link, member in live.members.items():
+            if member.client_id in client_ids:
+                link.send(encode(notice))

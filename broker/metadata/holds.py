@@ -1,0 +1,52 @@
+"""Holds: for each consumer group and queue, which of trimq's push consumers reads it, and how far it has come.
+
+A hold outlives its holder, so that the next one repeats no finished message and knows of earlier crashes.
+`broker.consuming.hold_rules` changes it at a consumer's request, and a reset clears its progress in the same op.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from broker.metadata.rows import Part, RowKind, Rows, packed
+from trimq.wire.body.holds import NO_PROGRESS, QueueProgress, Ranges
+
+__all__ = ["HOLDS", "Hold", "finished_ranges"]
+
+
+class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    client: str = ""
+    """The holder's client id, or "" after a release."""
+    token: str = ""
+    """The token of the last holder."""
+    serial: int = 0
+    """The serial of its last change."""
+    resets: int = 0
+    reset_pending: bool = False
+    """Whether no holder has confirmed the last reset yet. Once one has, its fence is lifted under every leader."""
+    offset: int = 0
+    """The committed offset when the progress was stored."""
+    progress: QueueProgress = NO_PROGRESS
+
+    def after_reset(self) -> Hold:
+        return replace(self, resets=self.resets + 1, reset_pending=True, offset=0, progress=NO_PROGRESS)
+
+    def progress_at(self, committed: int | None) -> QueueProgress:
+        """Return the progress, unless a client without holds has moved the offset back since."""
+        if (committed or 0) < self.offset:
+            return NO_PROGRESS
+        return self.progress
+
+
+HOLDS: Final = RowKind[tuple[int, int], Hold]("hold", (Part.GROUP_OFFSETS, Part.QUEUE), packed(Hold))
+
+
+def finished_ranges(rows: Rows, gid: int, key: int, committed: int) -> Ranges:
+    """Return the offsets from `committed` on that a group's push consumers have finished or filtered out."""
+    hold = rows.get(HOLDS, (gid, key))
+    if hold is None:
+        return ()
+    return tuple((max(first, committed), end) for first, end in hold.progress_at(committed).finished if end > committed)

@@ -1,0 +1,256 @@
+"""A graceful stop or a rebalance of push consumers repeats no finished message."""
+
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+import trio
+
+from tests.client.helpers.workers import Worker, Workers, fill
+from trimq import Limits, Received, Retry, Start
+from trimq.admin.placement import Placement
+from trimq.client.client import open_client
+from trimq.sim import SimSettings, Simulation, simulate
+from trimq.sim.cluster import NAMESRV, SimClock
+
+ADMIN = {"admin_allow": ("10.0.2.1",)}
+one_node = simulate(seeds=1, settings=SimSettings(nodes=1, beat_ms=500, election_ms=2_000, broker=ADMIN))
+three_nodes = simulate(seeds=1, settings=SimSettings(nodes=3, broker=ADMIN))
+ORDERED = pytest.mark.parametrize("ordered", [False, True])
+
+
+class Jobs:
+    """A handler that records its calls. The first call for a text in `stuck` never ends."""
+
+    def __init__(self, *stuck: object, takes_s: float = 0) -> None:
+        self.stuck = set(map(str, stuck))
+        self.takes_s = takes_s
+        self.started: list[str] = []
+        self.finished: Counter[str] = Counter()
+
+    async def __call__(self, worker: Worker, message: Received) -> None:
+        self.started.append(message.text)
+        if message.text in self.stuck:
+            self.stuck.remove(message.text)
+            await trio.sleep_forever()
+        await trio.sleep(self.takes_s)
+        self.finished[message.text] += 1
+
+
+def once(texts: object) -> Counter[str]:
+    return Counter(map(str, texts))
+
+
+async def stop_with_a_gap(sim: Simulation, mq, count: int = 10) -> tuple[Jobs, Workers]:
+    """Finish all messages but number 2, which is cancelled by a graceful stop."""
+    await mq.admin.create_topic("t", queues=1)
+    await fill(mq, range(count))
+    workers = Workers(sim, jobs := Jobs(2))
+    await workers.start()
+    assert await sim.until(lambda: len(jobs.finished) == count - 1, 5)
+    await workers.stop()
+    return jobs, workers
+
+
+@pytest.mark.slow
+@ORDERED
+@three_nodes
+async def test_deployments_and_leader_transfers_repeat_nothing(sim: Simulation, ordered: bool) -> None:
+    workers = Workers(sim, jobs := Jobs(takes_s=0.05), ordered=ordered)
+
+    async def send() -> None:
+        for number in range(600):
+            await mq.send("t", str(number))
+            await trio.sleep(0.02)
+
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=4)
+        old = await workers.start()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send)
+            for _ in range(5):
+                new = await workers.start()
+                await trio.sleep(1)
+                nursery.start_soon(mq.admin.transfer_leader, "broker-a")
+                await old.stop()
+                await trio.sleep(1)
+                old = new
+        assert await sim.until(lambda: len(jobs.finished) == 600, 10)
+        await workers.stop()
+    assert jobs.finished == once(range(600))
+
+
+@one_node
+async def test_what_finished_behind_a_cancelled_message_survives_several_owners(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        jobs, workers = await stop_with_a_gap(sim, mq, 700)
+        jobs.stuck.add("2")
+        await (await workers.start()).stop()
+        await workers.start()
+        await trio.sleep(1)
+        await workers.stop()
+        jobs.stuck.clear()
+        await workers.start()
+        await trio.sleep(1)
+        await workers.stop()
+        assert jobs.finished == once(range(700))
+        assert (await mq.admin.lag("g")).messages == 0
+
+
+@ORDERED
+@one_node
+async def test_the_next_owner_starts_as_soon_as_a_slow_handler_has_ended(sim: Simulation, ordered: bool) -> None:
+    workers = Workers(sim, jobs := Jobs(takes_s=100.3), concurrency=1, ordered=ordered)
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=1)
+        await fill(mq, "ab")
+        await workers.start(2)
+        new = await workers.start(1)
+        assert await sim.until(lambda: jobs.finished == once("a"), 110)
+        assert await sim.until(lambda: jobs.started == ["a", "b"], 1.1 if ordered else 0.1)
+        assert any(queue.topic == "t" for queue in new.consumer.assignment)
+        await workers.stop()
+
+
+@ORDERED
+@one_node
+async def test_a_stuck_handler_does_not_block_its_queue_for_ever(sim: Simulation, ordered: bool) -> None:
+    finished = []
+
+    async def handle(worker: Worker, message: Received) -> None:
+        if worker.number == 2:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(200)
+        else:
+            finished.append(message.text)
+
+    workers = Workers(sim, handle, concurrency=1, ordered=ordered, limits=Limits(process_s=10))
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=1)
+        await fill(mq, "ab")
+        await workers.start(2)
+        await workers.start(1)
+        assert await sim.until(lambda: sorted(finished) == ["a", "b"], 40)
+        await workers.stop()
+
+
+@one_node
+async def test_an_ordered_message_keeps_its_attempts(sim: Simulation) -> None:
+    attempts = []
+
+    async def fail(worker: Worker, message: Received) -> None:
+        attempts.append(message.attempt)
+        raise Retry(after=timedelta(seconds=100))
+
+    workers = Workers(sim, fail, ordered=True, max_attempts=3)
+    async with sim.client() as mq:
+        await fill(mq, "a")
+        for _ in range(4):
+            worker = await workers.start()
+            await trio.sleep(1)
+            await worker.stop()
+    assert attempts == [1, 2, 3]
+
+
+@pytest.mark.parametrize("by", ["reset", "clone", "seek", "deleting the group", "recreating the topic"])
+@one_node
+async def test_finished_offsets_are_forgotten(sim: Simulation, by: str) -> None:
+    async with sim.client() as mq:
+        jobs, workers = await stop_with_a_gap(sim, mq)
+        jobs.finished.clear()
+        first = 0
+        if by == "reset":
+            await mq.admin.reset("g", "t", to=Start.FIRST)
+        elif by == "deleting the group":
+            await mq.admin.delete_group("g")
+        elif by == "recreating the topic":
+            await mq.admin.delete_topic("t")
+            await mq.admin.create_topic("t", queues=1)
+            await fill(mq, range(10))
+        else:
+            first = 2  # the offset stays the same
+            async with mq.pull("g" if by == "seek" else "source") as reader:
+                await reader.commit(dict.fromkeys(await reader.queues("t"), first))
+            if by == "clone":
+                await mq.admin.clone("source", "g", "t")
+        await workers.start()
+        await trio.sleep(2)
+        await workers.stop()
+    assert jobs.finished == once(range(first, 10))
+
+
+@three_nodes
+async def test_a_reset_takes_effect_once_also_under_a_new_leader(sim: Simulation) -> None:
+    workers = Workers(sim, jobs := Jobs())
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=1)
+        await fill(mq, range(5))
+        await workers.start()
+        await trio.sleep(1)
+        jobs.finished.clear()
+        await mq.admin.reset("g", "t", to=Start.FIRST)
+        await trio.sleep(0.5)
+        await mq.admin.transfer_leader("broker-a")
+        await trio.sleep(10)
+        await workers.stop()
+    assert jobs.finished == once(range(5))
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, groups=2, broker=ADMIN))
+async def test_a_hold_moves_with_its_logical_queue(sim: Simulation) -> None:
+    workers = Workers(sim, jobs := Jobs(2))
+    async with sim.client() as mq:
+        await (await Placement.of(mq.admin.session, "t")).change({0: "broker-a"})
+        await trio.sleep(1)
+        await fill(mq, range(10))
+        await workers.start()
+        await trio.sleep(6)
+        await (await Placement.of(mq.admin.session, "t")).change({0: "broker-b"})
+        await workers.stop()
+        await workers.start()
+        await trio.sleep(3)
+        await workers.stop()
+    assert jobs.finished == once(range(10))
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, broker={**ADMIN, "max_feature_level": 6}))
+async def test_below_feature_level_7_only_the_offset_is_stored(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        jobs, workers = await stop_with_a_gap(sim, mq)
+        await workers.start()
+        await trio.sleep(1)
+        await workers.stop()
+    assert jobs.finished == once([*range(10), *range(3, 10)])
+
+
+@one_node
+async def test_a_member_that_was_cut_off_gives_way_and_loses_nothing(sim: Simulation) -> None:
+    workers = Workers(sim, jobs := Jobs(0))
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=1)
+        await fill(mq, range(3))
+        old = await workers.start(2)
+        await trio.sleep(6)
+        sim.net.partition(old.host, sim.nodes[0].ip)
+        await workers.start(1)
+        assert await sim.until(lambda: len(jobs.finished) == 3, 70)
+        sim.net.heal()
+        assert await sim.until(lambda: not any(queue.topic == "t" for queue in old.consumer.assignment), 30)
+        await workers.stop()
+        assert jobs.finished == once(range(3))
+        assert (await mq.admin.lag("g")).messages == 0
+
+
+@one_node
+async def test_two_clients_with_one_id_do_not_take_a_queue_from_each_other(sim: Simulation) -> None:
+    def connect():
+        return open_client(NAMESRV, sim.clients(), SimClock(), sim.rng, client_id="same")
+
+    async with connect() as one, connect() as other:
+        await one.admin.create_topic("t", queues=1)
+        async with one.subscribe("t", group="g") as first, other.subscribe("t", group="g") as second:
+            with trio.move_on_after(70):
+                await anext(first.changes())
+                pytest.fail("the assignment has changed")
+            await one.send("t", "x")
+            assert [(await anext(consumer)).attempt for consumer in (first, second)] == [1, 1]

@@ -1,0 +1,380 @@
+"""The holds of one push consumer, by which it hands its queues over without repeating a finished message.
+
+The consumer takes a queue before it reads it, and is told what earlier owners have finished. It stores its own progress
+with every commit, and releases the queue with the last one. A reset takes effect when the hold reports it, so it does
+so once, however often the consumer is told. `broker.consuming.hold_rules` has the broker's side.
+
+Where queues cannot be held, offsets are committed as RocketMQ's clients do it. That is so on RocketMQ's brokers, below
+feature level 7, and while a master is down. The consumer acquires the hold as soon as that becomes possible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import count
+from typing import NamedTuple
+
+import anyio
+from msgspec.structs import replace
+
+from trimq.client.connection import Instance, refusal
+from trimq.client.model import Queue
+from trimq.client.offset_store import COMMIT_EVERY_S, PARALLEL, OffsetStore
+from trimq.client.queue_history import QueueHistory
+from trimq.client.queue_reader import Reader
+from trimq.client.refusals import FailureStreak
+from trimq.client.requests import BrokerApi
+from trimq.client.timing import map_concurrently
+from trimq.errors import Busy, Disconnected, TrimqError
+from trimq.logs import library_log
+from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.holds import (
+    CHANGES_MAX,
+    NO_PROGRESS,
+    PAIRS_MAX,
+    HoldChange,
+    HoldRequest,
+    HoldResponse,
+    HoldResult,
+    QueueProgress,
+)
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+
+__all__ = ["Holds", "Taken"]
+
+log = library_log(__name__)
+
+RENEW_S = 20.0
+"""How often a hold is mentioned even if nothing has changed. That is also how a consumer learns that it has lost it."""
+
+
+class Taken(NamedTuple):
+    """Where to read a queue that was taken."""
+
+    offset: int | None = None
+    """None if the group's offset must be queried."""
+    progress: QueueProgress = NO_PROGRESS
+
+
+@dataclass(slots=True)
+class _Claim:
+    """A queue that this consumer reads, or has asked for."""
+
+    resets: int | None = None
+    """The number of resets that the reader has followed. None while the queue is not known to be held."""
+    confirmed: int = 0
+    """The last offset that the broker confirmed."""
+    sent: HoldChange | None = None
+    is_stored: bool = False
+    """Whether the broker has confirmed `sent`."""
+    is_shared: bool = False
+    """True if another consumer with this client id holds the queue. Both read it, as in RocketMQ."""
+
+
+_Outcome = HoldResult | TrimqError | None
+"""None means that the replica group does not hold queues."""
+
+
+class Holds:
+    """The holds and commits of one member. `lost` is called with a queue that another member has taken."""
+
+    def __init__(
+        self, instance: Instance, consumer_group: str, readers: Mapping[Queue, Reader], lost: Callable[[Queue], None]
+    ) -> None:
+        self.offsets = OffsetStore(BrokerApi(instance), consumer_group, self._uid_of)
+        """Commits the offsets of the queues that are not held."""
+        self._instance = instance
+        self._group = consumer_group
+        self._readers = readers
+        self._lost = lost
+        self._token = f"{instance.rng.getrandbits(64):016x}{instance.clock.wall_ms():x}"
+        self._serials = count(1)
+        self._claims: dict[Queue, _Claim] = {}
+        self._releases: dict[Queue, HoldChange] = {}
+        """The releases that are not confirmed yet."""
+        self._refusals = FailureStreak()
+        self._due = anyio.Event()
+
+    def is_held(self, queue: Queue) -> bool:
+        claim = self._claims.get(queue)
+        return claim is not None and claim.resets is not None
+
+    @property
+    def unread(self) -> list[Queue]:
+        """The queues that may be held although they have no reader, because taking them failed halfway."""
+        return [queue for queue in self._claims if queue not in self._readers]
+
+    def _uid_of(self, queue: Queue) -> int | None:
+        if (reader := self._readers.get(queue)) is not None:
+            return reader.uid
+        release = self._releases.get(queue)
+        return int(release.uid) if release is not None and release.uid else None
+
+    # Taking
+
+    async def take(self, queues: Collection[Queue]) -> dict[Queue, Taken]:
+        """Take queues, and return those that may be read now."""
+        unreleased = await self.flush([queue for queue in queues if queue in self._releases])
+        changes: dict[Queue, HoldChange] = {}
+        for queue in queues:
+            if queue not in unreleased:
+                self._releases.pop(queue, None)
+                self._claims[queue] = _Claim()
+                changes[queue] = HoldChange(mq=_mq(queue), action="take", serial=next(self._serials))
+        taken: dict[Queue, Taken] = {}
+        failures: list[TrimqError] = []
+
+        def settle(queue: Queue, outcome: _Outcome) -> None:
+            if isinstance(outcome, TrimqError):
+                failures.append(outcome)
+            elif outcome is None or outcome.status == "missing":
+                taken[queue] = Taken()
+            elif outcome.status == "held":
+                self._follow(queue, changes[queue], outcome)
+                taken[queue] = Taken(outcome.offset, outcome.progress)
+            else:
+                self._claims.pop(queue, None)
+
+        await self._exchange(changes, settle)
+        if failures:
+            facts = {"group": self._group, "queues": len(failures), "error": failures[0]}
+            log.log(self._refusals.level(failures[0]), "cannot acquire queue yet", extra=facts)
+        else:
+            self._refusals.reset()
+        return taken
+
+    def _follow(self, queue: Queue, change: HoldChange, result: HoldResult) -> None:
+        """Adopt the position that the broker has given."""
+        claim = self._claims.get(queue)
+        if claim is None:
+            return  # released meanwhile
+        claim.resets, claim.confirmed = result.resets, result.offset or 0
+        claim.sent = replace(
+            change, action="keep", resets=result.resets, offset=result.offset, progress=result.progress
+        )
+        claim.is_stored = not result.resets  # the next keep tells every later leader that the reset was followed
+        if result.offset is not None:
+            self.offsets.assume(queue, result.offset)
+
+    # Keeping
+
+    async def run(self) -> None:
+        """Store the progress every five seconds, and on request, until cancelled."""
+        renewed_at = anyio.current_time()
+        while True:
+            with anyio.move_on_after(COMMIT_EVERY_S):
+                await self._due.wait()
+            self._due = anyio.Event()
+            if anyio.current_time() - renewed_at >= RENEW_S:
+                renewed_at = anyio.current_time()
+                self._doubt([queue for queue in self._claims if self.is_held(queue)])
+            await self.flush()
+
+    def _doubt(self, queues: Iterable[Queue]) -> None:
+        for queue in queues:
+            self._claims[queue].is_stored = False
+
+    def check_soon(self, queues: Iterable[Queue]) -> None:
+        """Find out whether these held queues were reset."""
+        self._doubt(queues)
+        self.flush_soon()
+
+    def flush_soon(self) -> None:
+        self._due.set()
+
+    async def check(self, queue: Queue) -> bool:
+        """If the queue is held, find out whether it was reset, move its reader if so, and return True."""
+        if not self.is_held(queue):
+            return False
+        self._doubt([queue])
+        await self.flush([queue])
+        return True
+
+    def corrected(self, queue: Queue) -> None:
+        """Record that the reader follows the response to a pull, because its offset was out of range."""
+        self.offsets.forget(queue)
+        if (claim := self._claims.get(queue)) is not None:
+            claim.confirmed = 0
+
+    async def flush(self, queues: Iterable[Queue] | None = None) -> set[Queue]:
+        """Store the progress and the releases of these queues, or of all. Return the queues for which that failed."""
+        changes: dict[Queue, HoldChange] = {}
+        plain: dict[Queue, int] = {}
+        for queue in [*self._readers, *self._releases] if queues is None else queues:
+            if queue in self._releases:
+                changes[queue] = self._releases[queue]
+            elif queue not in self._readers or queue not in self._claims:
+                continue
+            elif self._claims[queue].is_shared:
+                plain[queue] = self._readers[queue].process.commit_offset
+            elif (change := self._keep(queue)) is not None:
+                changes[queue] = change
+        leases = {queue: self._readers[queue].lease for queue in changes if queue in self._readers}
+        failures: dict[Queue, TrimqError] = {}
+
+        def settle(queue: Queue, outcome: _Outcome) -> None:
+            change = changes[queue]
+            if isinstance(outcome, TrimqError):
+                failures[queue] = outcome
+            elif change.action == "keep" and leases[queue].process.dropped:
+                return  # the reader has moved or ended since
+            elif outcome is None or outcome.status == "missing" or outcome.holder == self._instance.client_id:
+                self._not_held(queue, change, outcome)
+                if change.offset is not None:
+                    plain[queue] = change.offset
+            elif change.action == "keep":
+                self._kept(queue, change, outcome)
+            elif self._releases.get(queue) is change:
+                del self._releases[queue]
+
+        await self._exchange(changes, settle)
+        await self.offsets.flush(plain)
+        for queue, change in changes.items():
+            if queue not in failures and self._releases.get(queue) is change and change.resets is None:
+                del self._releases[queue]
+        if failures:
+            facts = {"group": self._group, "queues": len(failures), "error": next(iter(failures.values()))}
+            log.warning("cannot commit offsets", extra=facts)
+        return set(failures)
+
+    def _keep(self, queue: Queue) -> HoldChange | None:
+        """Return the change that stores a queue's progress, or None if the broker has it."""
+        claim, reader = self._claims[queue], self._readers[queue]
+        offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
+        if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
+            if claim.is_stored:
+                return None
+            serial = sent.serial  # so the broker need not write anything
+        else:
+            serial = next(self._serials)
+        claim.is_stored = False
+        claim.sent = HoldChange(
+            mq=_mq(queue),
+            action="keep",
+            serial=serial,
+            uid=str(reader.uid or ""),
+            resets=claim.resets,
+            confirmed=claim.confirmed,
+            offset=offset,
+            progress=progress,
+        )
+        return claim.sent
+
+    def _kept(self, queue: Queue, change: HoldChange, result: HoldResult) -> None:
+        claim = self._claims[queue]
+        if result.status == "refused":
+            del self._claims[queue]
+            self._lost(queue)
+        elif result.status == "moved":
+            self._follow(queue, change, result)
+            self._readers[queue].seek(result.offset or 0, QueueHistory(result.progress))
+            self.check_soon([queue])
+            log.info("offsets reset", extra={"group": self._group, "queue": str(queue), "offset": result.offset})
+        elif claim.sent is change:
+            claim.resets, claim.confirmed, claim.is_stored = result.resets, change.offset or 0, True
+            claim.sent = replace(change, resets=result.resets)
+            self.offsets.assume(queue, claim.confirmed)
+
+    def _not_held(self, queue: Queue, change: HoldChange, result: HoldResult | None) -> None:
+        """Record that a change had no effect. Without a result, an existing hold remains, and is updated later."""
+        if result is None:
+            return
+        if change.action == "keep":
+            self._claims[queue] = _Claim(is_shared=result.status == "refused")
+        elif self._releases.get(queue) is change:
+            self._releases[queue] = replace(change, resets=None)
+
+    # Releasing
+
+    def release(self, queue: Queue, reader: Reader | None = None) -> None:
+        """Record a queue's final progress, which the next `flush` stores. None of its messages may start any more."""
+        claim = self._claims.pop(queue, None)
+        if claim is None:
+            return
+        change = HoldChange(mq=_mq(queue), action="release", serial=next(self._serials), resets=claim.resets)
+        if reader is not None:
+            change = replace(
+                change,
+                uid=str(reader.uid or ""),
+                confirmed=claim.confirmed,
+                offset=reader.process.commit_offset,
+                progress=replace(reader.lease.progress(), window=0, running=None),
+            )
+        self._releases[queue] = change
+
+    async def commit_unreleased(self) -> None:
+        """Commit the offsets of the releases that failed. Without a leader, a replica keeps them for the next one."""
+        releases = self._releases.items()
+        await self.offsets.flush({queue: change.offset for queue, change in releases if change.offset is not None})
+
+    # Requests
+
+    async def _exchange(self, changes: Mapping[Queue, HoldChange], settle: Callable[[Queue, _Outcome], None]) -> None:
+        """Send the changes to their replica groups, and call `settle` for each as soon as its outcome is known."""
+        by_group: dict[str, list[Queue]] = {}
+        for queue in changes:
+            try:
+                by_group.setdefault(await self._instance.routes.find_owner(queue), []).append(queue)
+            except TrimqError as error:
+                settle(queue, error)
+
+        async def send(part: tuple[str, list[Queue]]) -> None:
+            group, queues = part
+            outcomes: Mapping[Queue, _Outcome]
+            try:
+                outcomes = await self._request(group, {queue: changes[queue] for queue in queues})
+            except TrimqError as error:
+                outcomes = dict.fromkeys(queues, error)
+            for queue in queues:
+                settle(queue, outcomes[queue])
+
+        parts = [(group, batch) for group, queues in by_group.items() for batch in _batches(queues, changes)]
+        if parts:
+            await map_concurrently(send, parts, most=PARALLEL)
+
+    async def _request(self, group: str, changes: Mapping[Queue, HoldChange]) -> Mapping[Queue, _Outcome]:
+        if not await self._is_trimq(group):
+            return dict.fromkeys(changes)
+        body = HoldRequest(
+            consumerGroup=self._group, clientId=self._instance.client_id, token=self._token, changes=[*changes.values()]
+        )
+        response = await self._instance.call(group, Command(code=RequestCode.HOLD_QUEUES, body=body.to_json()))
+        if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            return dict.fromkeys(changes)
+        if response.code != ResponseCode.SUCCESS:
+            raise refusal(response, group)
+        outcomes: dict[Queue, _Outcome] = dict.fromkeys(changes, Busy(f"{group} cannot change the hold now"))
+        for result in HoldResponse.from_json(response.body).results:
+            if result.status != "retry":
+                outcomes[Queue(result.mq.topic, result.mq.brokerName, result.mq.queueId)] = result
+        return outcomes
+
+    async def _is_trimq(self, group: str) -> bool:
+        """Return False if the replica group's brokers are RocketMQ's, which are never sent trimq's requests."""
+        links, addresses = self._instance.links, self._instance.routes.group(group).all_addresses
+        for address in sorted(addresses, key=lambda address: links.open(address) is None):
+            try:
+                return (await links.get(address)).is_trimq
+            except Disconnected:
+                continue
+        return self._instance.was_trimq(group)
+
+
+def _mq(queue: Queue) -> MQ:
+    return MQ(topic=queue.topic, brokerName=queue.group, queueId=queue.id)
+
+
+def _batches(queues: Iterable[Queue], changes: Mapping[Queue, HoldChange]) -> Iterator[list[Queue]]:
+    """Split queues into lists that fit in one request."""
+    batch: list[Queue] = []
+    pairs = 0
+    for queue in queues:
+        more = changes[queue].progress.pairs
+        if len(batch) == CHANGES_MAX or pairs + more > PAIRS_MAX:
+            yield batch
+            batch, pairs = [], 0
+        batch.append(queue)
+        pairs += more
+    yield batch

@@ -1,0 +1,81 @@
+"""What a push consumer knows about a queue besides its offset, and passes on to the next owner. It does no I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from dataclasses import replace
+from operator import itemgetter
+
+from trimq.client.model import Received
+from trimq.wire.body.holds import NO_PROGRESS, PAIRS_MAX, QueueProgress, Ranges
+
+__all__ = ["QueueHistory"]
+
+ATTEMPTS_MAX = PAIRS_MAX // 4
+"""The most messages of a queue whose attempts are stored. The rest of `PAIRS_MAX` is for finished ranges."""
+
+
+class QueueHistory:
+    """A `QueueProgress` that its owner keeps up to date."""
+
+    __slots__ = ("attempts", "blamed", "inherited", "probation", "running", "suspects", "window")
+
+    def __init__(self, progress: QueueProgress = NO_PROGRESS) -> None:
+        self.inherited = progress.finished
+        """The offsets that earlier owners have finished."""
+        self.attempts = dict(progress.attempts)
+        self.probation = progress.probation
+        self.window = progress.window
+        self.suspects = progress.suspects
+        self.running = progress.running
+        self.blamed = progress.blamed
+
+    def unfinished(self, messages: list[Received]) -> list[Received]:
+        """Return the messages that no earlier owner has finished, each with the number of its next attempt."""
+        if not self.inherited and not self.attempts:
+            return messages
+        return [self._with_attempt(message) for message in messages if not self._is_inherited(message.offset)]
+
+    def _is_inherited(self, offset: int) -> bool:
+        after = bisect_right(self.inherited, offset, key=itemgetter(0))
+        return after > 0 and offset < self.inherited[after - 1][1]
+
+    def _with_attempt(self, message: Received) -> Received:
+        attempt = self.attempts.get(message.offset, 0)
+        if attempt > message.attempt:
+            return replace(message, attempt=attempt)
+        return message
+
+    def progress(self, offset: int, finished: Iterable[tuple[int, int]]) -> QueueProgress:
+        """Return what to store with the commit offset `offset`. `finished` is what this owner has finished above it.
+
+        What does not fit is left out, so it is repeated or starts counting again.
+        """
+        self.inherited = tuple(pair for pair in self.inherited if pair[1] > offset)
+        self.attempts = {at: attempt for at, attempt in self.attempts.items() if at >= offset}
+        kept = sorted(self.attempts, key=lambda at: (at not in (self.running, self.blamed), at))[:ATTEMPTS_MAX]
+        return QueueProgress(
+            finished=_merged([*self.inherited, *finished])[: PAIRS_MAX - len(kept)],
+            attempts=tuple((at, self.attempts[at]) for at in sorted(kept)),
+            probation=_above(self.probation, offset),
+            window=_above(self.window, offset),
+            suspects=_above(self.suspects, offset),
+            running=self.running if self.running in self.attempts else None,
+            blamed=self.blamed if self.blamed in self.attempts else None,
+        )
+
+
+def _above(bound: int, offset: int) -> int:
+    """Return a bound, or 0 once the commit offset has reached it."""
+    return bound if bound > offset else 0
+
+
+def _merged(ranges: list[tuple[int, int]]) -> Ranges:
+    merged: list[tuple[int, int]] = []
+    for first, end in sorted(ranges):
+        if merged and first <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(merged[-1][1], end)
+        else:
+            merged.append((first, end))
+    return tuple(merged)
