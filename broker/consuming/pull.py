@@ -32,6 +32,7 @@ from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilt
 from broker.hooks import background_task
 from broker.metadata.clients import DeclaredSubscription
 from broker.metadata.groups import settings_of
+from broker.metadata.row_kinds import TRIMMED
 from broker.metadata.topics import Topic
 from broker.replication.base import NotLeading
 from broker.server.request import QueueElsewhere, Refused, TypedRequest, client_of
@@ -477,6 +478,9 @@ class PullProcessor(Feature):
             self._correct_offset(pull, may_hold)
             return
         if not ready and offset < low and not self._replicator.admitting:
+            if (kept := self._after_trimmed(pull)) > offset:
+                self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, kept, remark="NO_MATCHED_MESSAGE")
+                return
             # This replica's log may start later than the leader's, so redirect the client there.
             self._respond(
                 pull, ResponseCode.PULL_RETRY_IMMEDIATELY, offset, remark="pull from the leader (broker id 0)"
@@ -497,6 +501,14 @@ class PullProcessor(Feature):
         else:
             self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, offset, remark="NO_MATCHED_MESSAGE")
 
+    def _after_trimmed(self, pull: HeldPull) -> int:
+        """Return the pull's offset, advanced past the messages that no replica has any more."""
+        stored = pull.queue.stored_at(pull.scanned)
+        if stored is None:
+            return pull.scanned
+        key, physical = stored
+        return pull.scanned + max(0, (self._state.tables.rows.get(TRIMMED, key) or 0) - physical)
+
     def _correct_offset(self, pull: HeldPull, may_hold: bool, *, stale: bool = False) -> None:
         """Correct an offset that is past the end, or `stale` (from a deleted topic), after confirming leadership.
 
@@ -515,7 +527,7 @@ class PullProcessor(Feature):
             if not self._is_served(pull):
                 return
             if self._replicator.is_ready and (stale or pull.offset > pull.queue.pending_end()):
-                restart = stale or self._may_have_read_predecessor(pull)
+                restart = stale or self._has_group_offset(pull) or self._may_have_read_predecessor(pull)
                 target = self._restart_offset(pull) if restart else pull.queue.bounds()[1]
                 self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark="OFFSET_MOVED")
             elif stale:
@@ -527,6 +539,17 @@ class PullProcessor(Feature):
             busy = "[OVERLOAD]too many pulls past the end of a queue: try again in a second"
             self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark=busy)
 
+    def _has_group_offset(self, pull: HeldPull) -> bool:
+        """Return whether the pull is a push consumer's whose group has an offset in the queue.
+
+        Such a consumer is past the end only if the log has lost what it read, as when a store is restored from a copy.
+        It has not seen the messages that were stored since.
+        """
+        live, group = self._clients.consumer_group(pull.group), self._admission.view.group(pull.group)
+        if live is None or group is None or live.broadcast or not live.has_push_members:
+            return False
+        return self._admission.committed(group.gid, pull.key) is not None
+
     def _may_have_read_predecessor(self, pull: HeldPull) -> bool:
         """Return whether a RocketMQ broadcast consumer may have read a deleted topic of the same name.
 
@@ -537,7 +560,7 @@ class PullProcessor(Feature):
         return broadcast and pull.topic.encode() in self._state.topics.deleted
 
     def _restart_offset(self, pull: HeldPull) -> int:
-        """Return where a consumer of a deleted topic continues in the new one: at its group's offset, or the start."""
+        """Return where a consumer continues if what it has read is gone: at its group's offset, or the start."""
         group = self._admission.view.group(pull.group)
         committed = None if group is None else self._admission.committed(group.gid, pull.key)
         return max(committed or 0, pull.queue.bounds()[0])

@@ -41,6 +41,7 @@ __all__ = [
     "SCHEDULES",
     "SCHEDULES_DUE",
     "SINGLE_ROWS",
+    "TRIMMED",
     "WRITABLE_UNTIL",
     "CatalogState",
     "CronSchedule",
@@ -61,6 +62,9 @@ EXPIRING_TOPICS: Final = RowKind[str, bool]("expiring", (Part.TOPIC_NAME,), FLAG
 """The topics that have had a message with a time to live. Only their reads check for expiry."""
 EXPIRING_RETRIES: Final = SingleRow("expiring", RETRY_PREFIX, FLAG)
 """Set with the first of those, because any retry topic may then hold such a message."""
+
+TRIMMED: Final = RowKind[int, int]("trimmed", (Part.QUEUE,), NUMBER)
+"""The offset below which a purge or a topic's limit has deleted a physical queue's messages, on every replica."""
 
 # --- consumer groups
 
@@ -177,6 +181,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     SCHEDULES,
     SCHEDULES_DUE,
     SUBSCRIPTIONS,
+    TRIMMED,
     WRITABLE_UNTIL,
 )
 SINGLE_ROWS: Final = (CATALOG_STATE, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC)

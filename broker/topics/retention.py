@@ -22,8 +22,9 @@ from broker.auth.rights import DELETE_TOPIC
 from broker.feature import Feature, ReplicaContext
 from broker.hooks import background_task, leader_task
 from broker.log.requests import OutcomeUnknown
-from broker.metadata.ops import LEVEL_4, TRIM_LEVEL, Trim, key_of, queue_of, tid_of
+from broker.metadata.ops import LEVEL_4, LEVEL_7, TRIM_LEVEL, Op, Trim, key_of, queue_of, tid_of
 from broker.metadata.retention_limits import RetentionLimits
+from broker.metadata.row_kinds import TRIMMED
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
 from broker.peers import Peers
@@ -144,7 +145,11 @@ class TopicRetention(Feature):
         """Advance the queues' first offsets. Return the number of messages that this deletes."""
         lows = {key: low for key, first in firsts.items() if (low := self._store.queues.first_offset(key)) < first}
         if lows:
-            await self._admission.apply([Trim(info.tid, [(queue_of(key), firsts[key]) for key in lows])])
+            ops: list[Op] = [Trim(info.tid, [(queue_of(key), firsts[key]) for key in lows])]
+            tables = self._admission.view.tables
+            if tables.settings.feature_level >= LEVEL_7 and info.tid in tables.topics.by_id:
+                ops += [TRIMMED.put(key, firsts[key]) for key in lows]
+            await self._admission.apply(ops)
         count = sum(firsts[key] - low for key, low in lows.items())
         self._counters.trimmed_messages += count
         return count

@@ -394,7 +394,9 @@ class Reader:
             self._take(pulled, offset)
         if pulled.code == ResponseCode.PULL_OFFSET_MOVED:
             self._moved_by = address
-        if hold_s and pulled.code == ResponseCode.PULL_NOT_FOUND and anyio.current_time() - began < QUIET_S:
+        is_idle = pulled.code == ResponseCode.PULL_NOT_FOUND and hold_s > 0
+        is_stuck = pulled.code == ResponseCode.PULL_RETRY_IMMEDIATELY and pulled.next_offset <= offset
+        if (is_idle or is_stuck) and anyio.current_time() - began < QUIET_S:
             await anyio.sleep(QUIET_S)
 
     def _take(self, pulled: Pulled, offset: int) -> None:
