@@ -6,7 +6,6 @@ from functools import partial
 
 import trio
 
-from tests.spec.known import is_known
 from tests.spec.members import INVISIBLE_S
 from tests.spec.model import GRPC, Subscription, Topic
 from tests.spec.stage import Stage
@@ -45,8 +44,7 @@ class StartWorker(Join, StartingWorker):
 @step(8, JOB_STEPS)
 class AddWorker(OnGroup, StartingWorker):
     def suits(self, sub: Subscription, stage: Stage) -> bool:
-        excused = {"push": is_known("hand-over-repeats"), "ordered": is_known("attempts-in-memory")}
-        if sub.mode == "broadcast" or excused.get(sub.mode):
+        if sub.mode == "broadcast":
             return False
         has_room = 1 + len(stage.colleagues.get(sub.group, ())) < WORKERS_MAX
         is_readable = stage.can_join(sub.source, sub.mode) and not sub.unconfirmed

@@ -15,12 +15,9 @@ KNOWN = {
     "release-reorders": "A released message is copied to a retry topic, so it loses its place in its queue.",
     "leave-uses-attempt": "A message that is on its way to a member that leaves gracefully loses an attempt.",
     "leave-repeats": "A push member that leaves has stored only one offset, so what it finished above that repeats.",
-    "hand-over-repeats": "A push member gets a queue before its previous owner has committed.",
-    "attempts-in-memory": "A push member counts the attempts of an ordered message in memory, and its successor at 1.",
     "outcome-lost": "A new leader rejects a repeated acknowledgement or extension.",
     "retention-drops-retry": "A popped message that waits for its retry is deleted with its topic's old messages.",
     "reset-needs-idle-member": "An ordered pop member continues with its old messages after a reset.",
-    "reset-repeats": "A push member applies a reset twice, and a new leader repeats it.",
     "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",
     "no-balancing": "Leader balancing is off, because every change of leader needs the entries above.",
 }

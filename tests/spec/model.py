@@ -26,7 +26,6 @@ RACE_S = 0.1
 TIMER_LAG_S = 3.0
 """A delayed message is in its queue at most this long after it is due."""
 FORWARDED_POP_S = 10.0
-RESET_S = 60.0
 
 LITE = ("lite", "grpc-lite")
 LITE_TOPICS = ("k1", "k2")
@@ -140,10 +139,6 @@ class Subscription:
     """Until then the leader may hold a departed member's forwarded pop. A message that it leases loses an attempt."""
     unordered_until: float = 0
     """The same for an unordered pop of a logical queue. A message that it leases is released and may be reordered."""
-    reset_at: float = -inf
-    """When its offsets were last moved, by a reset or by the recreation of its topic."""
-    repeats_until: float = 0
-    """Until this time, its current member may receive any message twice."""
     stranded: int = 0
     """Dead letters redriven after their topic was deleted. They count as lag, and only a push member receives them."""
     unconfirmed: bool = False
@@ -205,7 +200,7 @@ class Model:
                 sub.owed.pop(message.number, None)
                 if sub.online:  # it may be in the member's memory
                     sub.tolerate([message.number], self.now() + self._held_for(sub))
-            sub.unconfirmed, sub.reset_at = sub.source == name, self.now()
+            sub.unconfirmed = sub.source == name
 
     def purge(self, name: str) -> None:
         """Delete the messages in the topic's queues. Delayed messages and pending retries remain."""
@@ -306,6 +301,9 @@ class Model:
             sub.forgive(number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1)
         if sub.mode not in PUSH and (mode in PUSH or (mode in ORDERED) != (sub.mode in ORDERED)):
             self._resume_at_offsets(sub)
+        if sub.mode in PUSH and mode not in PUSH:  # only push members know the attempts of an ordered push member
+            for debt in sub.owed.values():
+                debt.lowest = 1
         sub.mode, sub.online_since, sub.unconfirmed = mode, self.now(), False
         return sub
 
@@ -315,7 +313,7 @@ class Model:
         self.member_left(sub, crashed=crashed, polling=polling)
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(sub.owed)
-        sub.online_since, sub.uncommitted, sub.via_follower, sub.repeats_until = None, [], False, 0
+        sub.online_since, sub.uncommitted, sub.via_follower = None, [], False
         if sub.mode == "broadcast":
             del self.subscriptions[group]
 
@@ -325,11 +323,8 @@ class Model:
         if is_known("leave-repeats") and sub.mode == "push" and any(debt.released for debt in sub.owed.values()):
             sub.tolerate(sub.uncommitted)  # the committed offset stays below a message that waits in memory
         for debt in sub.owed.values():
-            if sub.mode in PUSH:
-                debt.lowest = 1 if is_known("attempts-in-memory") else debt.lowest
-            elif (crashed or sub.mode in GRPC or is_known("leave-uses-attempt")) and (
-                polling or debt.seen or debt.message.due > -inf
-            ):
+            uses_attempt = sub.mode not in PUSH and (crashed or sub.mode in GRPC or is_known("leave-uses-attempt"))
+            if uses_attempt and (polling or debt.seen or debt.message.due > -inf):
                 debt.highest += 1  # it may be in the response to the poll that is cancelled
             if crashed or debt.seen or is_known("release-reorders"):
                 debt.in_order &= sub.mode in ORDERED
@@ -369,11 +364,6 @@ class Model:
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
                     sub.tolerate([number])
         self._start(sub, topic, to)
-        sub.reset_at = self.now()
-        if is_known("reset-repeats") and sub.online:  # once on notification, and again on its next pull
-            sub.tolerate(sub.owed, self.now() + 1)
-            if sub.mode in PUSH:  # so messages sent between the two may also repeat
-                sub.repeats_until = max(sub.repeats_until, self.now() + 1)
 
     def _start(self, sub: Subscription, topic: Topic, start: str) -> None:
         for message in topic.messages:
@@ -425,7 +415,7 @@ class Model:
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         sub.uncommitted.append(number)
-        if (self.disturbed and (sub.mode in PUSH or is_known("outcome-lost"))) or now < sub.repeats_until:
+        if self.disturbed and (sub.mode in PUSH or is_known("outcome-lost")):
             sub.tolerate([number])
         if debt is not None and not tolerated:
             if not self.disturbed and any(other.debt is debt for other in sub.running):
@@ -565,8 +555,6 @@ class Model:
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
             if sub.online:
-                if is_known("reset-repeats") and sub.mode in PUSH:  # until the member commits again
-                    sub.repeats_until = sub.reset_at + RESET_S
                 sub.via_follower = True
                 self._lose_responses(sub)
 

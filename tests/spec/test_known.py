@@ -3,7 +3,7 @@
 import pytest
 
 from tests.spec.deployment import Setup
-from tests.spec.job_steps import AddWorker, SendMany, SendSlow, StartWorker, TransferLeader
+from tests.spec.job_steps import SendMany, SendSlow, StartWorker, TransferLeader
 from tests.spec.known import KNOWN, strict
 from tests.spec.program import Program, replay
 from tests.spec.steps import (
@@ -33,11 +33,6 @@ SHOWN = {
     "orphaned-pop": ("attempts", program(ONE_QUEUE, POP, TransferLeader(), Leave(), Send(), Wait(), nodes=3)),
     "leave-uses-attempt": ("attempts", program(CreateTopic(), SendDelayed(), POP, Wait(seconds=1.7), Leave())),
     "leave-repeats": ("duplicate", program(ONE_QUEUE, Join(), SendBatch(handling="release once"), Leave())),
-    "hand-over-repeats": (
-        "concurrent",
-        program(CreateTopic(), StartWorker(mode="push"), SendSlow(), SendSlow(), AddWorker()),
-    ),
-    "attempts-in-memory": ("attempts", program(ONE_QUEUE, Join(mode="ordered"), Send(handling="fail once"), Leave())),
     "outcome-lost": ("outcome", program(ONE_QUEUE, SendMany(count=400), POP, Failover(), nodes=3)),
     "retention-drops-retry": (
         "lost",

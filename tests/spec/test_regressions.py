@@ -1,5 +1,6 @@
 """Regression tests: shrunk programs that exposed a difference from the model."""
 
+from tests.spec.job_steps import AddWorker, SendSlow, StartWorker
 from tests.spec.program import check
 from tests.spec.steps import (
     AddQueues,
@@ -131,3 +132,11 @@ def test_a_push_member_gets_the_pop_retries_that_a_logical_queue_has_left_behind
         MoveQueue(),
         Join(),
     )
+
+
+def test_a_push_member_gets_a_queue_only_after_its_previous_owner() -> None:
+    check(CreateTopic(), StartWorker(mode="push"), SendSlow(), SendSlow(), AddWorker())
+
+
+def test_an_ordered_push_member_passes_its_attempts_on() -> None:
+    check(CreateTopic(only_on="broker-a"), Join(mode="ordered"), Send(handling="fail once"), Leave())
