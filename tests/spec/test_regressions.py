@@ -4,6 +4,7 @@ from tests.spec.job_steps import AddWorker, SendSlow, StartWorker
 from tests.spec.program import check
 from tests.spec.steps import (
     AddQueues,
+    CheckLag,
     CreateParent,
     CreateTopic,
     DeleteTopic,
@@ -140,3 +141,7 @@ def test_a_push_member_gets_a_queue_only_after_its_previous_owner() -> None:
 
 def test_an_ordered_push_member_passes_its_attempts_on() -> None:
     check(CreateTopic(only_on="broker-a"), Join(mode="ordered"), Send(handling="fail once"), Leave())
+
+
+def test_a_push_members_commit_does_not_wait_for_a_replica_group_that_was_removed() -> None:
+    check(CreateTopic(), Join(), Drain(remove=True), Wait(seconds=45), CheckLag())

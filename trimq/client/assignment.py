@@ -237,7 +237,7 @@ class Assignment:
         if self._local is not None:
             await self._local.flush()
         elif not self._broadcast:
-            await self._holds.flush()
+            await self._holds.commit()
 
     def reset(self, offsets: Mapping[Queue, int]) -> None:
         """Seek the assigned queues to the offsets to which the brokers have reset the group."""

@@ -48,6 +48,8 @@ log = library_log(__name__)
 
 RENEW_S = 20.0
 """How often a hold is mentioned even if nothing has changed. That is also how a consumer learns that it has lost it."""
+RELEASE_S = 120.0
+"""How long a release is repeated. After that, the next owner takes the queue as after a crash."""
 
 
 class Taken(NamedTuple):
@@ -69,6 +71,8 @@ class _Claim:
     sent: HoldChange | None = None
     is_stored: bool = False
     """Whether the broker has confirmed `sent`."""
+    is_doubted: bool = False
+    """Whether to send it again, in order to renew the hold or to learn of a reset."""
     is_shared: bool = False
     """True if another consumer with this client id holds the queue. Both read it, as in RocketMQ."""
 
@@ -94,6 +98,7 @@ class Holds:
         self._claims: dict[Queue, _Claim] = {}
         self._releases: dict[Queue, HoldChange] = {}
         """The releases that are not confirmed yet."""
+        self._released_at: dict[Queue, float] = {}
         self._refusals = FailureStreak()
         self._due = anyio.Event()
 
@@ -154,7 +159,8 @@ class Holds:
         claim.sent = replace(
             change, action="keep", resets=result.resets, offset=result.offset, progress=result.progress
         )
-        claim.is_stored = not result.resets  # the next keep tells every later leader that the reset was followed
+        claim.is_stored = True
+        claim.is_doubted = result.resets > 0  # the next keep tells every later leader that the reset was followed
         if result.offset is not None:
             self.offsets.assume(queue, result.offset)
 
@@ -170,11 +176,18 @@ class Holds:
             if anyio.current_time() - renewed_at >= RENEW_S:
                 renewed_at = anyio.current_time()
                 self._doubt([queue for queue in self._claims if self.is_held(queue)])
+                self._abandon_old_releases()
             await self.flush()
+
+    def _abandon_old_releases(self) -> None:
+        """Stop repeating the releases of a replica group that stays away, or was removed."""
+        since = anyio.current_time() - RELEASE_S
+        self._released_at = {queue: at for queue, at in self._released_at.items() if at > since}
+        self._releases = {queue: change for queue, change in self._releases.items() if queue in self._released_at}
 
     def _doubt(self, queues: Iterable[Queue]) -> None:
         for queue in queues:
-            self._claims[queue].is_stored = False
+            self._claims[queue].is_doubted = True
 
     def check_soon(self, queues: Iterable[Queue]) -> None:
         """Find out whether these held queues were reset."""
@@ -197,6 +210,16 @@ class Holds:
         self.offsets.forget(queue)
         if (claim := self._claims.get(queue)) is not None:
             claim.confirmed = 0
+
+    async def commit(self) -> None:
+        """Store the progress that has changed. This waits for no replica group that has nothing new to store."""
+        await self.flush([queue for queue in self._readers if self._has_changed(queue)])
+
+    def _has_changed(self, queue: Queue) -> bool:
+        claim, reader = self._claims.get(queue), self._readers[queue]
+        if claim is None or claim.sent is None or not claim.is_stored:
+            return True
+        return (claim.sent.offset, claim.sent.progress) != (reader.process.commit_offset, reader.lease.progress())
 
     async def flush(self, queues: Iterable[Queue] | None = None) -> set[Queue]:
         """Store the progress and the releases of these queues, or of all. Return the queues for which that failed."""
@@ -244,12 +267,11 @@ class Holds:
         claim, reader = self._claims[queue], self._readers[queue]
         offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
         if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
-            if claim.is_stored:
+            if claim.is_stored and not claim.is_doubted:
                 return None
             serial = sent.serial  # so the broker need not write anything
         else:
-            serial = next(self._serials)
-        claim.is_stored = False
+            serial, claim.is_stored = next(self._serials), False
         claim.sent = HoldChange(
             mq=_mq(queue),
             action="keep",
@@ -274,7 +296,7 @@ class Holds:
             log.info("offsets reset", extra={"group": self._group, "queue": str(queue), "offset": result.offset})
         elif claim.sent is change:
             claim.resets, claim.confirmed, claim.is_stored = result.resets, change.offset or 0, True
-            claim.sent = replace(change, resets=result.resets)
+            claim.sent, claim.is_doubted = replace(change, resets=result.resets), False
             self.offsets.assume(queue, claim.confirmed)
 
     def _not_held(self, queue: Queue, change: HoldChange, result: HoldResult | None) -> None:
@@ -302,7 +324,7 @@ class Holds:
                 offset=reader.process.commit_offset,
                 progress=replace(reader.lease.progress(), window=0, running=None),
             )
-        self._releases[queue] = change
+        self._releases[queue], self._released_at[queue] = change, anyio.current_time()
 
     async def commit_unreleased(self) -> None:
         """Commit the offsets of the releases that failed. Without a leader, a replica keeps them for the next one."""
