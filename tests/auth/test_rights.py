@@ -23,6 +23,7 @@ from trimq.wire.body.heartbeat import (
     RawSubscription,
     SubscriptionData,
 )
+from trimq.wire.body.holds import HoldChange, HoldRequest
 from trimq.wire.body.pop import BatchAck, BatchAckRequest, QueryAssignmentRequest
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
@@ -60,6 +61,9 @@ BODIES = {
     ).to_json(),
     Code.LOCK_BATCH_MQ: LockRequest(clientId="c", consumerGroup="g", mqSet=[QUEUE]).to_json(),
     Code.UNLOCK_BATCH_MQ: LockRequest(clientId="c", consumerGroup="g", mqSet=[QUEUE]).to_json(),
+    Code.HOLD_QUEUES: HoldRequest(
+        consumerGroup="g", clientId="c", token="c", changes=[HoldChange(mq=QUEUE, action="take", serial=1)]
+    ).to_json(),
     Code.CHECK_CLIENT_CONFIG: CheckClientRequest(group="g", subscriptionData=RawSubscription(topic="t")).to_json(),
     Code.QUERY_ASSIGNMENT: QueryAssignmentRequest(topic="t", consumerGroup="g", clientId="c").to_json(),
     Code.BATCH_ACK_MESSAGE: BatchAckRequest(acks=[BatchAck(group="g", topic="t", start=0, queue=0, pop_ms=0, bits="")])
