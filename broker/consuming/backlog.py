@@ -6,14 +6,13 @@ the committed offset, or at the subscription's start if there is no offset. It e
 - messages that retention deleted, that the filter drops, or that a pop consumer has acknowledged, and
 - dead letters that the group has redriven individually.
 
-A subscription's retries are the backlog of its retry topics, including retries that are still delayed. A member that
-pulls commits a single offset, so messages that it has finished past that offset still count, because they would be
-redelivered.
+A subscription's retries are the backlog of its retry topics, including retries that are still delayed. Messages that a
+member which pulls has finished past its committed offset count unless its hold lists them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from msgspec import structs
@@ -21,6 +20,7 @@ from msgspec import structs
 from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
 from broker.filter.selection import FilterCache, FilterError
 from broker.metadata import retry_topics
+from broker.metadata.holds import finished_ranges
 from broker.metadata.row_kinds import REDRIVEN
 from broker.metadata.subscriptions import Subscription
 from trimq.message import names, properties
@@ -221,10 +221,12 @@ class Backlog:
         delivered, (unfinished, ready) = max(offset, cursor.next), cursor.backlog(first, end)
         if wanted is None and (marks := self._redriven(group, queue)):
             unread = _unmarked(marks, delivered, end)
-        elif wanted is None or delivered >= end:
-            unread = FilterCount(_between(queue, delivered, end), min(delivered, end))
         else:
-            unread = await self._counts.count(group.name, queue, wanted, delivered, end, budget)
+            finished = finished_ranges(self._state.rows, group.gid, queue.key, delivered)
+            gaps = [await self._count(group, queue, wanted, gap, budget) for gap in _gaps(delivered, end, finished)]
+            unread = FilterCount(
+                sum(gap.messages for gap in gaps), next((gap.first for gap in gaps if gap.messages), end)
+            )
         oldest = unfinished[0] if unfinished else unread.first
         return QueueBacklog(
             queue,
@@ -235,6 +237,13 @@ class Backlog:
             oldest,
             len(unfinished) - ready,
         )
+
+    async def _count(
+        self, group: GroupInfo, queue: Queue, wanted: RecordFilter | None, span: tuple[int, int], budget: ScanBudget
+    ) -> FilterCount:
+        if wanted is None:
+            return FilterCount(_between(queue, *span), span[0])
+        return await self._counts.count(group.name, queue, wanted, *span, budget)
 
     def _redriven(self, group: GroupInfo, queue: Queue) -> list[int]:
         return list(self._state.rows.get(REDRIVEN, (group.gid, queue.key)) or ())
@@ -248,6 +257,14 @@ def _unmarked(marks: Iterable[int], first: int, end: int) -> FilterCount:
     marked = {each for each in marks if first <= each < end}
     oldest = next((each for each in range(first, end) if each not in marked), end)
     return FilterCount(max(0, end - first) - len(marked), oldest)
+
+
+def _gaps(first: int, end: int, finished: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yield the ranges from `first` to `end` that lie outside the ascending `finished` ranges."""
+    for start, following in (*finished, (end, end)):
+        if first < min(start, end):
+            yield first, min(start, end)
+        first = max(first, following)
 
 
 def _between(queue: Queue, first: int, end: int) -> int:

@@ -46,7 +46,7 @@ async def test_every_replica_enforces_access_control_also_after_a_failover(autoj
 
 
 async def test_no_account_is_made_while_a_replica_is_down(autojump_clock: MockClock) -> None:
-    async with open_cluster() as cluster:
+    async with open_cluster(max_feature_level=6) as cluster:
         leader = await cluster.ready()
         down = next(node for node in cluster.nodes if node is not leader)
         await down.kill()

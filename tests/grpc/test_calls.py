@@ -162,8 +162,8 @@ def test_an_unacknowledged_message_is_redelivered_and_finally_a_dead_letter(clie
     )
     changed = client.call("ChangeInvisibleDuration", change)
     assert changed.status.code == Code.OK
-    assert client.ack("g7", first).status.code == Code.INVALID_RECEIPT_HANDLE
     _, [again] = client.receive("retried", "g7", timeout=10, invisible_duration={"seconds": 30})
+    assert client.ack("g7", first).status.code == Code.INVALID_RECEIPT_HANDLE
     assert (again.system_properties.delivery_attempt, again.topic.name) == (2, "retried")
     forward = pb.ForwardMessageToDeadLetterQueueRequest(
         group=pb.Resource(name="g7"),

@@ -11,12 +11,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 KNOWN = {
-    "orphaned-pop": "The leader holds a forwarded pop after its member has left. What it leases loses an attempt.",
-    "release-reorders": "A released message is copied to a retry topic, so it loses its place in its queue.",
-    "leave-uses-attempt": "A message that is on its way to a member that leaves gracefully loses an attempt.",
-    "leave-repeats": "A push member that leaves has stored only one offset, so what it finished above that repeats.",
     "outcome-lost": "A new leader rejects a repeated acknowledgement or extension.",
-    "retention-drops-retry": "A popped message that waits for its retry is deleted with its topic's old messages.",
     "reset-needs-idle-member": "An ordered pop member continues with its old messages after a reset.",
     "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",
     "no-balancing": "Leader balancing is off, because every change of leader needs the entries above.",

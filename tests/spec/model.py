@@ -25,7 +25,6 @@ RACE_S = 0.1
 """Two events this close may take effect in either order."""
 TIMER_LAG_S = 3.0
 """A delayed message is in its queue at most this long after it is due."""
-FORWARDED_POP_S = 10.0
 
 LITE = ("lite", "grpc-lite")
 LITE_TOPICS = ("k1", "k2")
@@ -133,12 +132,6 @@ class Subscription:
     running: list[Run] = field(default_factory=list)
     skipped: int = 0
     """Messages that are not owed, but count as lag until a member has read past them."""
-    via_follower: bool = False
-    """Its member was online during an election, and may pop through a replica that forwards to the leader."""
-    orphaned_until: float = 0
-    """Until then the leader may hold a departed member's forwarded pop. A message that it leases loses an attempt."""
-    unordered_until: float = 0
-    """The same for an unordered pop of a logical queue. A message that it leases is released and may be reordered."""
     stranded: int = 0
     """Dead letters redriven after their topic was deleted. They count as lag, and only a push member receives them."""
     unconfirmed: bool = False
@@ -313,27 +306,19 @@ class Model:
         self.member_left(sub, crashed=crashed, polling=polling)
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(sub.owed)
-        sub.online_since, sub.uncommitted, sub.via_follower = None, [], False
+        sub.online_since, sub.uncommitted = None, []
         if sub.mode == "broadcast":
             del self.subscriptions[group]
 
     def member_left(self, sub: Subscription, *, crashed: bool, polling: bool = True) -> None:
         if crashed:
             self._lose_responses(sub)
-        if is_known("leave-repeats") and sub.mode == "push" and any(debt.released for debt in sub.owed.values()):
-            sub.tolerate(sub.uncommitted)  # the committed offset stays below a message that waits in memory
         for debt in sub.owed.values():
-            uses_attempt = sub.mode not in PUSH and (crashed or sub.mode in GRPC or is_known("leave-uses-attempt"))
+            uses_attempt = sub.mode not in PUSH and (crashed or sub.mode in GRPC)
             if uses_attempt and (polling or debt.seen or debt.message.due > -inf):
                 debt.highest += 1  # it may be in the response to the poll that is cancelled
-            if crashed or debt.seen or is_known("release-reorders"):
+            if crashed or debt.seen:
                 debt.in_order &= sub.mode in ORDERED
-        if is_known("orphaned-pop") and sub.mode not in PUSH and sub.via_follower:
-            sub.orphaned_until = self.now() + FORWARDED_POP_S
-            for debt in sub.owed.values():
-                debt.highest += 1
-        if is_known("release-reorders") and sub.mode not in (*PUSH, *ORDERED):
-            sub.unordered_until = self.now() + FORWARDED_POP_S
 
     def toggle_lite_topic(self, sub: Subscription, name: str) -> None:
         sub.lite_topics ^= {name}
@@ -383,9 +368,7 @@ class Model:
         if sub.unconfirmed and sub.start == "last" and not sub.online:
             sub.tolerate([message.number])
         else:
-            orphaned = self.now() < sub.orphaned_until
-            in_order = self.now() >= sub.unordered_until or not (orphaned or message.topic.kind == "logical")
-            sub.owed[message.number] = Debt(message, highest=1 + orphaned, in_order=in_order)
+            sub.owed[message.number] = Debt(message)
 
     # Deliveries
 
@@ -483,7 +466,7 @@ class Model:
 
     def _is_required(self, sub: Subscription, debt: Debt) -> bool:
         is_retry = debt.seen and not debt.released and sub.mode not in ORDERED
-        if is_retry and not is_known("retention-drops-retry"):  # only its time to live ends a retry
+        if is_retry:  # only its time to live ends a retry
             return debt.message.expires > self.now() + RACE_S
         return not self._optional(debt.message)
 
@@ -541,7 +524,7 @@ class Model:
             sub.tolerate([number])
             sub.stranded += is_known("stranded-letter")
         else:
-            sub.owed[number] = Debt(message, 1, 1 + (self.now() < sub.orphaned_until), in_order=False, redriven=True)
+            sub.owed[number] = Debt(message, 1, 1, in_order=False, redriven=True)
 
     # Failures and copies
 
@@ -555,7 +538,6 @@ class Model:
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
             if sub.online:
-                sub.via_follower = True
                 self._lose_responses(sub)
 
     def _lose_responses(self, sub: Subscription) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.spec.deployment import Setup
-from tests.spec.job_steps import SendMany, SendSlow, StartWorker, TransferLeader
+from tests.spec.job_steps import SendMany, SendSlow, StartWorker
 from tests.spec.known import KNOWN, strict
 from tests.spec.program import Program, replay
 from tests.spec.steps import (
@@ -12,12 +12,9 @@ from tests.spec.steps import (
     DeleteTopic,
     Failover,
     Join,
-    Leave,
     Redrive,
     Reset,
     Send,
-    SendBatch,
-    SendDelayed,
     Wait,
 )
 
@@ -30,14 +27,7 @@ def program(*steps, **setup):
 
 
 SHOWN = {
-    "orphaned-pop": ("attempts", program(ONE_QUEUE, POP, TransferLeader(), Leave(), Send(), Wait(), nodes=3)),
-    "leave-uses-attempt": ("attempts", program(CreateTopic(), SendDelayed(), POP, Wait(seconds=1.7), Leave())),
-    "leave-repeats": ("duplicate", program(ONE_QUEUE, Join(), SendBatch(handling="release once"), Leave())),
     "outcome-lost": ("outcome", program(ONE_QUEUE, SendMany(count=400), POP, Failover(), nodes=3)),
-    "retention-drops-retry": (
-        "lost",
-        program(CreateTopic(kind="limited"), StartWorker(), SendSlow(handling="fail once", takes=12), Wait(seconds=15)),
-    ),
     "reset-needs-idle-member": (
         "order",
         program(ONE_QUEUE, *[SendSlow(key="k1", takes=2)] * 3, StartWorker(mode="pop-ordered"), Reset()),

@@ -1,7 +1,8 @@
 """Regression tests: shrunk programs that exposed a difference from the model."""
 
-from tests.spec.job_steps import AddWorker, SendSlow, StartWorker
-from tests.spec.program import check
+from tests.spec.deployment import Setup
+from tests.spec.job_steps import AddWorker, Outage, SendMany, SendSlow, StartWorker, TransferLeader
+from tests.spec.program import Program, check, replay
 from tests.spec.steps import (
     AddQueues,
     CheckLag,
@@ -145,3 +146,24 @@ def test_an_ordered_push_member_passes_its_attempts_on() -> None:
 
 def test_a_push_members_commit_does_not_wait_for_a_replica_group_that_was_removed() -> None:
     check(CreateTopic(), Join(), Drain(remove=True), Wait(seconds=45), CheckLag())
+
+
+def test_a_forwarded_pop_ends_with_its_member() -> None:
+    steps = (CreateTopic(only_on="broker-a"), Join(mode="pop"), TransferLeader(), Leave(), Send(), Wait())
+    assert replay(Program(steps, Setup(nodes=3))).violation is None
+
+
+def test_a_message_on_its_way_to_a_member_that_leaves_uses_no_attempt() -> None:
+    check(CreateTopic(), SendDelayed(), Join(mode="pop"), Wait(seconds=1.7), Leave())
+
+
+def test_a_push_member_that_leaves_repeats_nothing_behind_a_released_message() -> None:
+    check(CreateTopic(only_on="broker-a"), Join(), SendBatch(handling="release once"), Leave())
+
+
+def test_a_pop_retry_outlasts_its_topics_limit() -> None:
+    check(CreateTopic(kind="limited"), StartWorker(), SendSlow(handling="fail once", takes=12), Wait(seconds=15))
+
+
+def test_a_pop_worker_repeats_only_unconfirmed_jobs_after_an_outage() -> None:
+    check(CreateTopic(), StartWorker(), SendMany(), Outage())

@@ -1,0 +1,195 @@
+"""A popped job runs once when nothing fails, and a failure costs only the job that caused it."""
+
+from collections import Counter
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+import trio
+
+import trimq
+from trimq import RetryPolicy, Start
+from trimq.sim import SimSettings, run_simulation, simulate
+from trimq.sim.cluster import CLIENT_IP
+
+ADMIN = {"admin_allow": (CLIENT_IP,)}
+ONE = SimSettings(nodes=1, beat_ms=500, election_ms=2_000, broker=ADMIN)
+
+
+async def fill(mq, count, **options):
+    await mq.admin.create_topic("jobs", queues=1, **options)
+    await trio.sleep(0.5)
+    lite = {"lite_topic": "a"} if options else {}
+    for number in range(count):
+        await mq.send("jobs", str(number), **lite)
+
+
+def opening(mq, mode, **options):
+    if mode == "lite":
+        return mq.lite("jobs", group="g", lite_topics="a", **options)
+    return mq.pop("jobs", group="g", start=Start.FIRST, ordered=mode == "ordered", **options)
+
+
+async def letters(mq):
+    async with mq.admin.dead_letters("g") as dead:
+        return [(letter.body, letter.attempts) async for letter in dead.read()]
+
+
+@pytest.mark.parametrize("level", [6, 7])
+@pytest.mark.parametrize("mode", ["pop", "ordered", "lite"])
+def test_a_released_message_keeps_its_place_and_its_attempt_through_a_restart(mode, level):
+    async def scenario(sim):
+        async with sim.client() as mq:
+            await fill(mq, 3, **({"lite": True} if mode == "lite" else {}))
+            async with opening(mq, mode) as jobs:
+                await (await anext(jobs)).release()
+            await sim.nodes[0].stop()
+            await sim.nodes[0].start()
+            got = []
+            async with opening(mq, mode) as jobs:
+                while found := await jobs.receive(max=1, wait=8):
+                    await found[0].ack()
+                    got.append((found[0].offset, found[0].attempt))
+            assert got == [(0, 1), (1, 1), (2, 1)]
+
+    run_simulation(scenario, seed=1, settings=SimSettings(nodes=1, broker={**ADMIN, "max_feature_level": level}))
+
+
+@pytest.mark.parametrize("mode", ["pop", "ordered", "lite"])
+@simulate(seeds=1, settings=ONE)
+async def test_only_the_job_that_kills_its_worker_becomes_a_dead_letter(sim, mode):
+    finished = set()
+
+    async def work(number):
+        host, connecting = sim.worker(number)
+
+        async def handle(job):
+            await trio.sleep(0.05)
+            if job.text == "3":
+                sim.net.kill(host, dark=False)
+                alive.cancel()
+                await trio.sleep_forever()
+            finished.add(job.text)
+
+        with suppress(trimq.errors.TrimqError), trio.move_on_after(30) as alive:
+            async with connecting as worker, opening(worker, mode, invisible=6) as jobs:
+                await jobs.run(handle, concurrency=8)
+
+    async with sim.client() as mq:
+        await fill(mq, 12, **({"lite": True} if mode == "lite" else {}))
+        await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=2))
+        for number in range(4):
+            await work(number)
+        assert await letters(mq) == [(b"3", 2)]
+    assert finished == {str(number) for number in range(12)} - {"3"}
+
+
+@pytest.mark.parametrize("outcome", ["ack", "dead_letter"])
+@simulate(seeds=1, settings=SimSettings(latency_ms=2, disk_ms=2, broker=ADMIN))
+async def test_an_extension_and_an_outcome_are_safe_to_repeat_in_a_failover(sim, outcome, caplog):
+    async def kill(after_s):
+        await trio.sleep(after_s)
+        leader = sim.leader(sim.groups[0])
+        await leader.kill()
+        await trio.sleep(2)
+        await leader.start()
+        await trio.sleep(2)
+
+    async with sim.client() as mq:
+        await fill(mq, 5)
+        async with opening(mq, "pop") as jobs:
+            for number in range(5):
+                job = await anext(jobs)
+                for request in (lambda job=job: job.extend(timedelta(seconds=30)), getattr(job, outcome)):
+                    async with trio.open_nursery() as nursery:
+                        nursery.start_soon(kill, 0.004 + 0.002 * number)
+                        assert await request() is not False
+            assert await jobs.receive(wait=35) == []
+        assert len(await letters(mq)) == (5 if outcome == "dead_letter" else 0)
+    assert "lease" not in caplog.text
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_busy_worker_takes_no_job_from_an_idle_one(sim):
+    async with sim.client() as busy, sim.client() as idle:
+        await fill(busy, 0)
+        await busy.admin.create_topic("other", queues=1)
+        async with busy.pop(["jobs", "other"], group="g", start=Start.FIRST) as first:
+            await first.receive(wait=1)
+            await busy.send("other", "long")
+            async with await anext(first), idle.pop(["jobs", "other"], group="g") as second:
+                await trio.sleep(0.3)
+                await busy.send("jobs", "next")
+                assert [job.text for job in await second.receive(wait=0.3)] == ["next"]
+
+
+@pytest.mark.parametrize("mode", ["ordered", "lite"])
+@simulate(seeds=1, settings=ONE)
+async def test_a_purge_during_a_handler_holds_up_nothing(sim, mode):
+    async with sim.client() as mq:
+        await fill(mq, 1, **({"lite": True} if mode == "lite" else {}))
+        async with opening(mq, mode, invisible=600) as jobs:
+            async with await anext(jobs):
+                await mq.admin.purge_topic("jobs")
+                await mq.send("jobs", "new", **({"lite_topic": "a"} if mode == "lite" else {}))
+                await trio.sleep(6)
+            assert [job.text for job in await jobs.receive(wait=1)] == ["new"]
+
+
+@pytest.mark.parametrize(("to", "expected"), [(Start.FIRST, [*range(8)]), (Start.LAST, [])])
+@pytest.mark.parametrize("concurrency", [1, 20])
+@simulate(seeds=1, settings=ONE)
+async def test_an_ordered_consumer_drops_its_batch_at_a_reset(sim, to, expected, concurrency):
+    got, running = [], Counter()
+
+    async def handle(job):
+        got.append(int(job.text))
+        running["now"] += 1
+        running["most"] = max(running["most"], running["now"])
+        await trio.sleep(1)
+        running["now"] -= 1
+
+    async with sim.client() as mq:
+        await fill(mq, 8)
+        async with opening(mq, "ordered") as jobs, trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: jobs.run(handle, concurrency=concurrency))
+            await trio.sleep(2.5)
+            await mq.admin.reset("g", "jobs", to=to)
+            got.clear()
+            await trio.sleep(12)
+            jobs.stop()
+    assert (got, running["most"]) == (expected, 1)
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_time_limit_cancels_the_handler(sim):
+    async with sim.client() as mq:
+        await fill(mq, 1)
+        await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=2, delays=[1]))
+        async with opening(mq, "pop", process_s=2) as jobs:
+
+            async def hang(job):
+                await trio.sleep_forever()
+
+            with trio.move_on_after(10):
+                await jobs.run(hang)
+        assert await letters(mq) == [(b"0", 2)]
+
+
+@pytest.mark.parametrize(("prefetch", "prefetches"), [(None, True), (0, False)])
+@simulate(seeds=1, settings=ONE)
+async def test_prefetching_can_be_turned_off(sim, prefetch, prefetches):
+    waiting = []
+
+    async def handle(job):
+        waiting.append(len(jobs._offered.ready))
+        await trio.sleep(0.001)
+
+    async with sim.client() as mq:
+        await fill(mq, 0)
+        async with mq.producer() as producer:
+            await producer.send_batch([trimq.Message(topic="jobs", body=b"x")] * 600)
+        async with opening(mq, "pop", prefetch=prefetch) as jobs:
+            with trio.move_on_after(3):
+                await jobs.run(handle, concurrency=8)
+    assert (len(waiting), max(waiting) > 8) == (600, prefetches)
