@@ -31,7 +31,7 @@ from broker.consuming.offset_resets import OffsetResets
 from broker.feature import Feature, ReplicaContext
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupDel, queue_of, tid_of
-from broker.metadata.retry_topics import deletions_with_group, owners
+from broker.metadata.retry_topics import deletions_with_group, is_retry, owners
 from broker.metadata.topics import Topic
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
@@ -41,7 +41,6 @@ from broker.store.pulls import Found
 from broker.topics.queue import Queue
 from trimq.errors import ProtocolError, RecordError
 from trimq.message.ids import parse_offset_message_id
-from trimq.message.names import RETRY_PREFIX
 from trimq.message.record import unpack_record
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList, SubscriptionGroupTable
@@ -262,7 +261,7 @@ class OffsetAdmin(Feature):
         return request.success()
 
     def _holds_retries(self, topic: Topic, group: GroupInfo) -> bool:
-        if not topic.name.startswith(RETRY_PREFIX):
+        if not is_retry(topic.name):
             return False
         return any(owner.group == group.name for owner in owners(self._state.tables, topic.name))
 

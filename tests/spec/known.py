@@ -11,10 +11,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 KNOWN = {
-    "outcome-lost": "A new leader rejects a repeated acknowledgement or extension.",
-    "reset-needs-idle-member": "An ordered pop member continues with its old messages after a reset.",
     "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",
-    "no-balancing": "Leader balancing is off, because every change of leader needs the entries above.",
+    "no-balancing": "Leader balancing is off, so no program has a change of leader that it did not cause.",
 }
 _suspended: set[str] = set()
 

@@ -398,7 +398,7 @@ class Model:
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         sub.uncommitted.append(number)
-        if self.disturbed and (sub.mode in PUSH or is_known("outcome-lost")):
+        if self.disturbed and sub.mode in PUSH:
             sub.tolerate([number])
         if debt is not None and not tolerated:
             if not self.disturbed and any(other.debt is debt for other in sub.running):
@@ -455,8 +455,7 @@ class Model:
     def outcome_lost(self, group: str, number: int, error: str) -> None:
         """Record that the cluster did not confirm an acknowledgement, a retry or a dead letter."""
         sub, message = self.subscriptions[group], self.messages[number]
-        excused = self.disturbed and is_known("outcome-lost")
-        if not (excused or number in sub.tolerated or message.topic.deleted or self._optional(message)):
+        if not (number in sub.tolerated or message.topic.deleted or self._optional(message)):
             raise Violation("outcome", f"{group} could not settle {message}: {error}")
         sub.tolerate([number])
 

@@ -23,13 +23,11 @@ import trio
 import trimq
 from tests.spec.deployment import SEGMENT_BYTES, open_table
 from tests.spec.grpc_calls import GrpcCaller
-from tests.spec.known import is_known
 from tests.spec.members import INVISIBLE_S
 from tests.spec.model import (
     GRPC,
     LITE,
     LITE_TOPICS,
-    PUSH,
     RETENTION_S,
     TIMER_LAG_S,
     Message,
@@ -634,7 +632,7 @@ class Reset(OnGroup):
 
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
-        if sub.online and sub.mode not in PUSH and (is_known("reset-needs-idle-member") or sub.mode in GRPC):
+        if sub.online and sub.mode in GRPC:
             await stage.settle(sub)
             await trio.sleep(0.1)
             await stage.members[self.group].wait_for_burials()

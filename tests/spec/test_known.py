@@ -3,17 +3,14 @@
 import pytest
 
 from tests.spec.deployment import Setup
-from tests.spec.job_steps import SendMany, SendSlow, StartWorker
 from tests.spec.known import KNOWN, strict
 from tests.spec.program import Program, replay
 from tests.spec.steps import (
     CheckLag,
     CreateTopic,
     DeleteTopic,
-    Failover,
     Join,
     Redrive,
-    Reset,
     Send,
     Wait,
 )
@@ -27,11 +24,6 @@ def program(*steps, **setup):
 
 
 SHOWN = {
-    "outcome-lost": ("outcome", program(ONE_QUEUE, SendMany(count=400), POP, Failover(), nodes=3)),
-    "reset-needs-idle-member": (
-        "order",
-        program(ONE_QUEUE, *[SendSlow(key="k1", takes=2)] * 3, StartWorker(mode="pop-ordered"), Reset()),
-    ),
     "stranded-letter": (
         "lag",
         program(CreateTopic(), POP, Send(handling="reject"), Wait(), DeleteTopic(), Redrive(), CheckLag()),

@@ -10,6 +10,7 @@ from tests.spec.steps import (
     CreateTopic,
     DeleteTopic,
     Drain,
+    Failover,
     Join,
     JoinLite,
     Leave,
@@ -167,3 +168,13 @@ def test_a_pop_retry_outlasts_its_topics_limit() -> None:
 
 def test_a_pop_worker_repeats_only_unconfirmed_jobs_after_an_outage() -> None:
     check(CreateTopic(), StartWorker(), SendMany(), Outage())
+
+
+def test_a_new_leader_accepts_a_repeated_outcome() -> None:
+    steps = (CreateTopic(only_on="broker-a"), SendMany(count=400), Join(mode="pop"), Failover())
+    assert replay(Program(steps, Setup(nodes=3))).violation is None
+
+
+def test_an_ordered_pop_worker_drops_its_batch_at_a_reset() -> None:
+    slow = [SendSlow(key="k1", takes=2)] * 3
+    check(CreateTopic(only_on="broker-a"), *slow, StartWorker(mode="pop-ordered"), Reset())

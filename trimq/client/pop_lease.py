@@ -45,6 +45,8 @@ log = library_log(__name__)
 
 SETTLE_PAUSE_S: Final = 0.5
 """The pause before a failed acknowledgement, retry or dead letter is sent again."""
+LATE_ACK_S: Final = 300.0
+"""How long after its lease a background acknowledgement is repeated. A new leader still accepts it for a moment."""
 SHORT_LEASE_S: Final = 5.0
 """Below this invisible time, a start is reported before the application gets the message. Later may be too late."""
 
@@ -310,7 +312,8 @@ class PopLease(Lease):
     async def wait_to_retry(self, message: Received, error: TrimqError) -> bool:
         """Outlast an outage for as long as the lease does. After any other error, let the lease time out."""
         self.is_open = False
-        if error.retriable and self._all.loop.now() < self.expires and not self._all.offered.closed:
+        until = self.expires if self._queued is None else self.expires + LATE_ACK_S
+        if error.retriable and self._all.loop.now() < until and not self._all.offered.closed:
             await anyio.sleep(SETTLE_PAUSE_S)
             return True
         log.warning(
