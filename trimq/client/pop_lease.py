@@ -281,7 +281,7 @@ class PopLease(Lease):
         if self.done:
             return True
         self._all.prefetch.finished(self.arrived, self._settling())
-        if (pipeline := self.pipeline) is not None and not self.is_changing:
+        if (pipeline := self.pipeline) is not None:  # if an extension replaces the handle, `ack_alone` waits for it
             self.pipeline, self._queued = None, message
             await pipeline.add(self)
             return self.done
