@@ -88,7 +88,7 @@ class _Lag:
             delivered = min(row.pending, row.leased + max(0, pulled - max(row.delivered, row.oldest)))
             in_flight += delivered
             if delivered < row.pending:
-                ready.append((row, max(row.oldest, row.delivered, pulled)))
+                ready.append((row, row.first_ready if row.first_ready >= 0 else max(row.oldest, row.delivered, pulled)))
         unfinished = _Span.of((row, row.oldest) for row, _ in rows)
         messages = sum(row.pending for row, _ in rows)
         return cls(labels, messages, in_flight, unfinished, _Span.of(ready) if in_flight else unfinished)

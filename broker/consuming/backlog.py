@@ -57,6 +57,8 @@ class QueueBacklog(NamedTuple):
     """The offset of the first pending message in the queue, or `end` if there is none."""
     leased: int
     """The number of pending messages that are in flight."""
+    first_ready: int = -1
+    """The offset of the first popped message that waits for the next pop, or -1."""
 
 
 class Unprocessed(NamedTuple):
@@ -235,7 +237,8 @@ class Backlog:
             end,
             len(unfinished) + unread.messages,
             oldest,
-            len(unfinished) - ready,
+            len(unfinished) - len(ready),
+            min(ready, default=-1),
         )
 
     async def _count(

@@ -283,15 +283,15 @@ class Cursor:
             found += [at for at, lease in leases.batch().items() if first <= at < committed and lease.is_ready]
         return found
 
-    def backlog(self, first: int, end: int) -> tuple[list[int], int]:
-        """Return the offsets in this range that have a lease, and how many of them are ready.
+    def backlog(self, first: int, end: int) -> tuple[list[int], list[int]]:
+        """Return the offsets in this range that have a lease, and those of them that are ready.
 
         Leases below the committed offset count too, because a group that has changed its mode can commit past them.
         """
         leases, committed = self._leases, self.committed or 0
         consumed = {offset for offset in leases.batch() if offset < committed}
         unfinished = [offset for offset in leases.offsets() if first <= offset < end and offset not in consumed]
-        return unfinished, sum(first <= offset < end and offset not in consumed for offset in leases.ready_offsets())
+        return unfinished, [at for at in leases.ready_offsets() if first <= at < end and at not in consumed]
 
     def pull_start(self) -> int | None:
         """Return where a member that pulls continues: after the leases, except for the ordered ones."""
@@ -326,18 +326,17 @@ class Cursor:
 
         The `dropped` ones are finished instead. Unread messages may follow, as in `take`.
         """
-        leases = self._leases
-        taken: dict[int, Lease] = {}
+        unread, again = self.next, dict[int, Lease]()
         for offset in offsets:
-            known = leases.lease(offset) or _UNDELIVERED
-            taken[offset] = replace(lease, failures=known.failures, suspect=known.suspect)
-        left_out = {at: _ready(known) for at, known in self.blocking().items() if at not in taken}
-        self._change(change, left_out)
-        following = following if following > self.next else 0
-        if taken:
-            self._lease(change, LeasePut.grouped(self.gid, self.key, following, taken))
-        elif following:
-            self.skip(change, following)
+            if (known := self.lease(offset)) is not None:
+                again[offset] = replace(lease, failures=known.failures, suspect=known.suspect)
+        self._change(change, {at: _ready(known) for at, known in self.blocking().items() if at not in again})
+        puts = LeasePut.grouped(self.gid, self.key, 0, again)
+        if following > unread:
+            first_time = [offset for offset in offsets if offset not in again]
+            puts.insert(0, LeasePut(self.gid, tid_of(self.key), queue_of(self.key), following, lease, first_time))
+        if puts:
+            self._lease(change, puts)
         self.finish(change, dropped)
 
     def enqueue(self, change: Change, offsets: Sequence[int], following: int) -> None:
@@ -534,7 +533,7 @@ class Cursor:
     def _lease(self, change: Change, puts: Sequence[LeasePut]) -> None:
         change.ops += puts if self._all.has_states else legacy.take_ops(puts)
         change.leased += puts
-        if puts[0].lease.ordered and puts[0].offsets:
+        if puts[-1].lease.ordered and puts[-1].offsets:
             change.batches[self.gid, self.key] = None
 
     def _change(self, change: Change, leases: Mapping[int, Lease]) -> None:

@@ -37,7 +37,7 @@ def test_options_are_listed_with_their_defaults(function: Callable[..., Any]) ->
                 "64 MiB"
                 if parameter.default == 64 << 20
                 else f"{parameter.default:g}"
-                if name == "process_s"
+                if name == "process_s" and parameter.default is not None
                 else parameter.default
             )
             assert f"`{shown}`" in rows(name)
