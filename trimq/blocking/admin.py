@@ -369,7 +369,7 @@ class Admin:
         return self._portal.call(partial(self._inner.skip, group, topic), timeout)
 
     def clone(self, source: str, destination: str, topic: str = "", *, timeout: float | None = None) -> None:
-        """Copy one consumer group's offsets to another, for one topic or for all of the source's topics."""
+        """Copy one consumer group's offsets to another, for one topic or for all but the source's retry topics."""
         self._portal.call(partial(self._inner.clone, source, destination, topic), timeout)
 
     def positions(self, group: str, topic: str, *, timeout: float | None = None) -> Mapping[str, Mapping[Queue, int]]:

@@ -913,6 +913,7 @@ class LiteConsumer(PopConsumer):
         Raises:
             BadRequest: if a name is invalid.
             BrokerError: if the consumer group's quota is exceeded.
+            NoRoute: if `start` is given or the group is exclusive, and a replica group of the parent topic is down.
         """
         self._portal.call(partial(self._inner.subscribe, *lite_topics, start=start), timeout)
 
