@@ -72,8 +72,10 @@ class Cursors(Component):
         """Called with a consumer group id and a queue key when popped messages are ready again, or stop blocking."""
         self.on_settled: list[Callable[[int, int, Sequence[int]], None]] = []
         """Called with those and the offsets of messages that have become finished or ready."""
-        self.pulled: set[Place] = set()  # membership only
-        """The queues with leases that a member which pulls has taken over in this term, until the next pop."""
+        self.pulled: dict[Place, int] = {}
+        """The offsets at which members that pull have taken over queues with leases, in this term."""
+        self._with_ready: dict[Place, None] = {}
+        """The queues that may have ready messages."""
         self._admission = admission
         self._queues = queues
         self._copied_in_term = CopiedDeliveries()
@@ -134,7 +136,7 @@ class Cursors(Component):
             if not put.offsets:
                 continue
             if put.lease.is_ready:
-                available[place] = None
+                available[place] = self._with_ready[place] = None
                 settled.append((place, [*put.offsets]))
             elif not put.lease.ordered:
                 self.start_timer(*place, put.lease, put.offsets)
@@ -171,6 +173,19 @@ class Cursors(Component):
             for taken in (queue, *(() if retries is None else self._queues.served(retries))):
                 self.at(group.gid, taken.key).hand_to_pullers()
 
+    def watch_ready(self, place: Place) -> None:
+        self._with_ready[place] = None
+
+    def find_passed(self) -> None:
+        """Have the ready messages copied that a member which pulls has committed past, unknown to this leader."""
+        for gid, key in list(self._with_ready):
+            cursor = self.at(gid, key)
+            if not cursor.ready:
+                del self._with_ready[gid, key]
+            elif cursor.floor < cursor.passed:
+                del self._with_ready[gid, key]
+                cursor.hand_to_pullers()
+
     # --- timers
 
     def start_timer(self, gid: int, key: int, lease: Lease, offsets: Sequence[int], grace_s: float = 0.0) -> None:
@@ -194,6 +209,7 @@ class Cursors(Component):
     def end_term(self) -> None:
         self.timers.clear()
         self.pulled.clear()
+        self._with_ready.clear()
         self._copied_in_term = CopiedDeliveries(since_ms=1 << 63)
 
 
@@ -227,6 +243,16 @@ class Cursor:
     def first_unread(self, first: int) -> int:
         """Like `next`, but at least `first`, and after an offset that a member has committed and the log lacks yet."""
         return max(first, self.next, self._all.newest_offset(self.gid, self.key))
+
+    @property
+    def floor(self) -> int:
+        """The lowest offset that has a lease."""
+        return self._leases.floor
+
+    @property
+    def passed(self) -> int:
+        """The offset below which no pop takes a message, because a member that pulls has started or committed there."""
+        return max(self.committed or 0, self._all.pulled.get((self.gid, self.key), 0))
 
     @property
     def unfinished(self) -> int:
@@ -316,7 +342,8 @@ class Cursor:
 
     def take(self, change: Change, offsets: Sequence[int], lease: Lease, following: int) -> None:
         """Lease unread messages. Everything else below `following` was skipped."""
-        self._all.pulled.discard((self.gid, self.key))
+        if self._all.pulled and not self._leases:
+            self._all.pulled.pop((self.gid, self.key), None)
         self._lease(change, [LeasePut(self.gid, tid_of(self.key), queue_of(self.key), following, lease, offsets)])
 
     def take_again(
@@ -455,8 +482,7 @@ class Cursor:
     def _is_popped(self) -> bool:
         """Whether a pop would find a message that is ready in this queue."""
         topic, leases = self._tables.topics.by_id.get(tid_of(self.key)), self._leases
-        is_passed = (self.gid, self.key) in self._all.pulled or leases.floor < (self.committed or 0)
-        if topic is None or is_passed:
+        if topic is None or leases.floor < self.passed:
             return False
         subscribed = named_owner(topic.name).topic if is_retry(topic.name) else topic.name
         subscription = self._tables.subscriptions.get(self.gid, subscribed)
@@ -488,7 +514,7 @@ class Cursor:
         """Have released messages copied to the group's retry topic, because a member that pulls starts after them."""
         if not self._leases or self._is_lite:
             return
-        self._all.pulled.add((self.gid, self.key))
+        self._all.pulled[self.gid, self.key] = self.pull_start() or 0
         for lease, offsets in self._leases.rows() if self.ready else ():
             if lease.is_ready and not lease.ordered:
                 self._all.start_timer(self.gid, self.key, lease, offsets)
@@ -498,6 +524,8 @@ class Cursor:
         self.time_batch(grace_s)
         if not self._is_popped:
             self.hand_to_pullers()
+        elif self.ready:
+            self._all.watch_ready((self.gid, self.key))
         for lease, offsets in self._leases.copy().rows() if self.in_flight else ():
             if not lease.is_ready and not lease.ordered:
                 self._all.start_timer(self.gid, self.key, lease, offsets, grace_s)

@@ -21,7 +21,7 @@ from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.lease_timers import LeaseTimer
 from broker.deferred.quarantine import Copier, PendingCopy
 from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task, retains_log
+from broker.hooks import leader_task, on_term_begin, retains_log
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.retry_topics import is_retry, retry_destination, subscribed_topic
@@ -84,24 +84,34 @@ class LeaseExpiry(Feature):
         self._cursors = cursors
         self._timers = cursors.timers
         self._copier = Copier(replica, "pop retry")
+        self._grace_ends = 0.0
+
+    @on_term_begin
+    def begin_term(self) -> None:
+        self._grace_ends = trio.current_time() + GRACE_S
 
     @leader_task
     async def run_term(self) -> None:
         """Expire leases until cancelled, starting with those in the log."""
         try:
-            await self._rebuild(GRACE_S)
+            await self._rebuild()
+            checked_s = trio.current_time()
             while True:
+                if trio.current_time() - checked_s >= IDLE_S:
+                    checked_s = trio.current_time()
+                    self._cursors.find_passed()
                 if self._timers.mostly_stale:
-                    await self._rebuild(0.0)
+                    await self._rebuild()
                 if await self._timers.wait(IDLE_S):
                     await self._replicator.capacity()
                     await self._expire(trio.current_time())
         except NotLeading:
             await trio.sleep_forever()  # the term has ended, so this task is about to be cancelled
 
-    async def _rebuild(self, grace_s: float) -> None:
+    async def _rebuild(self) -> None:
         """Start the timers again from the leases. A concurrent pop may get two timers, which is harmless."""
         await self._timers.discard()
+        grace_s = max(0.0, self._grace_ends - trio.current_time())
         steps = (step for cursor in self._cursors.leased() for step in cursor.start_timers(grace_s))
         for number, _ in enumerate(steps, 1):
             if number % SLICE == 0:

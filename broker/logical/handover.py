@@ -65,6 +65,8 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
     """One consumer group's leases in one queue."""
 
     next: _Number
+    following: _Number = 0
+    """The offset after all popped messages. For earlier releases, `next` is that of an ordered batch instead."""
     rows: list[tuple[Lease, _Offsets]] | None = None
     """The leases, with the remaining time in place of the deadline. None from an earlier release."""
     leases: list[tuple[_Number, _Duration, _Offsets]]
@@ -78,6 +80,7 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
         unordered, batch = legacy.split(LeaseTable.of(table.next, rows))
         return cls(
             next=table.next if batch is None else batch.offsets[0],
+            following=table.next,
             rows=rows,
             leases=[(pop_ms, left_ms, list(offsets)) for pop_ms, left_ms, offsets in unordered],
             batch=None if batch is None else _MovedBatch.of(batch),
@@ -86,7 +89,7 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
     def table(self, now_ms: int) -> LeaseTable:
         """Return the leases, with deadlines in the new owner's log time."""
         moved = legacy.joined(self.next, self.leases, None if self.batch is None else self.batch.read())
-        table = LeaseTable(moved.next)
+        table = LeaseTable(max(moved.next, self.following))
         for lease, offsets in moved.rows() if self.rows is None else self.rows:
             table.put(offsets, replace(lease, until_ms=1 if lease.is_ready else now_ms + lease.until_ms))
         return table

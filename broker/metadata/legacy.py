@@ -243,6 +243,8 @@ def encode_tables(tables: Mapping[tuple[int, int], LeaseTable]) -> dict[str, Any
             encoded["batches"].append([*place, *batch[:-1]])
             if batch.released:
                 encoded["released"].append([*place, batch.released])
+            if table.next > batch.offsets[-1] + 1:
+                encoded.setdefault("next", []).append([*place, table.next])  # they ignore this key
     return encoded
 
 
@@ -257,4 +259,6 @@ def decode_tables(data: Mapping[str, Any]) -> dict[tuple[int, int], LeaseTable]:
     for place in {**queues, **batches}:
         following, rows = queues.get(place, (0, ()))
         tables[place] = joined(following, rows, batches.get(place))
+    for gid, key, following in data.get("next", ()):
+        tables[gid, key].next = following
     return tables

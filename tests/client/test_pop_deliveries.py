@@ -193,3 +193,66 @@ async def test_prefetching_can_be_turned_off(sim, prefetch, prefetches):
             with trio.move_on_after(3):
                 await jobs.run(handle, concurrency=8)
     assert (len(waiting), max(waiting) > 8) == (600, prefetches)
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_push_member_gets_what_a_pop_member_releases_after_the_takeover(sim):
+    got = []
+
+    async def note(job):
+        got.append(job.text)
+
+    async def push():
+        async with sim.client() as other, other.subscribe("jobs", group="g", start=Start.FIRST) as jobs:
+            await jobs.run(note)
+
+    async with sim.client() as mq, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("jobs", queues=2)
+        await trio.sleep(0.5)
+        for number in range(4):
+            await mq.send("jobs", f"old{number}")
+        async with opening(mq, "pop") as jobs:
+            held = await jobs.receive(max=4)
+            nursery.start_soon(push)
+            await trio.sleep(2)
+            for number in range(2):
+                await mq.send("jobs", f"new{number}")
+            for job in await jobs.receive(max=2, wait=1):
+                await job.ack()
+            for job in held:
+                await job.release()
+        await trio.sleep(45)
+        nursery.cancel_scope.cancel()
+    assert sorted(text for text in got if text.startswith("old")) == ["old0", "old1", "old2", "old3"]
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, broker={**ADMIN, "max_feature_level": 6}))
+async def test_a_snapshot_below_level_7_keeps_what_was_finished_behind_an_ordered_lease(sim):
+    async with sim.client() as mq:
+        await fill(mq, 5)
+        async with opening(mq, "pop") as jobs:
+            first, *rest = await jobs.receive(max=5)
+            for job in rest:
+                await job.ack()
+            await first.release()
+        async with opening(mq, "ordered") as jobs:
+            again = await anext(jobs)
+            await sim.nodes[0].stop()
+            await sim.nodes[0].start()
+            assert (again.text, await again.ack(), await jobs.receive(wait=5)) == ("0", True, [])
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_an_ordered_message_does_not_start_at_the_end_of_its_lease(sim):
+    got = []
+
+    async def handle(job):
+        got.append((job.text, job.attempt))
+        await trio.sleep(3)
+
+    async with sim.client() as mq:
+        await fill(mq, 8)
+        async with opening(mq, "ordered", invisible=10) as jobs:
+            with trio.move_on_after(40):
+                await jobs.run(handle, concurrency=8, extend=False)
+    assert got == [(str(number), 1) for number in range(8)]

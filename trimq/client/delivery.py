@@ -72,8 +72,11 @@ async def run_handlers(
         with limit.timer() as timer:
             async for message in messages:
                 async with message:
-                    with timer.of(message):
+                    if timeout == inf:
                         await handle(message)
+                    else:
+                        with timer.of(message):
+                            await handle(message)
         working -= 1
         if not working:
             watching.cancel()

@@ -116,9 +116,10 @@ class PopConsumer:
         await self._loop.checkpoint()
         while True:
             message = await self._offered.take()
-            if not self._admit(message):
+            lease = owner_of(message)
+            if not self._admit(message, lease):
                 continue
-            if not self._outstanding.must_report_first(owner_of(message)) or await self._reported([message]):
+            if not self._outstanding.must_report_first(lease) or await self._reported([message]):
                 return message
 
     async def _reported(self, messages: list[Received]) -> list[Received]:
@@ -134,9 +135,8 @@ class PopConsumer:
                 self._tasks.start_soon(lease.release, message)
         return deliverable
 
-    def _admit(self, message: Received) -> bool:
+    def _admit(self, message: Received, lease: PopLease) -> bool:
         """Return whether to deliver the message. Dead-letter it if it is past the client-side `max_attempts`."""
-        lease = owner_of(message)
         if not self._outstanding.is_current(lease):
             self._outstanding.suspects.ended(lease)
             return False
@@ -165,7 +165,7 @@ class PopConsumer:
         ready, more = self._offered.ready, list[Received]()
         while ready and len(found) + len(more) < max:
             message = ready.popleft()
-            if self._admit(message):
+            if self._admit(message, owner_of(message)):
                 more.append(message)
         return found + await self._reported(more)
 
@@ -426,7 +426,9 @@ class PopConsumer:
                 continue
             if popped.count or message.topic != topic:
                 message = replace(message, attempt=message.attempt + popped.count, topic=topic)
-            if not ordered:
+            if not ordered and popped.is_suspect:
+                outstanding.offer(message)
+            elif not ordered:
                 ready.append(message)
             elif place in batches:
                 lease.stale_at = inf
@@ -434,7 +436,7 @@ class PopConsumer:
             else:
                 batches[place] = [message]
         if ready:
-            outstanding.offer(ready)
+            self._offered.offer(ready)
         for batch in batches.values():
             outstanding.offer_batch(batch)
         if self._stopped:

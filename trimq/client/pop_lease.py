@@ -58,6 +58,7 @@ class Outstanding(Leases):
         super().__init__(instance, api, options.group, options.invisible)
         self.retries = Retries(instance, options)
         self.offered = offered
+        self.has_time_limit = options.process_s is not None
         self.in_process: InProcess[PopLease, Received] = InProcess()
         self.passed_over: dict[tuple[str, str], None] = {}
         """The (topic, replica group) pairs whose last message found no free handler, longest waiting first."""
@@ -92,13 +93,14 @@ class Outstanding(Leases):
 
     # --- waiting for a handler
 
-    def offer(self, messages: Sequence[Received]) -> None:
-        """Offer messages to the handlers. Suspects wait for their turn."""
-        self.offered.offer([message for message in messages if not owner_of(message).is_suspect])
-        for message in messages:
-            if (lease := owner_of(message)).is_suspect:
-                lease.stale_at = inf
-                self.suspects.add(lease, message)
+    def offer(self, message: Received) -> None:
+        """Offer a message to the handlers. A suspect waits for its turn."""
+        lease = owner_of(message)
+        if lease.is_suspect:
+            lease.stale_at = inf
+            self.suspects.add(lease, message)
+        else:
+            self.offered.offer([message])
 
     def _offer_suspect(self, message: Received) -> None:
         if not self.offered.offer_first(message):
@@ -119,7 +121,7 @@ class Outstanding(Leases):
             self._held_back[queue] = first
         else:
             self._held_back.pop(queue, None)
-            self.offer([first])
+            self.offer(first)
 
     def is_current(self, lease: PopLease) -> bool:
         """Return whether a message that has waited for a handler may still be delivered."""
@@ -128,9 +130,10 @@ class Outstanding(Leases):
     def left(self, lease: PopLease) -> None:
         """Note that a message is no longer in a handler, and that its outcome is not on its way."""
         self.in_process.leave(lease)
-        self.suspects.ended(lease)
+        if lease.is_suspect:
+            self.suspects.ended(lease)
         if self._held_back and (first := self._held_back.pop(lease.queue, None)) is not None:
-            self.offer([first])
+            self.offer(first)
 
     def withdraw(self) -> None:
         """Withdraw all waiting messages from delivery, to be released."""
@@ -191,6 +194,10 @@ class Outstanding(Leases):
         for lease in self.in_process.held:
             yield lease
             yield from map(owner_of, lease.batch or ())
+
+    def has_time(self, lease: PopLease) -> bool:
+        """Return whether enough of a lease is left to start its handler."""
+        return self._extending > 0 or lease.expires >= self.loop.now() + self.invisible_s / 2
 
     def is_extended(self, lease: PopLease) -> bool:
         return self._extending > 0 and lease in self.in_process.held
@@ -256,7 +263,8 @@ class PopLease(Lease):
         return self.group, self.stored_in, self.handle.queue
 
     def entered(self, message: Received) -> None:
-        self.entered_at = self._all.loop.now()
+        if self._all.has_time_limit:
+            self.entered_at = self._all.loop.now()
         self._all.in_process.enter(self, message)
 
     def left(self, message: Received) -> None:
@@ -293,8 +301,8 @@ class PopLease(Lease):
     async def _after_outcome(self) -> None:
         """Let the next suspect run, and the next message of an ordered queue unless the broker has ended the batch."""
         self._all.suspects.ended(self)
-        if self.batch and self.done:
-            self._all.offer([self.batch.popleft()])
+        if self.batch and self.done and self._all.has_time(owner_of(self.batch[0])):
+            self._all.offer(self.batch.popleft())
         elif self.batch:
             with suppress(TrimqError):
                 await self._return_successors(0, failed=False)

@@ -298,8 +298,8 @@ class PopSelector(Feature):
             return Part(flag, cursor, queue, unread, unread)
         first = queue.bounds()[0]
         obsolete = cursor.obsolete(first)
-        skipped, most = set(obsolete), max(count, 1)
-        waiting = (offset for offset in blocking or cursor.ready_offsets() if offset >= first and offset not in skipped)
+        lowest, most = max(first, cursor.passed), max(count, 1)
+        waiting = (offset for offset in blocking or cursor.ready_offsets() if offset >= lowest)
         returned = list(islice(waiting, most))
         if not returned:
             return None if blocking else Part(flag, cursor, queue, unread, unread, obsolete=obsolete)

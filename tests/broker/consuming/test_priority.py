@@ -89,7 +89,9 @@ async def test_over_grpc(autojump_clock):
             assert response.status.code == (
                 Status.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE if priority is None else Status.OK
             )
-        got = [each for _ in range(4) for each in (await client.receive())[1]]
+        got = []
+        while len(got) < 4:
+            got += (await client.receive())[1]
         assert [each.system_properties.priority for each in got] == [7, 2, 1, 0]
 
 
