@@ -224,7 +224,7 @@ class Backlog:
         if wanted is None and (marks := self._redriven(group, queue)):
             unread = _unmarked(marks, delivered, end)
         else:
-            finished = finished_ranges(self._state.rows, group.gid, queue.key, delivered)
+            finished = self._finished(group, queue, delivered)
             gaps = [await self._count(group, queue, wanted, gap, budget) for gap in _gaps(delivered, end, finished)]
             unread = FilterCount(
                 sum(gap.messages for gap in gaps), next((gap.first for gap in gaps if gap.messages), end)
@@ -240,6 +240,13 @@ class Backlog:
             len(unfinished) - len(ready),
             min(ready, default=-1),
         )
+
+    def _finished(self, group: GroupInfo, queue: Queue, first: int) -> Iterable[tuple[int, int]]:
+        """Return the ranges from `first` on that push members have finished. A pop would deliver them again."""
+        subscription = self._state.tables.subscriptions.get(group.gid, queue.topic.name)
+        if subscription is not None and subscription.mode != "pull":
+            return ()
+        return finished_ranges(self._state.rows, group.gid, queue.key, first)
 
     async def _count(
         self, group: GroupInfo, queue: Queue, wanted: RecordFilter | None, span: tuple[int, int], budget: ScanBudget

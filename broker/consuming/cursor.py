@@ -252,7 +252,10 @@ class Cursor:
     @property
     def passed(self) -> int:
         """The offset below which no pop takes a message, because a member that pulls has started or committed there."""
-        return max(self.committed or 0, self._all.pulled.get((self.gid, self.key), 0))
+        pulled = self._all.pulled.get((self.gid, self.key), 0)
+        if pulled and (ordered := self.first_ordered) is not None:
+            pulled = min(pulled, ordered)  # ordered messages are never copied for it
+        return max(self.committed or 0, pulled)
 
     @property
     def unfinished(self) -> int:

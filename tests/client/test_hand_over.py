@@ -254,3 +254,68 @@ async def test_two_clients_with_one_id_do_not_take_a_queue_from_each_other(sim: 
                 pytest.fail("the assignment has changed")
             await one.send("t", "x")
             assert [(await anext(consumer)).attempt for consumer in (first, second)] == [1, 1]
+
+
+async def one_queue(mq, count):
+    await mq.admin.create_topic("t", queues=1)
+    await trio.sleep(0.5)
+    await fill(mq, range(count))
+
+
+@one_node
+async def test_concurrent_commits_outlast_the_loss_of_a_hold(sim):
+    reconnecting, committed = trio.Event(), []
+
+    async def handle(worker, message):
+        if worker.number == 2:
+            await reconnecting.wait()
+            await message.ack()
+            await worker.consumer.commit()
+            committed.append(message.offset)
+
+    async with sim.client() as mq:
+        await one_queue(mq, 8)
+        workers = Workers(sim, handle, concurrency=8)
+        cut_off = await workers.start(2)
+        await trio.sleep(6)
+        sim.net.partition(cut_off.host, sim.nodes[0].ip)
+        await workers.start(1)
+        await trio.sleep(65)
+        reconnecting.set()
+        await trio.sleep(3)
+        sim.net.heal()
+        await trio.sleep(20)
+        await workers.stop()
+    assert sorted(committed) == [*range(8)]
+
+
+@one_node
+async def test_an_ordered_pop_keeps_its_order_below_where_a_push_member_started(sim):
+    async with sim.client() as mq, sim.worker(9)[1] as other:
+        await one_queue(mq, 10)
+        async with other.pop("t", group="g", start=Start.FIRST, invisible=600) as slow:
+            (held,) = await slow.receive(max=1, wait=2)
+            for _ in range(2):
+                workers = Workers(sim, Jobs())
+                await workers.start()
+                await trio.sleep(2)
+                await workers.stop()
+            async with mq.pull("g") as reader:
+                await reader.commit({(await reader.queues("t"))[0]: 3})
+            async with mq.pop("t", group="g", ordered=True) as ordered:
+                (first,) = await ordered.receive(max=1, wait=3)
+                await first.release()
+            await held.ack()
+            await fill(mq, "xy")
+        async with mq.pop("t", group="g", ordered=True) as ordered:
+            assert [job.offset for job in await ordered.receive(max=1, wait=3)] == [3]
+
+
+@one_node
+async def test_lag_counts_what_a_pop_repeats_after_push_members(sim):
+    async with sim.client() as mq:
+        await stop_with_a_gap(sim, mq, 50)
+        async with mq.pop("t", group="g", prefetch=0) as jobs:
+            await (await anext(jobs)).ack()
+        await trio.sleep(3)
+        assert (await mq.admin.lag("g")).messages == 47

@@ -285,7 +285,9 @@ class Holds:
         return claim.sent
 
     def _kept(self, queue: Queue, change: HoldChange, result: HoldResult) -> None:
-        claim = self._claims[queue]
+        claim = self._claims.get(queue)
+        if claim is None:
+            return  # a concurrent request has found the hold lost
         if result.status == "refused":
             del self._claims[queue]
             self._lost(queue)
