@@ -108,7 +108,14 @@ def test_a_restore_can_be_repeated_into_a_write_only_topic(new: str, tmp_path: P
     assert "2 already present" in run("restore", tmp_path, "-n", new).stdout
 
 
-def test_a_restore_can_be_repeated_into_a_closed_topic_after_its_delayed_message_has_arrived(tmp_path: Path) -> None:
+def test_a_restore_can_be_repeated_into_a_closed_topic_whose_messages_share_an_id(new: str, tmp_path: Path) -> None:
+    write_topic(tmp_path, topic(perm=2), [numbered([0] * 100)])
+    run("restore", tmp_path, "-n", new)
+    assert "100 already present" in run("restore", tmp_path, "-n", new).stdout
+
+
+@pytest.mark.parametrize("later", ["delayed", "scheduled"])
+def test_a_restore_can_be_repeated_into_a_closed_topic_after_a_later_message_has_arrived(tmp_path: Path, later) -> None:
     async def scenario(sim: Simulation) -> None:
         source = Deployment(sim, Setup())
         target = await source.start_another(2)
@@ -116,10 +123,13 @@ def test_a_restore_can_be_repeated_into_a_closed_topic_after_its_delayed_message
             await mq.admin.create_topic("T", queues=1, groups=["broker-a"])
             await trio.sleep(0.5)
             await mq.send("T", "now")
-            await mq.send("T", "later", delay=timedelta(seconds=5))
+            if later == "delayed":
+                await mq.send("T", "later", delay=timedelta(seconds=5))
+            else:
+                await mq.repeat("T", "later", name="tick", cron="* * * * *")
         assert (await source.command("backup", tmp_path / "b")).ok
         assert (await target.command("restore", tmp_path / "b")).ok
-        await trio.sleep(8)
+        await trio.sleep(65)
         async with target.connect() as mq:
             await mq.admin.update_topic("T", perm=2)
             again = await target.command("restore", tmp_path / "b")

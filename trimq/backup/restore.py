@@ -27,6 +27,7 @@ import anyio.to_thread
 
 import trimq
 from trimq.admin.messages import LIMIT_MAX
+from trimq.admin.session import if_supported
 from trimq.admin.waiting import LEVELS_TOPIC, Waiting
 from trimq.admin.waiting import destination as due_in
 from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
@@ -282,7 +283,9 @@ async def restore(
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
-    await _refuse_unrelated(mq, folder, destination, queues, delayed)
+    await _refuse_unrelated(
+        mq, folder, destination, queues, delayed, {schedule.topic for schedule in catalog.schedules}
+    )
     for name, broker in destination.layouts.items():
         await define(mq, name, broker)
     routes = mq.instance.routes  # the comparison has cached those of topics that were not writable then
@@ -332,7 +335,12 @@ async def restore(
 
 
 async def _refuse_unrelated(
-    mq: trimq.Client, folder: Path, destination: Destination, queues: Sequence[QueueSpan], delayed: Collection[Named]
+    mq: trimq.Client,
+    folder: Path,
+    destination: Destination,
+    queues: Sequence[QueueSpan],
+    delayed: Collection[Named],
+    scheduled: Container[str],
 ) -> None:
     """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed."""
     saved = {destination.queue(span.place): span for span in queues}
@@ -345,7 +353,7 @@ async def _refuse_unrelated(
         async def verify(there: QueueSpan) -> None:
             span, count = saved[there.place], 0
             if not brokers[there.broker].is_readable(there):
-                await _compare_by_id(mq, folder, span, there, delayed)
+                await _compare_by_id(mq, folder, span, there, delayed, is_scheduled=there.topic in scheduled)
                 return
             async with aclosing(_compared(reader, folder, span, there.place, (there.first, there.end))) as batches:
                 async for records, known in batches:
@@ -358,19 +366,24 @@ async def _refuse_unrelated(
 
 
 async def _compare_by_id(
-    mq: trimq.Client, folder: Path, span: QueueSpan, there: QueueSpan, delayed: Collection[Named]
+    mq: trimq.Client, folder: Path, span: QueueSpan, there: QueueSpan, delayed: Collection[Named], *, is_scheduled: bool
 ) -> None:
-    """Verify a queue that cannot be read, with one query for each message. Opening it would let consumers in."""
+    """Check a queue that cannot be read, with one query for each message. Opening it would let consumers in.
+
+    A message that no query can find gets the benefit of the doubt, because `_restore_queue` compares them all.
+    """
     if 0 < min(there.end, span.count) <= there.first:
         raise _unverifiable(there.place)
 
-    async def bodies_by_offset(message_id: str) -> dict[int, bytes]:
+    async def query(message_id: str) -> tuple[dict[int, bytes], bool]:
+        """Return the bodies by offset, and whether there may be more."""
         found = await mq.admin.find(there.topic, message_id, limit=LIMIT_MAX)
-        return {each.offset: each.body for each in found if each.queue == there.place}
+        return {each.offset: each.body for each in found if each.queue == there.place}, len(found) >= LIMIT_MAX
 
-    async def is_stored(numbered: tuple[int, Record]) -> bool:
+    async def may_be_stored(numbered: tuple[int, Record]) -> bool:
         offset, record = numbered
-        return (await bodies_by_offset(unique_id(record))).get(offset) == body_of(record)
+        bodies, is_partial = await query(unique_id(record))
+        return bodies[offset] == body_of(record) if offset in bodies else is_partial
 
     unreadable = BadRequest(
         f"topic {there.topic} has messages that cannot be read, and that do not seem to be from this backup",
@@ -381,14 +394,17 @@ async def _compare_by_id(
         while (chunk := await anyio.to_thread.run_sync(next, chunks, None)) is not None:
             records = unpack_records(chunk.records)
             present = [each for each in enumerate(records, count) if there.first <= each[0] < there.end]
-            if not all(await map_concurrently(is_stored, present, most=QUEUES_AT_ONCE)):
+            if not all(await map_concurrently(may_be_stored, present, most=QUEUES_AT_ONCE)):
                 raise unreadable
             count += len(records)
     further = set(range(max(count, there.first), there.end))
     for queue, message_id in delayed:
         if further and queue == there.place:
-            further.difference_update(await bodies_by_offset(message_id))
-    if further:
+            bodies, is_partial = await query(message_id)
+            if is_partial:
+                return
+            further.difference_update(bodies)
+    if further and not is_scheduled and not await if_supported(mq.admin.schedules(there.topic)):
         raise unreadable
 
 
