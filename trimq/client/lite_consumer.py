@@ -1,13 +1,15 @@
 """The lite consumer: a pop consumer for a changing set of channels within one topic.
 
 Every replica group of the parent topic receives the whole subscription, which is resent every 30 s while the consumer
-polls.
+polls. That set neither takes a lite topic over nor rewinds it, so a group that was down for such a change gets the
+change itself first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from typing import Final
@@ -23,6 +25,7 @@ from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NoRoute, TrimqError, group_is_down
+from trimq.logs import library_log
 from trimq.message.lite import ALL_LITE_TOPICS, check_lite_topic
 from trimq.wire.body.base import UNSET
 from trimq.wire.body.lite import EARLIEST, LATEST, LiteAction, LiteSubscription, LiteSubscriptionRequest, OffsetOption
@@ -33,9 +36,21 @@ from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteConsumer", "open_lite_consumer"]
 
+log = library_log(__name__)
+
 SYNC_S: Final = 30.0
 UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 GROUPS_AT_ONCE: Final = 32
+
+
+@dataclass(slots=True)
+class _Missed:
+    """What a replica group has missed while it was down."""
+
+    kept: set[str]
+    """The lite topics that were subscribed before that, and have been ever since."""
+    removed: set[str] = field(default_factory=set)
+    """Those that were subscribed before, and that it must rewind because they were unsubscribed."""
 
 
 class _LitePopApi(PopApi):
@@ -88,6 +103,7 @@ class LiteConsumer(PopConsumer):
         self._api = _LitePopApi(instance, options.group, self._client_id, self._names)
         self._synced: dict[str, float] = {}
         """The time at which each replica group last received the whole subscription."""
+        self._missed: dict[str, _Missed] = {}
         self._changing = anyio.Lock()
 
     @property
@@ -104,43 +120,71 @@ class LiteConsumer(PopConsumer):
         Raises:
             BadRequest: if a name is invalid.
             BrokerError: if the consumer group's quota is exceeded.
-            NoRoute: if `start` is given or the group is exclusive, and a replica group of the parent topic is down.
+            NoRoute: if `start` is given and a replica group of the parent topic is down.
         """
         names = [name if name == ALL_LITE_TOPICS else check_lite_topic(name) for name in lite_topics]
         option = None if start is None else _offset_option(start)
         if option is not None:
             await self._refresh_route()
-        await self._change(
-            partial(self._request_change, "PARTIAL_ADD", names, option), partial(self._names.update, names)
-        )
+        await self._change("PARTIAL_ADD", names, option)
 
     async def unsubscribe(self, *lite_topics: str) -> None:
         """Unsubscribe from lite topics.
 
         Messages that were already fetched are still delivered. Later ones stay on the broker for the consumer group.
         """
-        names = sorted(self._names.intersection(lite_topics))
-        await self._change(
-            partial(self._request_change, "PARTIAL_REMOVE", names, None), partial(self._names.difference_update, names)
-        )
+        await self._change("PARTIAL_REMOVE", sorted(self._names.intersection(lite_topics)), None)
 
-    async def _change(self, send: Callable[[str], Awaitable[Command]], note: Callable[[], None]) -> None:
+    async def _change(self, action: LiteAction, names: list[str], option: OffsetOption | None) -> None:
         if self._stopped:
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
+
+        async def send(group: str) -> Command:
+            await self._catch_up(group)
+            return await self._request_change(action, names, option, group)
+
         async with self._changing:
             try:
-                reached = await self._spread(send)
+                reached, down = await self._spread(send)
+                if down and option is not None:  # later, the seek would skip or repeat other messages
+                    raise group_is_down(*down)
             except BaseException:
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
-            note()
+            for group in down:
+                missed = self._missed.get(group) or self._missed.setdefault(group, _Missed(set(self._names)))
+                if action == "PARTIAL_REMOVE":
+                    missed.removed.update(missed.kept.intersection(names))
+            if action == "PARTIAL_ADD":
+                changed = set(names) - self._names
+                self._names.update(names)
+            else:
+                changed = set(names)
+                self._names.difference_update(names)
+            for missed in self._missed.values():
+                missed.kept -= changed
 
-    async def _spread(self, send: Callable[[str], Awaitable[Command]]) -> Collection[str]:
-        """Send a change to the parent's replica groups, and return those that applied it.
+    async def _catch_up(self, group: str) -> None:
+        """Send a replica group the changes that it has missed, if any."""
+        if (missed := self._missed.get(group)) is None:
+            return
+        await self._send_missed_removals(group)
+        if added := self._names - missed.kept:
+            await self._send("COMPLETE_ADD", sorted(self._names & missed.kept), None, group)  # to stay within the quota
+            await self._send("PARTIAL_ADD", sorted(added), None, group)
+        del self._missed[group]
+
+    async def _send_missed_removals(self, group: str) -> None:
+        if (missed := self._missed.get(group)) is not None and missed.removed:
+            await self._send("PARTIAL_REMOVE", sorted(missed.removed), None, group)
+            missed.removed.clear()
+
+    async def _spread(self, send: Callable[[str], Awaitable[Command]]) -> tuple[list[str], list[str]]:
+        """Send a change to the parent's replica groups. Return those that applied it, and those that miss it.
 
         The cached route may be outdated, and no route lists a group that is down. So the brokers name the groups that
-        must not miss the change. The others get the whole subscription before their next pop.
+        need the change. For the others, the whole subscription suffices, which they get before their next pop.
         """
         responses: dict[str, Command] = {}
 
@@ -164,9 +208,7 @@ class LiteConsumer(PopConsumer):
         if responses and not applied():
             raise refusal(responses[min(responses)], min(responses))
         route = self._instance.routes.known(self._parent)
-        if down := [group for group in missed() if route is None or route.group(group) is None]:
-            raise group_is_down(*down)
-        return applied()
+        return applied(), [group for group in missed() if route is None or route.group(group) is None]
 
     async def _refresh_route(self) -> None:
         with suppress(NoRoute):  # without a name server, the cached route serves
@@ -206,18 +248,27 @@ class LiteConsumer(PopConsumer):
     async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
         if anyio.current_time() >= self._synced.get(group, -SYNC_S) + SYNC_S:
             async with self._changing:
+                await self._catch_up(group)
                 await self._send("COMPLETE_ADD", sorted(self._names), None, group)
                 self._synced[group] = anyio.current_time()
         await super()._pop(addr, group, topic, wanted, start, attempt)
 
     async def _leave(self) -> None:
         await super()._leave()
+
+        async def leave(group: str) -> None:
+            await self._send_missed_removals(group)
+            await self._send("COMPLETE_REMOVE", [], None, group)
+
         with (
             anyio.move_on_after(UNSUBSCRIBE_TIMEOUT_S, shield=True),
             suppress(TrimqError),
         ):  # on failure, it expires on the brokers
-            await map_concurrently(
-                partial(self._send, "COMPLETE_REMOVE", [], None), self._replica_groups(), most=GROUPS_AT_ONCE
+            await map_concurrently(leave, self._replica_groups(), most=GROUPS_AT_ONCE)
+        if down := sorted(group for group, missed in self._missed.items() if missed.removed):
+            log.warning(
+                "a replica group is down and has missed an unsubscription, so it does not rewind those lite topics",
+                extra={"group": self.group, "replica_groups": ",".join(down)},
             )
 
 

@@ -1,4 +1,4 @@
-"""A change of lite subscriptions reaches replica groups that the consumer's route lacks, or fails if it must."""
+"""A change of lite subscriptions reaches the replica groups that the route lacks, at once or when they return."""
 
 import pytest
 import trio
@@ -47,19 +47,29 @@ async def test_a_seek_fails_while_a_replica_group_is_missing_but_a_subscription_
 
 
 @simulate(seeds=1, settings=SETTINGS)
-async def test_a_takeover_fails_while_a_replica_group_is_missing(sim):
+async def test_a_replica_group_that_was_missing_gets_a_takeover_when_it_returns(sim):
     name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
-    async with sim.client() as mq, mq.lite("chats", group="web") as chats:
-        with pytest.raises(NoRoute, match="broker-b is down"):
-            await chats.subscribe(name)
+    await restart_with(sim, "broker-a", "broker-b")
+    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=name):  # it holds on, and never polls
+        await restart_with(sim, "broker-a")
+        async with sim.client() as other, other.lite("chats", group="web", lite_topics=name) as chats:
+            await restart_with(sim, "broker-a", "broker-b")
+            assert [message.body for message in await chats.receive(wait=90)] == [b"history"]
 
 
 @simulate(seeds=1, settings=SETTINGS)
-async def test_an_unsubscription_that_rewinds_fails_while_a_replica_group_is_missing(sim):
+async def test_a_replica_group_that_was_missing_rewinds_for_an_unsubscription_when_it_returns(sim):
     name = await lose_a_replica_group(sim, {REWIND_ON_UNSUBSCRIBE: "true"})
+    await restart_with(sim, "broker-a", "broker-b")
     async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=name) as chats:
-        with pytest.raises(NoRoute, match="broker-b is down"):
-            await chats.unsubscribe(name)
+        (message,) = await chats.receive(wait=5)
+        await message.ack()
+        await restart_with(sim, "broker-a")
+        await trio.sleep(35)  # until the route is refreshed
+        await chats.unsubscribe(name)
+        await chats.subscribe(name)
+        await restart_with(sim, "broker-a", "broker-b")
+        assert [message.body for message in await chats.receive(wait=90)] == [b"history"]
 
 
 @simulate(seeds=1, settings=SETTINGS)
