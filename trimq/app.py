@@ -84,6 +84,7 @@ class HandlerOptions(TypedDict, total=False):
     max_attempts: int
     strict_filter: bool
     prefetch: int | None
+    process_s: float | None
     # only without `pop`
     mode: Literal["cluster", "broadcast"]
     limits: Limits
@@ -91,7 +92,6 @@ class HandlerOptions(TypedDict, total=False):
     offsets_file: str | os.PathLike[str] | None
     # only with `pop`
     invisible: float
-    process_s: float | None
 
 
 @dataclass(frozen=True, slots=True)

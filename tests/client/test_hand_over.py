@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from tests.client.helpers.workers import Worker, Workers, fill
-from trimq import Limits, Received, Retry, Start
+from trimq import Received, Retry, Start
 from trimq.admin.placement import Placement
 from trimq.client.client import open_client
 from trimq.sim import SimSettings, Simulation, simulate
@@ -124,7 +124,7 @@ async def test_a_stuck_handler_does_not_block_its_queue_for_ever(sim: Simulation
         else:
             finished.append(message.text)
 
-    workers = Workers(sim, handle, concurrency=1, ordered=ordered, limits=Limits(process_s=10))
+    workers = Workers(sim, handle, concurrency=1, ordered=ordered, process_s=10)
     async with sim.client() as mq:
         await mq.admin.create_topic("t", queues=1)
         await fill(mq, "ab")

@@ -28,7 +28,7 @@ async def test_a_late_handler_is_cancelled_until_its_message_is_a_dead_letter(si
     async with sim.client() as mq, trio.open_nursery() as nursery:
         await mq.admin.create_topic("t", queues=1)
         await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=3, delays=[1]))
-        async with mq.subscribe("t", group="g", ordered=ordered, limits=Limits(process_s=2)) as consumer:
+        async with mq.subscribe("t", group="g", ordered=ordered, process_s=2) as consumer:
             await nursery.start(lambda task_status: consumer.run(handle, concurrency=1, task_status=task_status))
             await mq.send("t", "slow")
             await mq.send("t", "quick")
@@ -86,7 +86,7 @@ async def test_a_handler_that_cannot_be_stopped_has_a_grace_period(sim: Simulati
     async with sim.client() as mq, trio.open_nursery() as nursery:
         await mq.admin.create_topic("t", queues=1)
         await mq.admin.set_retry_policy("g", RetryPolicy(delays=[1]))
-        async with mq.subscribe("t", group="g", ordered=ordered, limits=Limits(process_s=4)) as consumer:
+        async with mq.subscribe("t", group="g", ordered=ordered, process_s=4) as consumer:
             await nursery.start(consumer.run, handle)
             await mq.send("t", "7")
             await trio.sleep(10)
@@ -115,7 +115,7 @@ def test_a_stuck_handler_loses_its_message(namesrv: str, fresh, caplog, backend:
         redelivered.set()
 
     async def main() -> None:
-        options = {"group": group, "start": Start.FIRST, "ordered": True, "limits": Limits(process_s=0.1)}
+        options = {"group": group, "start": Start.FIRST, "ordered": True, "process_s": 0.1}
         async with connect(namesrv) as mq, anyio.create_task_group() as tasks:
             await mq.send(topic, b"x")
             async with mq.subscribe(topic, **options) as consumer:
@@ -125,3 +125,22 @@ def test_a_stuck_handler_loses_its_message(namesrv: str, fresh, caplog, backend:
     with caplog.at_level(logging.WARNING):
         anyio.run(main, backend=backend)
     assert ("cannot be stopped" in caplog.text) == plain
+
+
+@pytest.mark.parametrize("mode", [{"ordered": True}, {"mode": "broadcast"}])
+@one_node
+async def test_the_timeout_in_limits_does_not_stop_an_ordered_or_broadcast_handler(sim: Simulation, mode, caplog):
+    ended = []
+
+    async def handle(message: Received) -> None:
+        await trio.sleep(30)
+        ended.append(message.attempt)
+
+    async with sim.client() as mq, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("t", queues=1)
+        async with mq.subscribe("t", group="g", limits=Limits(process_s=2), **mode) as consumer:
+            await nursery.start(consumer.run, handle)
+            await mq.send("t", "slow")
+            await trio.sleep(60)
+    assert ended == [1]
+    assert "pass process_s itself" in caplog.text

@@ -222,6 +222,7 @@ class Client:
         strict_filter: bool = False,
         mode: Literal["cluster", "broadcast"] = "cluster",
         prefetch: int | None = None,
+        process_s: float | None = None,
         limits: Limits = Limits(),
         allocation: AllocationStrategy = Averagely(),
         offsets_file: str | os.PathLike[str] | None = None,
@@ -245,6 +246,7 @@ class Client:
                 strict_filter=strict_filter,
                 mode=mode,
                 prefetch=prefetch,
+                process_s=process_s,
                 limits=limits,
                 allocation=allocation,
                 offsets_file=offsets_file,
@@ -913,7 +915,7 @@ class LiteConsumer(PopConsumer):
         Raises:
             BadRequest: if a name is invalid.
             BrokerError: if the consumer group's quota is exceeded.
-            NoRoute: if `start` is given or the group is exclusive, and a replica group of the parent topic is down.
+            NoRoute: if `start` is given and a replica group of the parent topic is down.
         """
         self._portal.call(partial(self._inner.subscribe, *lite_topics, start=start), timeout)
 

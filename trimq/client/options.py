@@ -134,8 +134,8 @@ class Limits:
     per_second: float = inf
     """The rate limit, in messages delivered to the application per second."""
     process_s: float = DEFAULT_PROCESS_S
-    """The handler timeout in seconds (RocketMQ's consumeTimeout). The default does not apply to ordered or broadcast
-    consumers.
+    """The handler timeout in seconds (RocketMQ's consumeTimeout). Ordered and broadcast consumers have one only if
+    `Client.subscribe` is given `process_s`.
 
     `run` cancels an async handler after it, and the attempt has failed. A thread cannot be cancelled, so its message
     fails after a grace period of the same length, but at most 60 s, and its outcome is then ignored.
@@ -201,6 +201,7 @@ class PushOptions(ConsumerOptions):
         strict_filter: Raise `BadRequest`, instead of logging a warning, if other members subscribe differently.
         mode: With "cluster", the members share the messages. With "broadcast", every member receives all of them.
         prefetch: Shorthand for `Limits(messages=...)`.
+        process_s: Shorthand for `Limits(process_s=...)` that also applies to ordered and broadcast consumers.
         limits: Flow control; see `Limits`.
         allocation: The strategy that assigns queues to members. It must be the same for all members.
         offsets_file: The file in which a broadcast member stores its offsets between runs.
@@ -209,6 +210,7 @@ class PushOptions(ConsumerOptions):
     _: KW_ONLY
     mode: Literal["cluster", "broadcast"] = "cluster"
     prefetch: int | None = None
+    process_s: float | None = None
     limits: Limits = Limits()
     allocation: AllocationStrategy = Averagely()  # noqa: RUF009  (frozen)
     offsets_file: str | os.PathLike[str] | None = None
@@ -218,6 +220,8 @@ class PushOptions(ConsumerOptions):
             raise BadRequest(f'mode must be "cluster" or "broadcast", got {self.mode!r}')
         if self.prefetch is not None:
             object.__setattr__(self, "limits", replace(self.limits, messages=self.prefetch))
+        if self.process_s is not None:
+            object.__setattr__(self, "limits", replace(self.limits, process_s=self.process_s))
         super().__post_init__()
         if self.offsets_file is not None and not self.broadcast:
             raise BadRequest("offsets_file requires mode='broadcast'; in cluster mode the brokers store the offsets")
@@ -230,9 +234,15 @@ class PushOptions(ConsumerOptions):
     @property
     def handler_timeout_s(self) -> float:
         """The time limit of a handler, which is infinite if there is none."""
-        if isinstance(self.limits.process_s, _DefaultSeconds) and (self.ordered or self.broadcast):
+        if self.process_s is None and (self.ordered or self.broadcast):
             return inf
         return self.limits.process_s
+
+    @property
+    def has_unused_timeout(self) -> bool:
+        """Whether `Limits.process_s` was set for a mode to which it does not apply."""
+        limit_s = self.limits.process_s
+        return not isinstance(limit_s, _DefaultSeconds) and limit_s != self.handler_timeout_s
 
 
 @dataclass(frozen=True)

@@ -352,6 +352,11 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
             "use a separate group for each",
             extra={"group": options.group},
         )
+    if options.has_unused_timeout:
+        log.warning(
+            "Limits.process_s does not apply to an ordered or broadcast consumer: pass process_s itself",
+            extra={"group": options.group},
+        )
     async with open_background() as tasks:
         consumer = PushConsumer(instance, options, tasks)
         assignment = consumer._assignment
