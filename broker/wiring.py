@@ -45,17 +45,18 @@ from broker.consuming.expiry import LeaseExpiry
 from broker.consuming.holds import QueueHolds
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.lite.requests import LiteProcessor
-from broker.consuming.long_poll import HeldRequests, HoldTable, LongPolling
+from broker.consuming.long_poll import HoldTable, LongPolling
 from broker.consuming.offset_resets import OffsetResets
 from broker.consuming.offsets import OffsetCommits
 from broker.consuming.pending_offsets import PendingCollector
 from broker.consuming.pop.acks import AckProcessor
-from broker.consuming.pop.cancel import PopCancelling
 from broker.consuming.pop.handles import Handles
 from broker.consuming.pop.peek import PopQueries
 from broker.consuming.pop.requests import PopProcessor
-from broker.consuming.pop.responses import PopResponses
+from broker.consuming.pop.selector import PopSelector
+from broker.consuming.pop.server import PopServer
 from broker.consuming.pop.stranded import StrandedRetries
+from broker.consuming.pop.waits import PopWaits
 from broker.consuming.pull import PullProcessor, Redirect
 from broker.consuming.redrive import RedriveMarks
 from broker.consuming.send_back import SendBackProcessor
@@ -327,14 +328,30 @@ class Wiring:
 
         add(LeaseExpiry(replica, cursors))
         handles = Handles(self.admission, replica.queues, cursors)
-        pops = add(PopProcessor(replica, cursors, pools.disk, pools.remote))
+        pops = add(PopServer(config, self.admission, replica.clock, replica.counters, pools, cursors))
         add(pops.waking)
+        selector = add(
+            PopSelector(
+                config,
+                self.admission,
+                replica.clients,
+                replica.counters,
+                replica.queues,
+                replica.subscriptions,
+                cursors,
+                pops.waking.full,
+            )
+        )
+        add(
+            PopProcessor(
+                config, self.admission, replica.queues, replica.subscriptions, cursors, selector, pops, pools.disk
+            )
+        )
         acks = add(AckProcessor(cursors, handles, replica.counters))
-        add(PopQueries(replica, cursors, pops.selector, add(pops.waits)))
+        add(PopQueries(replica, cursors, selector, add(pops.waits)))
         add(StrandedRetries(replica, cursors))
         add(RedriveMarks(replica))
-        lite = add(LiteProcessor(replica, cursors, peers))
-        add(PopCancelling((pops.waits, lite.waits), PopResponses(config.broker_name, replica.clock)))
+        lite = add(LiteProcessor(replica, cursors, pops, peers))
         add(LiteAdmin(replica, lite))
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
         queue_holds = QueueHolds(
@@ -359,7 +376,7 @@ class Wiring:
             requests=add(ConsumerProcessor(replica, members, leases, pending, leaderless, cursors)),
             holds=holds,
             pulls=pulls,
-            pop_waits=(pops.waits, add(lite.waits)),
+            pop_waits=pops.waits,
             acks=acks,
             send_back=add(SendBackProcessor(replica, cursors, handles, statistics, rng)),
         )
@@ -447,7 +464,7 @@ class Wiring:
         dispatcher: Dispatcher,
         parts: Parts,
         grpc: GrpcClients,
-        pop_waits: Sequence[HeldRequests[Any]],
+        pop_waits: PopWaits,
     ) -> Wired:
         """Subscribe every declared hook to its event."""
         components, state = self._components, self.state
@@ -494,6 +511,6 @@ class _Consuming:
     requests: ConsumerProcessor
     holds: HoldTable
     pulls: PullProcessor
-    pop_waits: Sequence[HeldRequests[Any]]  # Any: ordinary and lite pops
+    pop_waits: PopWaits
     acks: AckProcessor
     send_back: SendBackProcessor

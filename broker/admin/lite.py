@@ -85,7 +85,9 @@ class LiteAdmin(Feature):
         for name in self._bound_to(topic):
             group = await self._lite.group(name)
             members = {*group.members.of(header.lite_topic), *group.members.of(ALL_LITE_TOPICS)}
-            clients = [ALL_LITE_TOPICS] if group.settings.wildcard else sorted(each.client_id for each in members)
+            clients = (
+                [ALL_LITE_TOPICS] if group.backlog.settings.wildcard else sorted(each.client_id for each in members)
+            )
             subscribers += [LiteSubscriber(clientId=client, group=name) for client in clients]
         stored = await self._stored(topic, header.lite_topic)
         body = LiteTopicInfo(
@@ -160,7 +162,7 @@ class LiteAdmin(Feature):
         group = await self._group(LiteGroupHeader.from_ext(request.ext).group)
         await group.scan_all()
         ready = sum(subqueue in group.backlog.ready for subqueue in group.backlog.unfinished())
-        group.wake()
+        group.wake_pops()
         return request.success({"ready": str(ready)})
 
     async def _lag(self, group: LiteGroup, name: str, count: int) -> LiteLag:

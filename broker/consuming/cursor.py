@@ -359,7 +359,9 @@ class Cursor:
         unread, again = self.next, dict[int, Lease]()
         for offset in offsets:
             if (known := self.lease(offset)) is not None:
-                again[offset] = replace(lease, failures=known.failures, suspect=known.suspect)
+                again[offset] = replace(
+                    lease, failures=known.failures, suspect=known.suspect, lite_topic=known.lite_topic
+                )
         self._change(change, {at: _ready(known) for at, known in self.blocking().items() if at not in again})
         puts = LeasePut.grouped(self.gid, self.key, 0, again)
         if following > unread:
@@ -369,9 +371,18 @@ class Cursor:
             self._lease(change, puts)
         self.finish(change, dropped)
 
-    def enqueue(self, change: Change, offsets: Sequence[int], following: int) -> None:
-        """Make messages of lite topics ready for their first attempt, even if they were in flight or finished."""
-        self.take(change, offsets, _UNDELIVERED, following)
+    def enqueue(self, change: Change, lite_topics: Mapping[int, int], following: int) -> None:
+        """Make messages ready for their first attempt, even if they were in flight or finished.
+
+        `lite_topics` has the value of `Lease.lite_topic` for each of their ascending offsets.
+        """
+        offsets, hashes = list(lite_topics), dict.fromkeys(lite_topics.values())
+        if any(hashes) and self._all.has_states:
+            leases = {name: replace(_UNDELIVERED, lite_topic=name) for name in hashes}
+            by_offset = {offset: leases[name] for offset, name in lite_topics.items()}
+            self._lease(change, LeasePut.grouped(self.gid, self.key, following, by_offset))
+        else:
+            self.take(change, offsets, _UNDELIVERED, following)
         change.ops += self._failure_rows(dict.fromkeys(offsets, 0))
         if offsets and offsets[0] < (self.committed or 0):
             change.ops.append(OffsetsPut([(self.gid, tid_of(self.key), queue_of(self.key), offsets[0])]))

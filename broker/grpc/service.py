@@ -16,13 +16,13 @@ it is unregistered until it has one. Otherwise, undelivered checks would count t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from msgspec import structs
 
 from broker.auth.rights import HEARTBEAT, SEND
-from broker.consuming.long_poll import HeldRequests
+from broker.consuming.pop.waits import PopWaits
 from broker.feature import Feature, ReplicaContext
 from broker.grpc.lite import LiteCalls, unsubscribe_all
 from broker.grpc.messages import ACCEPTED, Sending, received
@@ -203,7 +203,7 @@ def open_calls(
     clients: GrpcClients,
     replica: ReplicaContext,
     serve: Callable[[GrpcClient, Sequence[bytes]], object],
-    waits: Sequence[HeldRequests[Any]],  # Any: ordinary and lite pops
+    waits: PopWaits,
     renewal: Renewal,
     address: str,
     on_close: Sequence[Callable[[GrpcClient], None]],
@@ -255,6 +255,6 @@ def open_calls(
         serve,
         login=lambda metadata: login(replica, metadata),
         guarded=lambda: replica.access.on,
-        cancelled=lambda client, opaques: [opaque for each in waits for opaque in each.cancelled(client, opaques)],
+        cancelled=waits.cancelled,
         closed=closed,
     )

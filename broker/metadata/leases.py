@@ -58,6 +58,8 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
     """Whether the queue delivers nothing else until this message is finished or ready."""
     request: str = ""
     """The id of an ordered pop. A consumer that repeats its request with this id gets the same messages again."""
+    lite_topic: Natural = 0
+    """A hash of the message's lite topic, or 0 if it is not recorded (`broker.consuming.lite.unreadable`)."""
 
     @property
     def is_held(self) -> bool:
@@ -69,7 +71,8 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
         return self.state is LeaseState.READY
 
     def fields(self) -> list[Raw]:
-        return [int(self.state), self.pop_ms, self.until_ms, self.failures, self.suspect, self.ordered, self.request]
+        fields = [int(self.state), self.pop_ms, self.until_ms, self.failures, self.suspect, self.ordered, self.request]
+        return [*fields, self.lite_topic] if self.lite_topic else fields
 
 
 LeaseRow: TypeAlias = tuple[Lease, list[int]]

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import trio
 
-from broker.consuming.pop.waits import PopWait
+from broker.consuming.pop.subscription import PopWait
 from broker.grpc import renewal
 from broker.metadata.clients import SILENCE_S
 from broker.server.metrics import SAMPLE_S

@@ -12,16 +12,22 @@ letters arrive in the group's retry topic, whose queues are split in the same wa
 
 from __future__ import annotations
 
+import logging
 from array import array
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.consuming.cursor import Change, Cursors
+from broker.consuming.lite.unreadable import Unreadable, name_hash
+from broker.log.requests import Refused
 from broker.metadata import lite
 from broker.metadata.leases import Lease
+from broker.store.errors import StoreError
+from trimq.logs import ThrottledLog
 from trimq.message import names, properties
 from trimq.message.record import unpack_records
 
@@ -31,7 +37,9 @@ if TYPE_CHECKING:
     from broker.topics.queue import Queue
     from broker.topics.resolver import Queues
 
-__all__ = ["OPS_MAX", "WAITING_MAX", "LiteBacklog", "Subqueue", "read_names"]
+__all__ = ["OPS_MAX", "READ_ERRORS", "WAITING_MAX", "LiteBacklog", "Subqueue", "read_names"]
+
+log = logging.getLogger(__name__)
 
 SCAN_COUNT: Final = 256
 SCAN_BYTES: Final = 1 << 20
@@ -39,6 +47,7 @@ OPS_MAX: Final = 1_024
 """The maximum number of messages or rows that one write changes."""
 WAITING_MAX: Final = 1_000_000
 """The limit on one consumer group's unfinished messages in one queue. Scanning pauses until some are finished."""
+READ_ERRORS: Final = (OSError, StoreError, Refused)
 _LITE_TOPIC: Final = properties.LITE_TOPIC.encode()
 
 
@@ -99,6 +108,8 @@ class LiteBacklog:
         queues: Queues,
         cursors: Cursors,
         on_ready: Callable[[Subqueue, bool], None],
+        *,
+        has_tier: bool,
     ) -> None:
         """`on_ready` is called when a subqueue enters or leaves `ready`."""
         self.gid = group.gid
@@ -108,6 +119,11 @@ class LiteBacklog:
         """The subqueues whose first message can be delivered, longest waiting first."""
         self.full = False
         """Whether a queue has reached `WAITING_MAX`."""
+        self.failure: Exception | None = None
+        """Why the last scan could not continue in some queue."""
+        self.unreadable = Unreadable()
+        self._has_tier = has_tier
+        self._log = ThrottledLog(log)
         self._admission = admission
         self._queues = queues
         self._cursors = cursors
@@ -122,6 +138,11 @@ class LiteBacklog:
         view = self._admission.view
         topics = (view.topic(name.encode()) for name in (self.topic, names.retry_topic(self.group)))
         return [queue for topic in topics if topic is not None for queue in self._queues.served(topic)]
+
+    @property
+    def settings(self) -> lite.LiteSettings:
+        group = self._admission.view.tables.groups.by_id.get(self.gid)
+        return lite.LiteSettings.of({} if group is None else group.settings)
 
     @property
     def expiration_ms(self) -> int:
@@ -167,7 +188,7 @@ class LiteBacklog:
             del scan.subqueues[subqueue.name]
         elif not lease.is_ready:
             scan.in_flight[offsets[0]] = subqueue
-        elif not self._is_expired(subqueue, self._admission.log_time()):
+        elif subqueue.name not in self.unreadable and not self._is_expired(subqueue, self._admission.log_time()):
             self._set_ready(subqueue, True)
             return offsets[0]
         self._set_ready(subqueue, False)
@@ -196,10 +217,51 @@ class LiteBacklog:
             self._cursors.at(self.gid, key).finish(change, offsets[at : at + OPS_MAX])
             self._cursors.write(change)
 
-    def _enqueue(self, key: int, offsets: Sequence[int], following: int) -> None:
+    def _enqueue(self, key: int, names_by_offset: Mapping[int, str], following: int) -> None:
+        """Without a tier, the leases do not name their lite topics, so that a batch of messages can share one."""
+        if self._has_tier:
+            hashes = {offset: name_hash(name) for offset, name in names_by_offset.items()}
+        else:
+            hashes = dict.fromkeys(names_by_offset, 0)
         change = Change()
-        self._cursors.at(self.gid, key).enqueue(change, offsets, following)
+        self._cursors.at(self.gid, key).enqueue(change, hashes, following)
         self._cursors.write(change)
+
+    # --- unreadable messages
+
+    def set_aside(self, subqueue: Subqueue, offset: int, error: Exception) -> None:
+        """Make a lite topic wait, because its first message cannot be read."""
+        self._wait_for([name_hash(subqueue.name)], subqueue.key, offset, error)
+        self.refresh(subqueue)
+
+    def _wait_for(self, hashes: list[int], key: int, offset: int, error: Exception) -> None:
+        self.unreadable.add(hashes, key, offset)
+        event = "cannot read a message, so its lite topic waits"
+        self._log.warning(event, self.group, group=self.group, topic=self.topic, offset=offset, error=str(error))
+
+    async def _pass_over(self, queue: Queue, scan: _Scan, error: Exception) -> bool:
+        """Scan past inherited messages that cannot be read. Return False if their lite topics are unknown."""
+        offsets = scan.inherited[:SCAN_COUNT]
+        with suppress(*READ_ERRORS):
+            await queue.fetch_stored("", offsets[-1], 1, 1)
+            del offsets[1:]  # the readable ones begin somewhere in this batch
+        leases = (self._lease(queue.key, offset) for offset in offsets)
+        hashes = [lease.lite_topic for lease in leases if lease is not None]
+        if not all(hashes):
+            return False
+        if hashes:
+            self._wait_for(hashes, queue.key, offsets[0], error)
+        scan.position = offsets[-1] + 1
+        return True
+
+    async def retry_unreadable(self) -> None:
+        """Start all scans again if an unreadable message can be read now. Otherwise raise one of `READ_ERRORS`."""
+        key, offset = self.unreadable.next_place()
+        if (queue := self._queues.find(key)) is not None:
+            await read_names(queue, max(offset, queue.bounds()[0]))
+        self.unreadable.clear()
+        for scanned in list(self._scans):
+            self.drop(scanned)
 
     # --- scanning the queues
 
@@ -207,22 +269,24 @@ class LiteBacklog:
         """Scan the next batch of each queue. Return whether there may be more."""
         queues = self.queues()
         for key in self._scans.keys() - {queue.key for queue in queues}:
-            self._drop(key)
+            self.drop(key)
         if self._scanned_expiration_ms != self.expiration_ms:
             self._scanned_expiration_ms = self.expiration_ms
             for subqueue in self.subqueues():
                 self.refresh(subqueue)
-        self.full = False
+        self.full, self.failure = False, None
         return any([await self._scan(queue) for queue in queues])
 
-    def _drop(self, key: int) -> None:
-        for subqueue in self._scans.pop(key).subqueues.values():
+    def drop(self, key: int) -> None:
+        """Forget a queue's subqueues. The next scan rebuilds them from the leases."""
+        scan = self._scans.pop(key, None)
+        for subqueue in () if scan is None else scan.subqueues.values():
             self._set_ready(subqueue, False)
 
     async def _scan(self, queue: Queue) -> bool:
         key, unread, cursor = queue.key, self._unread(queue), self._cursors.at(self.gid, queue.key)
         if key in self._scans and unread < self._scans[key].position:  # an operator reset the group's offsets
-            self._drop(key)
+            self.drop(key)
         if (scan := self._scans.get(key)) is None:
             scan = self._scans[key] = _Scan(array("q", cursor.offsets()))
         first, end = queue.bounds()
@@ -234,8 +298,14 @@ class LiteBacklog:
         if start == unread and cursor.unfinished >= WAITING_MAX:
             scan.position, self.full = unread, True
             return False
-        messages, following = await read_names(queue, start)
-        if self._queues.find(key) is not None and self._unread(queue) == unread:
+        try:
+            messages, following = await read_names(queue, start)
+        except READ_ERRORS as error:  # the other queues continue
+            if start < unread and await self._pass_over(queue, scan, error):
+                return True
+            self.failure = error
+            return False
+        if self._scans.get(key) is scan and self._queues.find(key) is not None and self._unread(queue) == unread:
             self._enter(queue, scan, messages, unread, following)
         return True
 
@@ -243,13 +313,15 @@ class LiteBacklog:
         key = queue.key
         if following > unread:
             wanted = [message for message in messages if message.name or queue.topic.holds_copies]
-            self._enqueue(key, [message.offset for message in wanted if message.offset >= unread], following)
+            self._enqueue(
+                key, {message.offset: message.name for message in wanted if message.offset >= unread}, following
+            )
         try:
             for message in messages:
-                if self._lease(key, message.offset) is not None:
+                if self._lease(key, message.offset) is not None and message.name not in self.unreadable:
                     self._append(key, scan, message)
         except BaseException:
-            self._drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
+            self.drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
             raise
         scan.position = max(scan.position, following)
 
@@ -288,7 +360,7 @@ class LiteBacklog:
         try:
             # Write the newest part first, so that the subqueue has no gap if a write is rejected.
             for end in range(len(wanted), 0, -OPS_MAX):
-                self._enqueue(key, list(wanted[max(0, end - OPS_MAX) : end]), self._unread(queue))
+                self._enqueue(key, dict.fromkeys(wanted[max(0, end - OPS_MAX) : end], name), self._unread(queue))
             self.finish(key, known[: bisect_left(known, wanted[0])] if wanted else known)
         finally:
             subqueue.offsets = array("q", sorted({*known, *wanted}))
@@ -297,7 +369,7 @@ class LiteBacklog:
     def sweep(self) -> bool:
         """Finish a batch of expired or deleted messages. Return whether there may be more."""
         queues = self.queues()
-        is_complete = all(self.has_scanned(queue, queue.bounds()[1]) for queue in queues)
+        is_complete = not self.unreadable and all(self.has_scanned(queue, queue.bounds()[1]) for queue in queues)
         return True in [self._sweep(queue, may_expire=is_complete) for queue in queues]
 
     def _sweep(self, queue: Queue, *, may_expire: bool) -> bool:

@@ -18,25 +18,22 @@ from broker.auth.rights import ACK, CONSUME, SUBSCRIBE_LITE
 from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
-from broker.consuming.lite.group import LiteGroup, LiteWait
+from broker.consuming.lite.group import LiteGroup
 from broker.consuming.lite.reach import reach_fields
-from broker.consuming.long_poll import HeldRequests
-from broker.consuming.pop.checks import check_amount, check_wait, topic_of
-from broker.consuming.pop.requests import FORWARDED_HOLD_MAX_S, HOLD_MAX_S
-from broker.consuming.pop.responses import PopResponses
+from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
+from broker.consuming.pop.server import PopServer, hold_deadline
+from broker.consuming.pop.subscription import PopWait
 from broker.consuming.subscriptions import Usage, check_binding
 from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import ALL
-from broker.hooks import leader_task, on_accounts_changed, on_queues_changed, on_role_change
-from broker.log.requests import leader_ext
+from broker.hooks import leader_task, on_queues_changed
 from broker.metadata import lite
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import LEVEL_6, tid_of
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.peers import Peers
-from broker.replication.base import NotLeading, RoleEvent
-from broker.replication.forwarding import ForwardReply
+from broker.replication.base import NotLeading
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from trimq.errors import BadName
@@ -46,7 +43,7 @@ from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.lite import PopLiteHeader, RelayLiteHeader
-from trimq.wire.headers.pop import INIT_MIN, PopHeader
+from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteProcessor"]
 
@@ -57,15 +54,13 @@ _RELAYED: Final = (RequestCode.POP_LITE_MESSAGE, RequestCode.ACK_MESSAGE, Reques
 class LiteProcessor(Feature):
     """Runs a `LiteGroup` for each bound consumer group while this replica is the leader."""
 
-    def __init__(self, replica: ReplicaContext, cursors: Cursors, peers: Peers) -> None:
+    def __init__(self, replica: ReplicaContext, cursors: Cursors, server: PopServer, peers: Peers) -> None:
         super().__init__(replica)
-        self.waits = HeldRequests[LiteWait](total_max=self._config.held_pulls_max)
         self.directory = LiteDirectory()
-        self._replica = replica
+        self._server = server
         self._cursors = cursors
         cursors.on_settled.append(self._settled)
         self._peers = peers
-        self._responses = PopResponses(self._config.broker_name, self._clock)
         self._groups: dict[int, LiteGroup] = {}
         self._bulk_work = trio.Lock()
         self._tasks: trio.Nursery | None = None
@@ -80,7 +75,6 @@ class LiteProcessor(Feature):
         try:
             async with trio.open_nursery() as self._tasks:
                 self._started.set()
-                self._tasks.start_soon(self._time_out_pops)
                 await self._follow_groups()
         except* NotLeading:
             self._tasks = None
@@ -89,7 +83,6 @@ class LiteProcessor(Feature):
             self._tasks, self._started = None, trio.Event()
             self._groups.clear()
             self.directory.clear()
-            self._respond_all("the leader changed")
 
     async def _follow_groups(self) -> None:
         while True:
@@ -98,8 +91,7 @@ class LiteProcessor(Feature):
             for gid in [gid for gid in self._groups if not lite.bound_topic(groups.by_id.get(gid))]:
                 group = self._groups.pop(gid)
                 group.scope.cancel()
-                for wait in self.waits.waiting((group.backlog.group, group.backlog.topic)):
-                    group.respond(wait, ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
+                group.wake_pops()
             if self._state.settings.feature_level >= LEVEL_6:
                 for name in [each.name for each in groups.all() if BIND_TOPIC in each.settings]:
                     self._group(name)
@@ -112,18 +104,23 @@ class LiteProcessor(Feature):
             with trio.move_on_after(KEEP_S):
                 await self._groups_changed.wait()
 
-    async def _time_out_pops(self) -> None:
-        while True:
-            await self.waits.next_slot()
-            for wait in self.waits.due(trio.current_time()):
-                wait.reply.send(self._responses.empty(wait, ResponseCode.POLLING_TIMEOUT, "NO_MESSAGE_IN_QUEUE"))
-
     def _group(self, name: str) -> LiteGroup:
         info = self._admission.view.group(name)
         if self._tasks is None or info is None or not lite.bound_topic(info):
             raise Refused(ResponseCode.SYSTEM_BUSY, "the leader or the consumer group has just changed: try again")
         if (group := self._groups.get(info.gid)) is None:
-            group = LiteGroup(self._replica, info, self.waits, self._cursors, self.directory, self._bulk_work)
+            group = LiteGroup(
+                self._config,
+                self._admission,
+                self._replicator,
+                self._clock,
+                self._queues,
+                self._cursors,
+                self._server.waking,
+                self.directory,
+                self._bulk_work,
+                info,
+            )
             self._groups[info.gid] = group
             self._tasks.start_soon(group.run)
         return group
@@ -148,21 +145,7 @@ class LiteProcessor(Feature):
             changed = {topic.name for key in touched if (topic := topics.get(tid_of(key))) is not None}
             for group in self._groups.values():
                 if group.backlog.topic in changed or names.retry_topic(group.backlog.group) in changed:
-                    group.wake()
-
-    @on_accounts_changed
-    def accounts_changed(self) -> None:
-        """End the held pops, so that their clients retry and are authorized again."""
-        self._respond_all("accounts changed")
-
-    @on_role_change
-    def role_changed(self, event: RoleEvent) -> None:
-        if not self._admission.admitting:
-            self._respond_all("the leader changed", leader_ext(event.leader))
-
-    def _respond_all(self, remark: str, ext: Mapping[str, str] | None = None) -> None:
-        for wait in self.waits.take_all():
-            wait.reply.send(self._responses.empty(wait, ResponseCode.POLLING_TIMEOUT, remark, ext))
+                    group.queues_changed()
 
     # --- requests
 
@@ -175,10 +158,7 @@ class LiteProcessor(Feature):
 
     async def _bind(self, name: str, topic: str, client_id: str) -> LiteGroup:
         """Validate a consumer's request, and bind its group if it is new. Raises `Refused`."""
-        try:
-            names.check_group(name)
-        except BadName as error:
-            raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+        check_group_name(name)
         if not 0 < len(client_id) <= CLIENT_ID_MAX:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"clientId must have 1 to {CLIENT_ID_MAX} characters")
         self.parent(topic)
@@ -208,32 +188,26 @@ class LiteProcessor(Feature):
             ),
         )
         group = await self._bind(header.consumer_group, header.topic, header.client_id)
-        longest = FORWARDED_HOLD_MAX_S if isinstance(reply, ForwardReply) else HOLD_MAX_S
-        wait = LiteWait(
+        wait = PopWait(
             reply=reply,
             opaque=request.command.opaque,
             serialize=request.serialize,
             group=header.consumer_group,
             topic=header.topic,
+            subscription=group.subscription,
             filter=ALL,
-            deadline=trio.current_time() + min(max(0.0, header.poll_time / 1000), longest),
-            queue=ANY_QUEUE,
+            deadline=hold_deadline(reply, header.poll_time),
             count=header.max_msg_num,
             invisible_ms=header.invisible_time,
-            ordered=False,
-            attempt="",
-            init=INIT_MIN,
             expanded_max=header.expanded_max,
             reports_starts=bool(header.reports_starts) and self._cursors.has_states,
             poller=header.poller,
             client_id=header.client_id,
         )
-        check_wait(self._config, self._admission, wait)
+        check_wait(self._admission.view, wait)
         self._subscriptions.observe_lite(self._admission.ensure_group(wait.group), max(header.max_attempts, 0))
-        if not self.waits.add(wait):
-            return self._responses.empty(wait, ResponseCode.POLLING_FULL, self.waits.full)
         group.members.seen(header.client_id)
-        group.wake()
+        self._server.serve(wait)
         return None
 
     @route(RequestCode.LITE_SUBSCRIPTION_CTL, pool="relay", right=SUBSCRIBE_LITE)

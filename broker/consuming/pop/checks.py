@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from broker.config import BrokerConfig
-from broker.consuming.pop.waits import PopWait
-from broker.log.admission import Admission
+from broker.consuming.pop.subscription import PopWait, Subscription
 from broker.log.leader_view import LeaderView
 from broker.metadata.groups import settings_of
 from broker.metadata.topics import Topic
@@ -14,7 +13,15 @@ from trimq.message.pop import ANY_QUEUE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import COUNT_MAX, LARGE_COUNT_MAX, PopHeader
 
-__all__ = ["COUNT_MAX", "INVISIBLE_MAX_MS", "check_amount", "check_permissions", "check_wait", "topic_of"]
+__all__ = [
+    "COUNT_MAX",
+    "INVISIBLE_MAX_MS",
+    "check_amount",
+    "check_group_name",
+    "check_permissions",
+    "check_wait",
+    "topic_of",
+]
 
 
 INVISIBLE_MAX_MS = 12 * 3_600_000
@@ -40,31 +47,36 @@ def check_amount(broker: str, header: PopHeader) -> None:
         )
 
 
-def check_wait(config: BrokerConfig, admission: Admission, wait: PopWait) -> None:
-    """Raise `Refused` for a pop that can never succeed."""
+def check_group_name(name: str) -> None:
     try:
-        check_group(wait.group)
+        check_group(name)
     except BadName as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+
+
+def check_wait(view: LeaderView, wait: PopWait) -> None:
+    """Raise `Refused` for a pop that can never succeed."""
     if max(len(wait.attempt), len(wait.poller)) > ATTEMPT_MAX:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"attemptId and poller may have at most {ATTEMPT_MAX} characters")
-    topic = topic_of(admission.view, wait.topic)
+    topic = topic_of(view, wait.topic)
     if not ANY_QUEUE <= wait.queue < topic.read_count:
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
             f"queueId[{wait.queue}] is illegal, topic:[{wait.topic}] topicConfig.readQueueNums:[{topic.read_count}]",
         )
-    check_permissions(config, admission, wait)
 
 
-def check_permissions(config: BrokerConfig, admission: Admission, wait: PopWait) -> None:
-    """Raise `Refused` if an operator has turned off reading. A held pop is checked again before it gets messages."""
+def check_permissions(config: BrokerConfig, view: LeaderView, subscription: Subscription) -> None:
+    """Raise `Refused` if an operator has turned off reading, or deleted the consumer group."""
+    group = view.tables.groups.by_id.get(subscription.gid)
+    if group is None:
+        raise Refused(ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
     if not config.permission & 4:
         raise Refused(ResponseCode.NO_PERMISSION, f"the broker[{config.broker_name}] pop message is forbidden")
-    if not topic_of(admission.view, wait.topic).perm & 4:
-        raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{wait.topic}] pop message is forbidden (perm)")
-    if not settings_of(admission.ensure_group(wait.group).settings).consume_enable:
-        raise Refused(ResponseCode.NO_PERMISSION, f"subscription group no permission, {wait.group}")
+    if not topic_of(view, subscription.topic).perm & 4:
+        raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{subscription.topic}] pop message is forbidden (perm)")
+    if not settings_of(group.settings).consume_enable:
+        raise Refused(ResponseCode.NO_PERMISSION, f"subscription group no permission, {group.name}")
 
 
 def topic_of(view: LeaderView, name: str) -> Topic:

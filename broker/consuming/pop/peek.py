@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from broker.auth.rights import CONSUME, see_progress
 from broker.consuming.cursor import Cursors
-from broker.consuming.pop.checks import COUNT_MAX, check_wait, topic_of
+from broker.consuming.pop.checks import COUNT_MAX, check_permissions, check_wait, topic_of
 from broker.consuming.pop.selector import PopSelector
-from broker.consuming.pop.waits import PopWait, PopWaits
+from broker.consuming.pop.subscription import PopWait
+from broker.consuming.pop.waits import PopWaits
 from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import ALL
 from broker.server.request import Request
 from broker.server.routes import route
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.pop import (
-    INIT_MIN,
     PeekHeader,
     PollingInfoHeader,
     PollingInfoResponse,
@@ -44,17 +44,15 @@ class PopQueries(Feature):
             topic=header.topic,
             queue=header.queue_id,
             count=min(max(1, header.max_msg_nums), COUNT_MAX),
-            invisible_ms=0,
-            ordered=False,
-            attempt="",
+            subscription=self._selector.subscription(header.consumer_group, header.topic),
             filter=ALL,
-            init=INIT_MIN,
             deadline=0.0,
         )
-        check_wait(self._config, self._admission, wait)
+        check_wait(self._admission.view, wait)
+        check_permissions(self._config, self._admission.view, wait.subscription)
         parts: list[bytes] = []
         rest, left = 0, wait.count
-        gid = self._admission.ensure_group(wait.group).gid
+        gid = wait.subscription.gid
         for flag, queue in list(self._selector.queues(wait)):
             part = self._selector.part(wait, flag, self._cursors.at(gid, queue.key), queue, left)
             if part is None:

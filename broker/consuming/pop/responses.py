@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from broker.consuming.pop.selector import Part
-from broker.consuming.pop.waits import PopWait
+from broker.consuming.pop.parts import Part
+from broker.consuming.pop.subscription import PopWait
 from broker.metadata.leases import Lease
 from broker.metadata.ops import queue_of
 from trimq.env import Clock

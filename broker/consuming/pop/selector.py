@@ -1,8 +1,7 @@
 """Selects the messages for a pop: from which queues, in which order, and from which offset.
 
-Names, rights and queues are validated before selection starts. Messages are selected in the leader's view, so a
-selection is valid until the next `await`. Selecting writes nothing to the log. The state that is kept in memory (the
-round-robin position, the ranges that a filter did not match) may be dropped at any time.
+Messages are selected in the leader's view, so a selection is valid until the next `await`. The state that is kept in
+memory (the round-robin position, the ranges that a filter did not match) may be dropped at any time.
 
 A consumer group's subscription decides where it starts in a queue, and the group's first pop logs that offset for every
 queue that it examines. RocketMQ's counterpart is PopMessageProcessor.
@@ -16,30 +15,34 @@ lower queue while a higher one has more messages, even if those must be read fro
 from __future__ import annotations
 
 import logging
-from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice, takewhile
 
+from broker.config import BrokerConfig
 from broker.consuming.cursor import Change, Cursor, Cursors
-from broker.consuming.pop.checks import topic_of
-from broker.consuming.pop.waits import PopWait
-from broker.feature import Feature, ReplicaContext
+from broker.consuming.pop.checks import check_group_name, topic_of
+from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
+from broker.consuming.pop.subscription import Pair, PopWait, Subscription
+from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.filter.selection import ALL, Selection
-from broker.metadata.leases import Lease
+from broker.hooks import Component, on_role_change
+from broker.log.admission import Admission
+from broker.metadata.clients import ClientTable
 from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import pop_retries
+from broker.replication.base import RoleEvent
+from broker.server.metrics import Counters
 from broker.server.request import Refused
 from broker.store.message_store import Found
 from broker.topics.queue import Queue
-from trimq.errors import BadRequest, RecordError
-from trimq.message.compression import decompress
+from broker.topics.resolver import Queues
+from trimq.message.names import retry_topic
 from trimq.message.pop import ANY_QUEUE, NORMAL, RETRY
-from trimq.message.record import iter_records, unpack_record
-from trimq.message.sysflag import COMPRESSED
+from trimq.message.record import iter_records
 from trimq.wire.headers.pop import COUNT_MAX, INIT_MIN
 
-__all__ = ["Gathered", "NotInMemory", "Part", "PopSelector", "expanded_size", "wanted_of"]
+__all__ = ["PopSelector"]
 
 log = logging.getLogger(__name__)
 
@@ -49,8 +52,8 @@ IN_FLIGHT_MAX = 10_000
 
 It bounds their memory use. At the limit, the queue delivers nothing until some are acknowledged or their leases expire.
 """
-TURNS_MAX = 65_536
-"""The size of the LRU cache of round-robin positions, by consumer group and topic."""
+CACHED_MAX = 65_536
+"""The maximum number of cached subscriptions."""
 RETRY_FIRST_EVERY = 5
 """One in this many pops of a group and topic reads the retry topic first. The others read it last."""
 SKIPPED_MAX = 65_536
@@ -69,120 +72,45 @@ class NotInMemory(Exception):
         self.queue = queue
 
 
-@dataclass(slots=True)
-class Part:
-    """One queue's contribution to a response."""
+class PopSelector(Component):
+    """The strategy of all subscriptions that read queue by queue: in turn, by priority or in order."""
 
-    flag: int
-    cursor: Cursor
-    queue: Queue
-    start: int
-    next: int
-    records: list[bytes] = field(default_factory=list)
-    offsets: list[int] = field(default_factory=list)
-    returned: Sequence[int] = ()
-    """The messages from `start` on that have been delivered before."""
-    unread: int = 0
-    """With those, the offset of the first unread message."""
-    left_out: int = 0
-    """The number of ready messages that are not in `returned`."""
-    continues: bool = False
-    """Whether unread messages may follow the returned ones in this part."""
-    obsolete: Sequence[int] = ()
-    refusal: Refused | None = None
-    expired: bool = False
-    """Whether messages were skipped because their time to live had expired."""
-    expanded: int = 0
-    """The decompressed size of the records. Measured only for a pop with `expanded_max`."""
-    incomplete: bool = False
-    """Whether the queue's next message did not fit into `expanded_max`."""
-
-    @property
-    def gid(self) -> int:
-        return self.cursor.gid
-
-    @property
-    def key(self) -> int:
-        return self.queue.key
-
-    @property
-    def rest(self) -> int:
-        """The number of messages that are available after this part."""
-        if self.returned:
-            ready = len(self.returned) - bisect_left(self.returned, self.next) + self.left_out
-            return ready + self.queue.count_from(self.following)
-        return self.queue.count_from(self.next)
-
-    @property
-    def following(self) -> int:
-        """The offset of the first unread message, once a part with returned messages is leased."""
-        return max(self.unread, self.next) if self.continues else self.unread
-
-    def wants(self, offset: int) -> bool:
-        """Return whether a message that was read for a part with returned messages belongs in it."""
-        if offset >= self.unread:
-            return self.continues
-        at = bisect_left(self.returned, offset)
-        return at < len(self.returned) and self.returned[at] == offset
-
-    @property
-    def has_more(self) -> bool:
-        return self.rest > 0 if self.returned else self.next < self.queue.bounds()[1]
-
-    def earlier(self) -> dict[int, Lease]:
-        """Return the leases of the messages that have been delivered before, until the part is leased."""
-        leases = {offset: self.cursor.lease(offset) for offset in (self.offsets if self.returned else ())}
-        return {offset: lease for offset, lease in leases.items() if lease is not None}
-
-    def lease(self, change: Change, lease: Lease) -> None:
-        """Lease the messages, and finish those that turned out to be deleted, expired or unwanted."""
-        if self.returned:
-            examined = self.returned[: bisect_left(self.returned, self.next)]
-            dropped = sorted({*examined}.difference(self.offsets))
-            self.cursor.take_again(change, self.offsets, lease, self.following, dropped)
-        else:
-            self.cursor.take(change, self.offsets, lease, self.next)
-        self.cursor.finish(change, self.obsolete)
-
-    @property
-    def size(self) -> int:
-        return sum(map(len, self.records))
-
-
-@dataclass(slots=True)
-class Gathered:
-    """The result of selecting messages for one pop."""
-
-    parts: list[Part]
-    rest: int
-    """The number of messages that are available but were not selected."""
-    disk: Part | None
-    """A queue whose messages must be read from disk, if nothing else was found."""
-    unacknowledged: int = 0
-    """The in-flight count of a queue that was skipped for reaching `IN_FLIGHT_MAX`, or 0."""
-    more: bool = False
-    """Whether the filter dropped everything that one read may examine, so that reading should continue soon."""
-    refusal: Refused | None = None
-    """The error of an extension that blocks one of the queues."""
-
-    @property
-    def count(self) -> int:
-        return sum(len(part.offsets) for part in self.parts)
-
-
-class PopSelector(Feature):
-    """Selects messages for all pops of one replica."""
-
-    def __init__(self, replica: ReplicaContext, cursors: Cursors, full: set[tuple[int, int]]) -> None:
-        super().__init__(replica)
-        self.reading: set[tuple[int, int]] = set()  # membership only
-        """The (gid, queue key) pairs that are being read from disk. No other pop takes from them in the meantime."""
+    def __init__(
+        self,
+        config: BrokerConfig,
+        admission: Admission,
+        clients: ClientTable,
+        counters: Counters,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        cursors: Cursors,
+        full: set[tuple[int, int]],
+    ) -> None:
+        self._config = config
+        self._admission = admission
+        self._clients = clients
+        self._counters = counters
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._cursors = cursors
         self._full = full
         """The (gid, queue key) pairs that reached `IN_FLIGHT_MAX` and have not dropped to half of it since."""
         self._skipped: dict[tuple[int, int, str], tuple[int, int]] = {}
         """The offset ranges that a filter did not match. They are not logged, so at worst they are scanned again."""
-        self._turns: dict[tuple[str, str], int] = {}
+        self._cached: dict[Pair, Subscription] = {}
+        """The least recently used comes first."""
+
+    def subscription(self, group: str, topic: str) -> Subscription:
+        """Return a subscription, and create its consumer group if necessary. Raises `Refused`."""
+        found, known = self._cached.pop((group, topic), None), self._admission.view.group(group)
+        if found is None or known is None or found.gid != known.gid:
+            check_group_name(group)
+            topic_of(self._admission.view, topic)
+            found = Subscription(self._admission.ensure_group(group).gid, group, topic, self)
+        self._cached[group, topic] = found
+        if len(self._cached) > CACHED_MAX:
+            del self._cached[next(iter(self._cached))]
+        return found
 
     def queues(self, wait: PopWait) -> Iterator[tuple[int, Queue]]:
         """Yield (retry flag, queue) in read order, starting at a different queue each time so that none starves.
@@ -190,9 +118,8 @@ class PopSelector(Feature):
         Raises `QueueElsewhere` if the pop requests a queue that has moved.
         """
         topic = topic_of(self._admission.view, wait.topic)
-        turn = self._turns[wait.pair] = self._turns.pop(wait.pair, -1) + 1
-        if len(self._turns) > TURNS_MAX:
-            del self._turns[next(iter(self._turns))]
+        turn = wait.subscription.turn
+        wait.subscription.turn += 1
         retry = pop_retries(self._admission.view.tables, wait.group, wait.topic)
         again = [(RETRY, queue) for queue in self._queues.served(retry)] if retry and not wait.forwarded else []
         factor = 0 if wait.ordered else topic.priority_percent(self._admission.ensure_group(wait.group))
@@ -227,9 +154,37 @@ class PopSelector(Feature):
         return first if young else end if start is None else min(max(first, start), end)
 
     def gather(self, wait: PopWait) -> Gathered:
-        """Select the messages that are currently available to a pop, without leasing them. Raises `NotInMemory`."""
-        gid = wait.gid = self._admission.ensure_group(wait.group).gid
-        got = Gathered([], 0, None)
+        """Select the messages that are available now, without leasing them. Raises `Refused`."""
+        if wait.active and not wait.query_only:
+            self._subscriptions.check_unbound(wait.group)
+        self._adopt_retries(wait)
+        try:
+            return self._gather(wait)
+        except NotInMemory as missing:
+            return Gathered(fetch=Fetch(partial(_look_up_start, wait, missing.queue), missing.queue.is_remote(0)))
+
+    def _adopt_retries(self, wait: PopWait) -> None:
+        """Move redriven dead letters and push retries to the pop retry topics, unless a member pulls them."""
+        view = self._admission.view
+        group, topic = view.group(wait.group), view.topic(retry_topic(wait.group).encode())
+        if group is None or topic is None or topic.name == wait.topic or wait.forwarded:
+            return
+        for queue in self._queues.served(topic):
+            if queue.bounds()[1] <= (view.offset(group.gid, queue.key) or 0):
+                continue
+            if wait.own_retries is not None:
+                pulled = queue.number not in wait.own_retries
+            else:
+                members = self._clients.consumer_group(wait.group)
+                pulled = members is not None and members.subscription(topic.name, None) is not None
+            if not pulled:
+                change = Change()
+                self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
+                if change:
+                    self._cursors.write(change)
+
+    def _gather(self, wait: PopWait) -> Gathered:
+        gid, got, cold = wait.subscription.gid, Gathered(), None
         capacity = self._config.hot_bytes
         for flag, queue in self.queues(wait):
             cursor = self._cursors.at(gid, queue.key)
@@ -240,13 +195,13 @@ class PopSelector(Feature):
             part = self.part(wait, flag, cursor, queue, left)
             if part is None:
                 continue
-            if left <= 0 or capacity <= 0 or (gid, part.key) in self.reading:
+            if left <= 0 or capacity <= 0 or part.key in wait.subscription.reading:
                 got.rest += part.rest
             elif part.returned or part.start < queue.bounds()[1]:
-                used = sum(each.expanded for each in got.parts)
+                used = sum(earlier.expanded for earlier in got.parts)
                 in_memory = self._read(wait, part, self.allowance(part, left), capacity, used)
                 if not in_memory:
-                    got.disk = got.disk or part
+                    cold = cold or part
                 elif part.refusal is not None:
                     got.refusal = part.refusal
                 else:
@@ -257,9 +212,26 @@ class PopSelector(Feature):
                 capacity = 0
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
-        if got.count:
-            got.disk = None
+        if cold is not None and wait.query_only:
+            got.more = True
+        elif cold is not None:
+            got.fetch = Fetch(partial(self._fetch, wait, cold), cold.queue.is_remote(cold.start), [cold.key])
         return got
+
+    async def _fetch(self, wait: PopWait, part: Part) -> Gathered:
+        """Read a part from disk. Return it even without messages, or the next read would start at the same offset."""
+        count, size = self.allowance(part, wait.count), self._config.cold_bytes
+        found = await part.queue.fetch(wait, wanted_of(wait, part), part.start, count, size, counted=False)
+        if (queue := self._queues.find(part.key)) is None or found.next_offset <= part.start:
+            return Gathered()
+        try:
+            fresh = self.part(wait, part.flag, self._cursors.at(part.gid, part.key), queue, wait.count)
+        except NotInMemory:
+            return Gathered()
+        if fresh is None or (fresh.start, bool(fresh.returned)) != (part.start, bool(part.returned)):
+            return Gathered()
+        self.fill(wait, fresh, found)
+        return Gathered([fresh], fresh.rest)
 
     def allowance(self, part: Part, count: int) -> int:
         """Return how many messages to read. A large pop exceeds `IN_FLIGHT_MAX` by no more than an ordinary one."""
@@ -363,27 +335,23 @@ class PopSelector(Feature):
             del self._skipped[next(iter(self._skipped))]
         return part.next - part.start >= SKIPPED_LOGGED
 
-    def taken(self, wait: PopWait, part: Part) -> None:
-        """Drop the cached non-matching range of a queue whose new position has been logged."""
-        self._skipped.pop((part.gid, part.key, wait.filter.expression), None)
+    def taken(self, wait: PopWait, parts: Sequence[Part]) -> None:
+        """Drop the cached non-matching ranges of the queues whose new positions have been logged."""
+        for part in parts:
+            self._skipped.pop((part.gid, part.key, wait.filter.expression), None)
 
-    def forget(self) -> None:
-        """Clear the cached state after this replica has lost leadership."""
-        self._skipped.clear()
-        self._full.clear()
+    @on_role_change
+    def role_changed(self, event: RoleEvent) -> None:
+        if not self._admission.admitting:
+            self._cached.clear()
+            self._skipped.clear()
+            self._full.clear()
 
 
-def expanded_size(raw: bytes, max_bytes: int) -> int:
-    """Return a record's size with its body decompressed, or more than `max_bytes` if it is larger or undecodable."""
-    if len(raw) > max_bytes:
-        return len(raw)
-    try:
-        record = unpack_record(raw, check_body=False)
-        if not record.sys_flag & COMPRESSED:
-            return len(raw)
-        return len(raw) - len(record.body) + len(decompress(record.body, record.sys_flag, max_bytes))
-    except (RecordError, BadRequest):
-        return max_bytes + 1
+async def _look_up_start(wait: PopWait, queue: Queue) -> Gathered:
+    """Find the position of an old queue's first message, which decides where a new consumer group starts."""
+    await queue.is_young(wait.group)
+    return Gathered()
 
 
 def wanted_of(wait: PopWait, part: Part) -> Selection:

@@ -11,81 +11,22 @@ to the pairs that watch it. `broker.consuming.long_poll.HeldRequests` enforces t
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 import trio
 
-from broker.consuming.long_poll import HeldRequest, HeldRequests
+from broker.consuming.long_poll import HeldRequests
+from broker.consuming.pop.subscription import Pair, PopWait
 from broker.hooks import Component, background_task, on_queues_changed, on_topics_changed
 from broker.log.admission import Admission
 from broker.metadata.ops import key_of, tid_of
 from broker.metadata.retry_topics import subscribed_topic
 from trimq.message.names import retry_topic
 
-__all__ = ["Pair", "PopWait", "PopWaits", "PopWaking"]
+__all__ = ["PopWaits", "PopWaking"]
 
 
 PER_LINK_MAX = 4_096
-
-Pair = tuple[str, str]
-"""A consumer group and a topic."""
-
-
-@dataclass(slots=True, eq=False, kw_only=True)
-class PopWait(HeldRequest):
-    """A long-polling pop request, or a notification request if `query_only` is set."""
-
-    queue: int
-    """The queue number, or -1 for any."""
-    count: int
-    invisible_ms: int
-    ordered: bool
-    attempt: str
-    init: int
-    gid: int = 0
-    """The consumer group's id at the last attempt. It keeps a held pop from recreating a deleted group."""
-    own: frozenset[int] | None = None
-    """The queues of the topic to pop from, or None for all."""
-    own_retries: frozenset[int] | None = None
-    """The same for the group's retry topic. None means all, unless a member pulls that topic."""
-    forwarded: bool = False
-    """Whether another replica group forwarded the pop. It gets no retries from here, since its acks arrive there."""
-    large: bool = False
-    """Whether the request sets `count_max`."""
-    expanded_max: int = -1
-    """The limit on the response's decompressed size, or -1 to count compressed bodies at their stored size."""
-    reports_starts: bool = False
-    """Whether the consumer reports when a timeout is to use an attempt, and the log can store that."""
-    poller: str = ""
-    """The id by which the consumer can cancel the request."""
-    query_only: bool = False
-    by_priority: bool = False
-    """Whether the last attempt read the queues from the highest priority down."""
-    unacknowledged: int = 0
-    """The in-flight count of a queue that the last attempt skipped for being at the limit, or 0."""
-
-    @property
-    def pair(self) -> Pair:
-        return self.group, self.topic
-
-    @property
-    def key(self) -> Pair:
-        return self.pair
-
-    @property
-    def alike(self) -> object:
-        """An equivalence key. If one pop finds nothing, neither will another with an equal key."""
-        return (
-            self.queue,
-            self.own,
-            self.own_retries,
-            self.forwarded,
-            self.ordered,
-            self.attempt,
-            self.filter.expression,
-            self.query_only,
-        )
 
 
 class PopWaits(HeldRequests[PopWait]):

@@ -1,0 +1,205 @@
+"""Selects the messages for a lite pop: the first of each lite topic that is ready, longest waiting first."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from broker.config import BrokerConfig
+from broker.consuming.cursor import Cursors
+from broker.consuming.lite.backlog import LiteBacklog, Subqueue
+from broker.consuming.lite.members import LiteMembers
+from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
+from broker.consuming.pop.subscription import PopWait
+from broker.filter.selection import ALL
+from broker.log.requests import Refused
+from broker.store.errors import StoreError
+from broker.store.message_store import Found
+from broker.topics.queue import Queue
+from broker.topics.resolver import Queues
+from trimq.env import Clock
+from trimq.message.lite import ALL_LITE_TOPICS
+from trimq.message.pop import GROUP_RETRY, NORMAL
+from trimq.message.record import iter_records
+from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.lite import UNSUBSCRIBED
+
+__all__ = ["LiteSelector"]
+
+EVICTED_MAX: Final = 128
+"""The maximum number of taken-over lite topics listed in one response."""
+
+
+class _Head(NamedTuple):
+    """The first message of a subqueue."""
+
+    subqueue: Subqueue
+    queue: Queue
+    offset: int
+
+
+class _Response:
+    """The records that were read for one pop, within its size limit."""
+
+    def __init__(self, wait: PopWait, max_bytes: int) -> None:
+        self.records: list[tuple[_Head, bytes]] = []
+        self.refusal: Refused | None = None
+        self._counts_expanded = wait.expanded_max >= 0
+        self._left = wait.expanded_max if self._counts_expanded else max_bytes
+
+    @property
+    def is_full(self) -> bool:
+        return self._left < 0
+
+    def add(self, head: _Head, record: bytes) -> None:
+        """Add a record if it fits or is the first."""
+        self._left -= expanded_size(record, self._left) if self._counts_expanded else len(record)
+        if not (self.is_full and self.records):
+            self.records.append((head, record))
+
+
+class LiteSelector:
+    """The strategy of one bound consumer group's subscription."""
+
+    def __init__(
+        self,
+        config: BrokerConfig,
+        clock: Clock,
+        queues: Queues,
+        cursors: Cursors,
+        backlog: LiteBacklog,
+        members: LiteMembers,
+        request_scan: Callable[[], bool],
+    ) -> None:
+        """`request_scan` has new messages sorted into subqueues, and returns whether there may be any."""
+        self._config = config
+        self._clock = clock
+        self._queues = queues
+        self._cursors = cursors
+        self._backlog = backlog
+        self._members = members
+        self._request_scan = request_scan
+        self._selected: list[Subqueue] = []
+        """The subqueues of the latest selection, which is leased before there can be another."""
+
+    def gather(self, wait: PopWait) -> Gathered:
+        """Select the messages that are available now, without leasing them. Raises `Refused`."""
+        is_scanning = self._request_scan()
+        self._report_evictions(wait)
+        ready, reading = self._ready(wait), wait.subscription.reading
+        subqueues = list(islice((subqueue for subqueue in ready if subqueue not in reading), wait.count))
+        response = _Response(wait, self._config.hot_bytes)
+        for subqueue in subqueues:
+            if response.is_full:
+                break
+            if (head := self._head(subqueue)) is None:
+                continue
+            try:
+                found = head.queue.read(wait, ALL, head.offset, 1, 1, counted=False)
+            except Refused as refusal:
+                self._refused(wait, response, subqueue, refusal)
+                continue
+            if found is None:
+                fetch = Fetch(partial(self._fetch, wait, subqueues), head.queue.is_remote(head.offset), subqueues)
+                return Gathered(fetch=fetch)
+            self._add(response, head, found)
+        got = self._gathered(wait, response)
+        got.more = bool(subqueues)
+        got.is_preparing = got.more or is_scanning
+        return got
+
+    async def _fetch(self, wait: PopWait, subqueues: Sequence[Subqueue]) -> Gathered:
+        response = _Response(wait, self._config.hot_bytes)
+        for subqueue in subqueues:
+            if response.is_full:
+                break
+            if (head := self._head(subqueue)) is None:
+                continue
+            try:
+                found = await head.queue.fetch(wait, ALL, head.offset, 1, 1, counted=False)
+            except Refused as refusal:
+                self._refused(wait, response, subqueue, refusal)
+            except (OSError, StoreError) as error:
+                self._backlog.set_aside(subqueue, head.offset, error)
+            else:
+                self._add(response, head, found)
+        return self._gathered(wait, response)
+
+    def _report_evictions(self, wait: PopWait) -> None:
+        """End the pop if its member has lost lite topics to another, and does not know yet."""
+        member = self._members.by_id.get(wait.client_id)
+        if member is not None and member.evicted:
+            names = list(islice(member.evicted, EVICTED_MAX))
+            for name in names:
+                del member.evicted[name]
+            raise Refused(ResponseCode.POLLING_TIMEOUT, "taken over", {UNSUBSCRIBED: ",".join(names)})
+
+    def _ready(self, wait: PopWait) -> OrderedDict[Subqueue, None]:
+        member = self._members.by_id.get(wait.client_id)
+        if member is None:
+            return OrderedDict()
+        if ALL_LITE_TOPICS in member.names or self._backlog.settings.wildcard:
+            return self._backlog.ready
+        return member.ready
+
+    def _head(self, subqueue: Subqueue) -> _Head | None:
+        """Return a subqueue's first message. If there is none to deliver, the subqueue or its message is dropped."""
+        offset, queue = self._backlog.refresh(subqueue), self._queues.find(subqueue.key)
+        if offset is None:
+            return None
+        if queue is None:
+            self._backlog.drop(subqueue.key)
+            return None
+        if offset < queue.bounds()[0]:
+            self._skip(subqueue, offset)
+            return None
+        return _Head(subqueue, queue, offset)
+
+    def _add(self, response: _Response, head: _Head, found: Found) -> None:
+        for raw in found.parts:
+            for record in iter_records(raw):
+                if record.queue_offset == head.offset:
+                    response.add(head, bytes(raw[record.at : record.at + record.size]))
+                    return
+        if found.next_offset <= head.offset:
+            self._backlog.set_aside(head.subqueue, head.offset, OSError("the read returned nothing"))
+        else:
+            self._skip(head.subqueue, head.offset)
+
+    def _skip(self, subqueue: Subqueue, offset: int) -> None:
+        """Finish a message that is deleted, past its time to live, or dropped by an extension."""
+        self._backlog.finish(subqueue.key, [offset])
+        self._backlog.refresh(subqueue)
+
+    def _refused(self, wait: PopWait, response: _Response, subqueue: Subqueue, refusal: Refused) -> None:
+        """Note an extension's error, which must not block the other lite topics."""
+        response.refusal = refusal
+        if subqueue in (ready := self._ready(wait)):
+            ready.move_to_end(subqueue)
+
+    def _gathered(self, wait: PopWait, response: _Response) -> Gathered:
+        """Return the records that are still the first of a lite topic to which the member subscribes."""
+        ready, by_key = self._ready(wait), dict[int, Part]()
+        self._selected.clear()
+        for (subqueue, queue, offset), record in sorted(response.records, key=lambda item: item[0].offset):
+            if subqueue not in ready or self._backlog.refresh(subqueue) != offset:
+                continue
+            if (part := by_key.get(queue.key)) is None:
+                flag = GROUP_RETRY if queue.topic.holds_copies else NORMAL
+                cursor = self._cursors.at(self._backlog.gid, queue.key)
+                part = by_key[queue.key] = Part(flag, cursor, queue, offset, offset)
+                part.returned = part.offsets
+            part.records.append(record)
+            part.offsets.append(offset)
+            self._selected.append(subqueue)
+        return Gathered(list(by_key.values()), refusal=response.refusal)
+
+    def taken(self, wait: PopWait, parts: Sequence[Part]) -> None:
+        """Note that the subqueues of these parts have a message in flight."""
+        for subqueue in self._selected:
+            self._backlog.refresh(subqueue)
+        if (member := self._members.by_id.get(wait.client_id)) is not None:
+            member.consumed_ms = self._clock.wall_ms()
