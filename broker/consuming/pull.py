@@ -157,7 +157,7 @@ class PullProcessor(Feature):
         """Serve a pull from memory or from disk, or hold it. Raises `Refused` for an invalid pull."""
         header = request.header
         topic = self.readable_topic(header)
-        if not 0 <= header.queue_id < topic.read_count:
+        if not 0 <= header.queue_id < (topic.queue_count if header.inspect else topic.read_count):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
                 f"queueId {header.queue_id} is out of range: topic {header.topic} has read queues"
@@ -219,7 +219,7 @@ class PullProcessor(Feature):
                 ResponseCode.TOPIC_NOT_EXIST,
                 f"topic {header.topic} does not exist on this broker: create it or refresh the route",
             )
-        if not topic.perm & 4:
+        if not topic.perm & 4 and not header.inspect:
             raise Refused(
                 ResponseCode.NO_PERMISSION,
                 f"topic {header.topic} is not readable (perm {topic.perm})",

@@ -65,7 +65,7 @@ def test_a_repeated_restore_compares_every_message(new: str, tmp_path: Path) -> 
     [([7], [2]), ([7, 8], []), ([7, 1], []), ([0, 1, 7], [2])],
     ids=["other", "as many", "same end", "further"],
 )
-@pytest.mark.parametrize(("perm", "why"), [(4, "not from this backup"), (2, "cannot be read")])
+@pytest.mark.parametrize("perm", [0, 2, 4])
 def test_a_refused_restore_changes_nothing(
     new: str,
     tmp_path: Path,
@@ -73,7 +73,6 @@ def test_a_refused_restore_changes_nothing(
     live: list[int],
     second_queue: list[int],
     perm: int,
-    why: str,
 ) -> None:
     """Not even for a moment: consumers would read a topic that an operator has closed."""
     write_topic(tmp_path / "live", topic(perm=perm), [numbered(live)])
@@ -81,8 +80,17 @@ def test_a_refused_restore_changes_nothing(
     run("restore", tmp_path / "live", "-n", new)
     changed, put = list[str](), Topics.put
     monkeypatch.setattr(Topics, "put", lambda self, op: changed.append(op.name) or put(self, op))
-    assert why in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+    assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
     assert "T" not in changed
+
+
+def test_a_refused_restore_does_not_open_a_queue_that_is_hidden_from_consumers(new: str, tmp_path: Path) -> None:
+    write_topic(tmp_path / "live", topic(read=1, write=2), [numbered([0]), numbered([7])])
+    write_topic(tmp_path / "b", topic(read=2, write=2), [numbered([0]), numbered([1])])
+    run("restore", tmp_path / "live", "-n", new)
+    assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+    with trimq.blocking.connect(new) as mq, mq.pull() as reader:
+        assert len(reader.queues("T")) == 1
 
 
 def test_a_restore_into_a_closed_topic_compares_the_queues_too(new: str, tmp_path: Path) -> None:
@@ -90,7 +98,7 @@ def test_a_restore_into_a_closed_topic_compares_the_queues_too(new: str, tmp_pat
     write_topic(tmp_path / "swapped", closed, [numbered([1]), numbered([0])])
     write_topic(tmp_path / "right", closed, [numbered([0]), numbered([1])])
     run("restore", tmp_path / "swapped", "-n", new)
-    assert "cannot be read" in run("restore", tmp_path / "right", "-n", new, status=1).stderr
+    assert "not from this backup" in run("restore", tmp_path / "right", "-n", new, status=1).stderr
 
 
 @pytest.mark.parametrize("perm", [0, 4])

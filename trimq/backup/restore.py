@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -26,8 +26,6 @@ import anyio
 import anyio.to_thread
 
 import trimq
-from trimq.admin.messages import LIMIT_MAX
-from trimq.admin.session import if_supported
 from trimq.admin.waiting import LEVELS_TOPIC, Waiting
 from trimq.admin.waiting import destination as due_in
 from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
@@ -50,7 +48,7 @@ from trimq.backup.save import check
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
 from trimq.client.timing import map_concurrently
-from trimq.errors import BadRequest, NotStored, RecordError, SendUnknown, TrimqError
+from trimq.errors import BadRequest, BrokerError, Denied, NotStored, RecordError, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
 from trimq.message.imports import COPY_GROUP, properties_for
@@ -199,7 +197,7 @@ async def ids_from(
     found: dict[str, list[int]] = {}
     _, end = await there.bounds(target)
     while at < end:
-        got = await there.read_stored(target, at, max=READ_MAX, wait=0)
+        got = await there.read_stored(target, at, max=READ_MAX, wait=0, inspect=True)
         for record in unpack_records(got.body, check_body=False):
             if scheduled or get(record.properties, b"SCHEDULED_FOR") is None:
                 found.setdefault(unique_id(record), []).append(record.queue_offset)
@@ -283,9 +281,7 @@ async def restore(
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
-    await _refuse_unrelated(
-        mq, folder, destination, queues, delayed, {schedule.topic for schedule in catalog.schedules}
-    )
+    await _refuse_unrelated(mq, folder, destination, queues, delayed)
     for name, broker in destination.layouts.items():
         await define(mq, name, broker)
     routes = mq.instance.routes  # the comparison has cached those of topics that were not writable then
@@ -335,14 +331,12 @@ async def restore(
 
 
 async def _refuse_unrelated(
-    mq: trimq.Client,
-    folder: Path,
-    destination: Destination,
-    queues: Sequence[QueueSpan],
-    delayed: Collection[Named],
-    scheduled: Container[str],
+    mq: trimq.Client, folder: Path, destination: Destination, queues: Sequence[QueueSpan], delayed: Container[Named]
 ) -> None:
-    """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed."""
+    """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed.
+
+    RocketMQ's and older brokers do not serve a closed topic, so `_restore_queue` compares that once it is opened.
+    """
     saved = {destination.queue(span.place): span for span in queues}
     if not saved:
         return
@@ -350,11 +344,8 @@ async def _refuse_unrelated(
     used = [there for there in await spans(mq, brokers) if there.end and there.place in saved]
     async with mq.pull() as reader:
 
-        async def verify(there: QueueSpan) -> None:
+        async def compare(there: QueueSpan) -> None:
             span, count = saved[there.place], 0
-            if not brokers[there.broker].is_readable(there):
-                await _compare_by_id(mq, folder, span, there, delayed, is_scheduled=there.topic in scheduled)
-                return
             async with aclosing(_compared(reader, folder, span, there.place, (there.first, there.end))) as batches:
                 async for records, known in batches:
                     if known < len(records):
@@ -362,50 +353,14 @@ async def _refuse_unrelated(
                     count += known
             await _delivered(reader, there.place, count, delayed)
 
+        async def verify(there: QueueSpan) -> None:
+            try:
+                await compare(there)
+            except (Denied, BrokerError):
+                if brokers[there.broker].is_readable(there):
+                    raise
+
         await map_concurrently(verify, used, most=QUEUES_AT_ONCE)
-
-
-async def _compare_by_id(
-    mq: trimq.Client, folder: Path, span: QueueSpan, there: QueueSpan, delayed: Collection[Named], *, is_scheduled: bool
-) -> None:
-    """Check a queue that cannot be read, with one query for each message. Opening it would let consumers in.
-
-    A message that no query can find gets the benefit of the doubt, because `_restore_queue` compares them all.
-    """
-    if 0 < min(there.end, span.count) <= there.first:
-        raise _unverifiable(there.place)
-
-    async def query(message_id: str) -> tuple[dict[int, bytes], bool]:
-        """Return the bodies by offset, and whether there may be more."""
-        found = await mq.admin.find(there.topic, message_id, limit=LIMIT_MAX)
-        return {each.offset: each.body for each in found if each.queue == there.place}, len(found) >= LIMIT_MAX
-
-    async def may_be_stored(numbered: tuple[int, Record]) -> bool:
-        offset, record = numbered
-        bodies, is_partial = await query(unique_id(record))
-        return bodies[offset] == body_of(record) if offset in bodies else is_partial
-
-    unreadable = BadRequest(
-        f"topic {there.topic} has messages that cannot be read, and that do not seem to be from this backup",
-        advice="make all its queues readable to compare them in full, or delete the topic first",
-    )
-    count = 0
-    with closing(read_chunks(queue_file(folder, span))) as chunks:
-        while (chunk := await anyio.to_thread.run_sync(next, chunks, None)) is not None:
-            records = unpack_records(chunk.records)
-            present = [each for each in enumerate(records, count) if there.first <= each[0] < there.end]
-            if not all(await map_concurrently(may_be_stored, present, most=QUEUES_AT_ONCE)):
-                raise unreadable
-            count += len(records)
-    further = set(range(max(count, there.first), there.end))
-    for queue, message_id in delayed:
-        if further and queue == there.place:
-            bodies, is_partial = await query(message_id)
-            if is_partial:
-                return
-            further.difference_update(bodies)
-    if further and not is_scheduled and not await if_supported(mq.admin.schedules(there.topic)):
-        raise unreadable
 
 
 async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
@@ -560,7 +515,7 @@ async def _compare(reader: trimq.PullConsumer, target: trimq.Queue, first: int, 
     """
     at, end = first, first + len(records)
     while at < end:
-        got = await reader.read_stored(target, at, max=min(READ_MAX, end - at), wait=0)
+        got = await reader.read_stored(target, at, max=min(READ_MAX, end - at), wait=0, inspect=True)
         if got.next_offset <= at:
             raise _unrelated_messages(target)
         for found in unpack_records(got.body):

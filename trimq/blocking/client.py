@@ -993,15 +993,25 @@ class PullConsumer:
         filter: Filter = EVERYTHING,
         replica: str | None = None,
         uid: int | None = None,
+        inspect: bool = False,
         timeout: float | None = None,
     ) -> Pulled:
         """Like `read`, but return the records as the broker stores them, for copying.
 
-        `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out.
+        `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
+        trimq broker also serves a queue that is closed to consumers.
         """
         return self._portal.call(
             partial(
-                self._inner.read_stored, queue, offset, max=max, wait=wait, filter=filter, replica=replica, uid=uid
+                self._inner.read_stored,
+                queue,
+                offset,
+                max=max,
+                wait=wait,
+                filter=filter,
+                replica=replica,
+                uid=uid,
+                inspect=inspect,
             ),
             timeout,
         )

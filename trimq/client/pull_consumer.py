@@ -129,10 +129,12 @@ class PullConsumer:
         filter: Filter = EVERYTHING,
         replica: str | None = None,
         uid: int | None = None,
+        inspect: bool = False,
     ) -> Pulled:
         """Like `read`, but return the records as the broker stores them, for copying.
 
-        `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out.
+        `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out. With `inspect`, a
+        trimq broker also serves a queue that is closed to consumers.
         """
         await self._instance.routes.route(queue.topic)
         at = await self._api.offset_of(queue, offset)
@@ -142,7 +144,7 @@ class PullConsumer:
         for addr in addresses:
             try:
                 return await self._api.pull(
-                    addr, self.group or ANONYMOUS, queue, at, filter, count=max, hold_s=wait, uid=uid
+                    addr, self.group or ANONYMOUS, queue, at, filter, count=max, hold_s=wait, uid=uid, inspect=inspect
                 )
             except Disconnected as error:
                 failure = error

@@ -429,6 +429,7 @@ class BrokerApi:
         hold_s: float,
         commit: int | None = None,
         uid: int | None = None,
+        inspect: bool = False,
     ) -> Pulled:
         """Pull from one replica, which waits up to `hold_s` if there are no new messages.
 
@@ -452,6 +453,7 @@ class BrokerApi:
             subscription=wanted.expression,
             expression_type=filter_kind(wanted),
             queue_uid=uid,
+            inspect=inspect or None,
             bname=queue.group,
         )
         try:

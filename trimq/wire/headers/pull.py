@@ -95,6 +95,8 @@ class PullHeader(Header, frozen=True, kw_only=True):
     request_source: I32 | None = None
     queue_uid: I64 | None = None
     """trimq extension: the identity of the queue that the offset belongs to. 0 only requests the identity."""
+    inspect: bool | None = None
+    """trimq extension: read even a topic or queue that is closed to consumers, as a query by key does."""
     bname: str = ""
     lo: bool | None = None
     """False if the owner of a logical queue is reading one physical queue."""
