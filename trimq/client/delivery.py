@@ -463,7 +463,7 @@ class HandlerQueue:
     @property
     def _patience_s(self) -> float:
         """How long other work waits for a handler: until its timeout is settled, or by the default limit."""
-        limit_s = self._options.handler_timeout_s
+        limit_s = self._limits.process_s
         if limit_s == inf:
             limit_s = DEFAULT_PROCESS_S
         return limit_s + grace_s(limit_s) + CLOSE_GRACE_S

@@ -1,15 +1,14 @@
 """The lite consumer: a pop consumer for a changing set of channels within one topic.
 
 Every replica group of the parent topic receives the whole subscription, which is resent every 30 s while the consumer
-polls. That set neither takes a lite topic over nor rewinds it, so a group that was down for such a change gets the
-change itself first.
+polls. That set takes no lite topic over, so a group that was down for a takeover gets it then too, unless a later
+takeover has replaced it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from typing import Final
@@ -41,16 +40,6 @@ log = library_log(__name__)
 SYNC_S: Final = 30.0
 UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 GROUPS_AT_ONCE: Final = 32
-
-
-@dataclass(slots=True)
-class _Missed:
-    """What a replica group has missed while it was down."""
-
-    kept: set[str]
-    """The lite topics that were subscribed before that, and have been ever since."""
-    removed: set[str] = field(default_factory=set)
-    """Those that were subscribed before, and that it must rewind because they were unsubscribed."""
 
 
 class _LitePopApi(PopApi):
@@ -103,7 +92,8 @@ class LiteConsumer(PopConsumer):
         self._api = _LitePopApi(instance, options.group, self._client_id, self._names)
         self._synced: dict[str, float] = {}
         """The time at which each replica group last received the whole subscription."""
-        self._missed: dict[str, _Missed] = {}
+        self._missed: dict[str, set[str]] = {}
+        """The takeovers that each replica group has missed while it was down."""
         self._changing = anyio.Lock()
 
     @property
@@ -138,47 +128,50 @@ class LiteConsumer(PopConsumer):
     async def _change(self, action: LiteAction, names: list[str], option: OffsetOption | None) -> None:
         if self._stopped:
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
-
-        async def send(group: str) -> Command:
-            await self._catch_up(group)
-            return await self._request_change(action, names, option, group)
-
         async with self._changing:
             try:
-                reached, down = await self._spread(send)
+                reached, down = await self._spread(partial(self._request_change, action, names, option))
                 if down and option is not None:  # later, the seek would skip or repeat other messages
                     raise group_is_down(*down)
             except BaseException:
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
-            for group in down:
-                missed = self._missed.get(group) or self._missed.setdefault(group, _Missed(set(self._names)))
-                if action == "PARTIAL_REMOVE":
-                    missed.removed.update(missed.kept.intersection(names))
             if action == "PARTIAL_ADD":
-                changed = set(names) - self._names
                 self._names.update(names)
-            else:
-                changed = set(names)
-                self._names.difference_update(names)
+                for group in down:
+                    self._missed.setdefault(group, set()).update(names)
+                return
+            self._names.difference_update(names)
             for missed in self._missed.values():
-                missed.kept -= changed
+                missed.difference_update(names)
+            if down:
+                log.warning(
+                    "unsubscribed, but a replica group is down and does not rewind the lite topics",
+                    extra={"group": self.group, "replica_groups": ",".join(down)},
+                )
 
-    async def _catch_up(self, group: str) -> None:
-        """Send a replica group the changes that it has missed, if any."""
-        if (missed := self._missed.get(group)) is None:
-            return
-        await self._send_missed_removals(group)
-        if added := self._names - missed.kept:
-            await self._send("COMPLETE_ADD", sorted(self._names & missed.kept), None, group)  # to stay within the quota
-            await self._send("PARTIAL_ADD", sorted(added), None, group)
-        del self._missed[group]
+    async def _sync(self, group: str) -> None:
+        """Send the whole subscription to a replica group, and the takeovers that it has missed."""
+        missed = self._missed.get(group, set())
+        if missed:
+            others = [other for other in self._replica_groups() if other not in self._missed]
+            await map_concurrently(self._drop_lost, others, most=GROUPS_AT_ONCE)
+        await self._send("COMPLETE_ADD", sorted(self._names), None, group)
+        if names := sorted(missed & self._names):
+            await self._send("PARTIAL_ADD", names, None, group)
+        self._missed.pop(group, None)
+        self._synced[group] = anyio.current_time()
 
-    async def _send_missed_removals(self, group: str) -> None:
-        if (missed := self._missed.get(group)) is not None and missed.removed:
-            await self._send("PARTIAL_REMOVE", sorted(missed.removed), None, group)
-            missed.removed.clear()
+    async def _drop_lost(self, group: str) -> None:
+        """Drop the lite topics that other consumers have taken over in a replica group, without waiting for a pop."""
+        with suppress(TrimqError):  # one group that is down must not keep this consumer from another
+            while True:
+                response = await self._request_change("COMPLETE_ADD", sorted(self._names), None, group)
+                lost = self._names.intersection(response.ext.get(UNSUBSCRIBED, "").split(","))
+                if not lost:
+                    return
+                self._names.difference_update(lost)
 
     async def _spread(self, send: Callable[[str], Awaitable[Command]]) -> tuple[list[str], list[str]]:
         """Send a change to the parent's replica groups. Return those that applied it, and those that miss it.
@@ -248,27 +241,17 @@ class LiteConsumer(PopConsumer):
     async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
         if anyio.current_time() >= self._synced.get(group, -SYNC_S) + SYNC_S:
             async with self._changing:
-                await self._catch_up(group)
-                await self._send("COMPLETE_ADD", sorted(self._names), None, group)
-                self._synced[group] = anyio.current_time()
+                await self._sync(group)
         await super()._pop(addr, group, topic, wanted, start, attempt)
 
     async def _leave(self) -> None:
         await super()._leave()
-
-        async def leave(group: str) -> None:
-            await self._send_missed_removals(group)
-            await self._send("COMPLETE_REMOVE", [], None, group)
-
         with (
             anyio.move_on_after(UNSUBSCRIBE_TIMEOUT_S, shield=True),
             suppress(TrimqError),
         ):  # on failure, it expires on the brokers
-            await map_concurrently(leave, self._replica_groups(), most=GROUPS_AT_ONCE)
-        if down := sorted(group for group, missed in self._missed.items() if missed.removed):
-            log.warning(
-                "a replica group is down and has missed an unsubscription, so it does not rewind those lite topics",
-                extra={"group": self.group, "replica_groups": ",".join(down)},
+            await map_concurrently(
+                partial(self._send, "COMPLETE_REMOVE", [], None), self._replica_groups(), most=GROUPS_AT_ONCE
             )
 
 

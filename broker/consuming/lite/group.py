@@ -197,8 +197,11 @@ class LiteGroup:
 
     # --- subscriptions
 
-    async def change(self, change: LiteSubscription) -> None:
-        """Change a client's subscriptions. Seek first, so that nothing is delivered from the old position."""
+    async def change(self, change: LiteSubscription) -> list[str]:
+        """Change a client's subscriptions. Seek first, so that nothing is delivered from the old position.
+
+        For a complete set, return its lite topics that other clients have taken over.
+        """
         settings, names = self.backlog.settings, set(change.liteTopicSet)
         member = self.members.seen(change.clientId)
         if change.action == "COMPLETE_REMOVE":
@@ -227,6 +230,7 @@ class LiteGroup:
                         other.evicted[name] = None
             self._subscribe(self.members.seen(change.clientId), names)
         self.wake_pops()
+        return sorted(names - member.names) if change.action == "COMPLETE_ADD" else []
 
     @staticmethod
     def _check_quota(count: int, settings: LiteSettings) -> None:

@@ -1,7 +1,7 @@
 """Which changes of lite subscriptions must reach every replica group of the parent topic.
 
 A replica group that misses a change catches up with the client's next complete set. That set neither seeks nor takes a
-lite topic over from another client, so a change that does must fail without the group, or be sent to it later.
+lite topic over from another client, so the client is told which groups such a change needs.
 """
 
 from __future__ import annotations

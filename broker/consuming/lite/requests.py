@@ -20,6 +20,7 @@ from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import LiteGroup
 from broker.consuming.lite.reach import reach_fields
+from broker.consuming.lite.selector import EVICTED_MAX
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
 from broker.consuming.pop.server import PopServer, hold_deadline
 from broker.consuming.pop.subscription import PopWait
@@ -42,7 +43,7 @@ from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.lite import PopLiteHeader, RelayLiteHeader
+from trimq.wire.headers.lite import UNSUBSCRIBED, PopLiteHeader, RelayLiteHeader
 from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteProcessor"]
@@ -218,13 +219,17 @@ class LiteProcessor(Feature):
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
         for change in changes:
             _validate(change)
+        lost: list[str] = []
         for change in changes:
             if change.action != "COMPLETE_REMOVE":
-                await (await self._bind(change.group, change.topic, change.clientId)).change(change)
+                lost += await (await self._bind(change.group, change.topic, change.clientId)).change(change)
             elif lite.bound_topic(self._admission.view.group(change.group)):
                 await (await self.group(change.group)).change(change)
         await self._admission.settle()
-        return request.success(reach_fields(self._state.tables, changes))
+        fields = reach_fields(self._state.tables, changes)
+        if lost:
+            fields[UNSUBSCRIBED] = ",".join(lost[:EVICTED_MAX])
+        return request.success(fields)
 
     @route(RequestCode.RELAY_LITE_REQUEST, pool="relay", needs=Needs.NOTHING, right=ACK)
     async def relay(self, request: Request) -> bytes:

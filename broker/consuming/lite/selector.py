@@ -27,7 +27,7 @@ from trimq.message.record import iter_records
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.lite import UNSUBSCRIBED
 
-__all__ = ["LiteSelector"]
+__all__ = ["EVICTED_MAX", "LiteSelector"]
 
 EVICTED_MAX: Final = 128
 """The maximum number of taken-over lite topics listed in one response."""

@@ -58,18 +58,45 @@ async def test_a_replica_group_that_was_missing_gets_a_takeover_when_it_returns(
 
 
 @simulate(seeds=1, settings=SETTINGS)
-async def test_a_replica_group_that_was_missing_rewinds_for_an_unsubscription_when_it_returns(sim):
-    name = await lose_a_replica_group(sim, {REWIND_ON_UNSUBSCRIBE: "true"})
-    await restart_with(sim, "broker-a", "broker-b")
-    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=name) as chats:
-        (message,) = await chats.receive(wait=5)
+async def test_a_takeover_that_was_replaced_during_the_outage_is_not_sent_later(sim):
+    name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
+    async with (
+        sim.client() as mq,
+        mq.lite("chats", group="web", lite_topics=name) as earlier,
+        mq.lite("chats", group="web", lite_topics=name) as later,
+    ):
+        await restart_with(sim, "broker-a", "broker-b")
+        (message,) = await later.receive(wait=90)
         await message.ack()
+        assert await earlier.receive(wait=40) == []
+        await mq.send("chats", "new", lite_topic=name)
+        assert [message.body for message in await later.receive(wait=40)] == [b"new"]
+        assert (earlier.lite_topics, later.lite_topics) == (set(), {name})
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_a_lite_topic_can_be_taken_back_while_a_replica_group_is_missing(sim):
+    name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
+    await restart_with(sim, "broker-a", "broker-b")
+    async with (
+        sim.client() as mq,
+        mq.lite("chats", group="web", lite_topics=name) as chats,
+        mq.lite("chats", group="web", lite_topics=name),
+    ):
         await restart_with(sim, "broker-a")
         await trio.sleep(35)  # until the route is refreshed
-        await chats.unsubscribe(name)
         await chats.subscribe(name)
         await restart_with(sim, "broker-a", "broker-b")
         assert [message.body for message in await chats.receive(wait=90)] == [b"history"]
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_an_unsubscription_warns_that_a_missing_replica_group_does_not_rewind(sim, caplog):
+    name = await lose_a_replica_group(sim, {REWIND_ON_UNSUBSCRIBE: "true"})
+    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=name) as chats:
+        await chats.unsubscribe(name)
+        assert not chats.lite_topics
+    assert "does not rewind" in caplog.text
 
 
 @simulate(seeds=1, settings=SETTINGS)
