@@ -1,7 +1,7 @@
 """Decorators with which a replica's components subscribe to lifecycle events.
 
 ```python
-class TimerService(Feature):
+class TimerService(Component):
     @leader_task
     async def run_term(self) -> None: ...
 ```

@@ -7,10 +7,13 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.config import BrokerConfig
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
 from broker.log.requests import OutcomeUnknown
 from broker.metadata import ops
+from broker.metadata.state import GroupState
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused
 from trimq.errors import TrimqError
 from trimq.wire.body.group import FEATURE_OF_LEVEL, Hello
@@ -27,11 +30,21 @@ LONGEST_PAUSE_S = 5.0
 """The bounds of the pause between two checks whether all replicas support the newest level."""
 
 
-class Peers(Feature):
+class Peers(Component):
     """Queries the capabilities of the other replicas in the replica group."""
 
-    def __init__(self, replica: ReplicaContext, invoke: Callable[[str, Command], Awaitable[Command]]) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        invoke: Callable[[str, Command], Awaitable[Command]],
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
         self._invoke = invoke
 
     @leader_task

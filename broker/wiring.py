@@ -1,13 +1,13 @@
 """Construction of a replica's features. `broker.replica` opens and closes them.
 
-A feature receives the replica's parts (`ReplicaContext`) and the features that it uses. It declares its own routes,
+A feature receives the parts and features that it uses as arguments. It declares its own routes,
 tasks and hooks (`broker.hooks`), so this module only constructs the features and connects what they declare.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -64,10 +64,10 @@ from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.deferred.cron_schedules import CronSchedules
 from broker.deferred.delay import DelayLevels
 from broker.deferred.delay_routing import DelayRouter, Wheel
+from broker.deferred.quarantine import Copier
 from broker.deferred.timer import TimerProcessor, TimerService
 from broker.deferred.transactions import Deferral, TransactionChecks, TransactionProcessor
 from broker.extensions import Extensions
-from broker.feature import ReplicaContext
 from broker.grpc.relay import GrpcRelay
 from broker.grpc.renewal import Renewal
 from broker.grpc.service import open_calls
@@ -137,7 +137,7 @@ class Wired:
             await wait()
 
 
-@dataclass(slots=True)
+@dataclass
 class Wiring:
     """Builds everything between the store and the listener."""
 
@@ -154,61 +154,113 @@ class Wiring:
     """The client for requests to other brokers."""
     hosting: Hosting | None = None
     """Adds replica groups to this process at run time. None if the process does not support that."""
-    _components: list[hooks.Component] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        """Create the parts that many features use."""
+        config, state, store, admission = self.config, self.state, self.store, self.admission
+        self._components: list[hooks.Component] = []
+        self.clock, self.counters, self.clients = self.env.clock, Counters(), ClientTable()
+        self.pools = WorkerPools.of(config.pool_queue)
+        self.extensions = Extensions(config, self.counters)
+        self.access = access = Access(
+            state.accounts.by_name,
+            cluster=config.cluster_name,
+            required=config.accounts_required,
+            trace_topic=config.trace_topic_name,
+            before_login=self.extensions.login,
+            tables=state.tables,
+        )
+        state.on_accounts.append(access.changed)
+        state.on_groups.append(access.changed)
+        store.accounts = access.has_accounts
+        context = QueueContext(
+            config.broker_name,
+            state,
+            store,
+            admission,
+            self.replicator,
+            self.clock,
+            self.counters,
+            self.extensions.screen,
+        )
+        owners = Owners(
+            context, self.registration.request, self.client.invoke, lambda: access.on and not config.inner_account
+        )
+        self.queues = Queues(context, owners)
+        self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues))
 
     def _add(self, component: C) -> C:
         self._components.append(component)
         return component
 
     def build(self, grpc: GrpcClients) -> Wired:
-        add, replicator = self._add, self.replicator
-        replica = self._context()
-        peers = add(Peers(replica, self.client.invoke))
-        accounts = self._catalog(replica, peers)
-        for pool in replica.pools.all():
+        config, state, store, admission = self.config, self.state, self.store, self.admission
+        replicator, counters, access, queues = self.replicator, self.counters, self.access, self.queues
+        add = self._add
+        peers = add(Peers(config, state, admission, replicator, self.client.invoke))
+        accounts = self._catalog(peers)
+        for pool in self.pools.all():
             add(pool)
 
         calls = add(ClientCalls())
-        reach = ClientReach(
-            replica.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), replica.access
-        )
-        statistics = add(Statistics(self.config.cluster_name, self.state, self.store.queues, replica.counters))
-        cursors = add(Cursors(self.admission, replica.queues))
+        reach = ClientReach(self.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), access)
+        statistics = add(Statistics(config.cluster_name, state, store.queues, counters))
+        cursors = add(Cursors(admission, queues))
         backlog = Backlog(
-            self.state,
-            self.store.queues,
-            replica.queues,
-            replica.subscriptions,
-            DelayedRetryCounts(self.state, self.store),
+            state,
+            store.queues,
+            queues,
+            self.subscriptions,
+            DelayedRetryCounts(state, store),
             cursors,
         )
-        producing = self._producing(replica, peers, reach)
-        consuming = self._consuming(replica, peers, reach, statistics, cursors)
-        parts = self._monitoring(replica, producing, consuming, backlog)
-        self._administration(replica, peers, reach, consuming, backlog, statistics, parts)
+        producing = self._producing(peers, reach)
+        consuming = self._consuming(peers, reach, statistics, cursors)
+        parts = self._monitoring(producing, consuming, backlog)
+        self._administration(peers, reach, consuming, backlog, statistics, parts)
 
-        logical = add(LogicalSends(replica, producing.sends, add(TransitForwarder(replica, peers))))
+        logical = add(
+            LogicalSends(
+                config,
+                admission,
+                replicator,
+                self.clock,
+                queues,
+                producing.sends,
+                add(
+                    TransitForwarder(
+                        config, state, store, admission, queues, peers, self._copier("transit to a logical queue")
+                    )
+                ),
+            )
+        )
         logical_routes = LogicalRoutes(
-            replica,
+            config,
+            state,
+            admission,
+            replicator,
+            self.clients,
+            access,
+            queues,
             peers,
             logical,
-            add(MessageGroups(replica, peers, backlog)),
-            ChainItems(replica, consuming.pulls),
+            add(MessageGroups(config, state, admission, replicator, queues, peers, backlog)),
+            ChainItems(config, replicator, queues, consuming.pulls),
             consuming.requests,
             consuming.queue_holds,
             consuming.send_back,
             producing.transactions,
         )
         plain = PlainSends(
-            self.admission.sends,
-            self.config,
+            admission.sends,
+            config,
             producing.pipeline.idle,
             producing.pipeline.defer_all,
-            replica.counters.took,
+            counters.took,
         )
-        add(LiteSpreading(replica))
-        grpc_relay = add(GrpcRelay(replica))
-        routes = accounts.audited(self._routes(replica, producing, consuming, plain))
+        add(LiteSpreading(config, state, queues))
+        grpc_relay = add(GrpcRelay(config, state, access, queues))
+        routes = accounts.audited(self._routes(producing, consuming, plain))
         dispatcher = add(
             Dispatcher(
                 replicator,
@@ -216,154 +268,218 @@ class Wiring:
                 logical_routes.around(routes),
                 consuming.leaderless,
                 calls.responded,
-                replica.counters,
-                replica.access,
-                QueueForwarder(self.config.broker_name, self.state, replicator, replica.queues.owners).forward,
+                counters,
+                access,
+                QueueForwarder(config.broker_name, state, replicator, queues.owners).forward,
                 plain,
             )
         )
         logical.start_task = dispatcher.start_task
         grpc_relay.serve = dispatcher.serve
-        add(LeaderTasks(replicator, replica.counters, self._components))
+        add(LeaderTasks(replicator, counters, self._components))
         add(self.registration)
-        return self._connect(replica, dispatcher, parts, grpc, consuming.pop_waits)
+        return self._connect(dispatcher, parts, grpc, consuming.pop_waits)
 
-    def _context(self) -> ReplicaContext:
-        config, state, admission, clock = self.config, self.state, self.admission, self.env.clock
-        counters = Counters()
-        extensions = Extensions(config, counters)
-        access = Access(
-            state.accounts.by_name,
-            cluster=config.cluster_name,
-            required=config.accounts_required,
-            trace_topic=config.trace_topic_name,
-            before_login=extensions.login,
-            tables=state.tables,
-        )
-        state.on_accounts.append(access.changed)
-        state.on_groups.append(access.changed)
-        self.store.accounts = access.has_accounts
-        context = QueueContext(
-            config.broker_name, state, self.store, admission, self.replicator, clock, counters, extensions.screen
-        )
-        owners = Owners(
-            context, self.registration.request, self.client.invoke, lambda: access.on and not config.inner_account
-        )
-        queues = Queues(context, owners)
-        return ReplicaContext(
-            config=config,
-            state=state,
-            store=self.store,
-            admission=admission,
-            replicator=self.replicator,
-            clients=ClientTable(),
-            clock=clock,
-            counters=counters,
-            access=access,
-            queues=queues,
-            subscriptions=self._add(SubscriptionRegistry(config, admission, queues)),
-            pools=WorkerPools.of(config.pool_queue),
-            screen=extensions.screen,
-            before_store=extensions.before_store,
-        )
+    def _copier(self, task: str) -> Copier:
+        return Copier(self.config, self.admission, self.clock, self.counters, task)
 
-    def _catalog(self, replica: ReplicaContext, peers: Peers) -> AccountAdmin:
+    def _catalog(self, peers: Peers) -> AccountAdmin:
+        config, state, admission, replicator = self.config, self.state, self.admission, self.replicator
+        access = self.access
         add, registration = self._add, self.registration
-        cluster_accounts = add(ClusterAccounts(replica, self.hosting.hosted if self.hosting else [], registration))
-        add(SystemTopics(replica))
-        kinds = TopicKinds(replica, registration)
-        catalog = Catalog(replica, peers, kinds)
-        copier = CatalogCopier(replica, catalog, kinds, cluster_accounts, registration, self.client.invoke)
-        accounts = add(AccountAdmin(replica, peers, copier.accounts_copied))
+        cluster_accounts = add(
+            ClusterAccounts(
+                config, state, self.store, replicator, access, self.hosting.hosted if self.hosting else [], registration
+            )
+        )
+        add(SystemTopics(config, admission))
+        kinds = TopicKinds(config, admission, registration)
+        catalog = Catalog(config, state, admission, replicator, self.subscriptions, peers, kinds)
+        copier = CatalogCopier(
+            config,
+            state,
+            admission,
+            self.clock,
+            access,
+            self.subscriptions,
+            catalog,
+            kinds,
+            cluster_accounts,
+            registration,
+            self.client.invoke,
+        )
+        accounts = add(
+            AccountAdmin(
+                config, state, self.store, admission, replicator, self.clock, access, peers, copier.accounts_copied
+            )
+        )
         add(kinds)
         add(copier)
-        add(CatalogRequests(replica, catalog))
+        add(CatalogRequests(config, state, admission, replicator, access, catalog))
         return accounts
 
-    def _producing(self, replica: ReplicaContext, peers: Peers, reach: ClientReach) -> _Producing:
+    def _producing(self, peers: Peers, reach: ClientReach) -> _Producing:
+        config, state, store, admission = self.config, self.state, self.store, self.admission
+        replicator, clock, counters, access = self.replicator, self.clock, self.counters, self.access
         add = self._add
-        wheel = Wheel(self.config.timer_roll_s * 1000)
-        router = DelayRouter(replica, wheel)
+        wheel = Wheel(config.timer_roll_s * 1000)
+        router = DelayRouter(config, admission, clock, wheel)
         pipeline = Pipeline(
-            self.config,
-            self.admission,
-            self.store,
-            before_store=replica.before_store,
-            defer=Deferral(replica, router).defer,
-            spend_credit=add(Compaction(replica)).spend,
+            config,
+            admission,
+            store,
+            before_store=self.extensions.before_store,
+            defer=Deferral(config, state, admission, router).defer,
+            spend_credit=add(Compaction(state, store, admission, replicator, clock, counters)).spend,
         )
-        timers = add(TimerService(replica, wheel))
-        recalls = add(TimerProcessor(replica, timers))
-        add(AtomicProcessor(replica, pipeline))
-        add(CronSchedules(replica, pipeline, peers))
-        add(ReplyProcessor(replica, pipeline, reach, lambda: self.address))
+        timers = add(
+            TimerService(state, store, admission, replicator, clock, counters, wheel, self._copier("timer delivery"))
+        )
+        recalls = add(TimerProcessor(config, state, store, admission, replicator, clock, counters, access, timers))
+        add(AtomicProcessor(state, store, admission, counters, pipeline))
+        add(
+            CronSchedules(
+                config,
+                state,
+                admission,
+                replicator,
+                clock,
+                counters,
+                access,
+                pipeline,
+                peers,
+                self._copier("schedules"),
+            )
+        )
+        add(ReplyProcessor(config, admission, clock, counters, pipeline, reach, lambda: self.address))
         return _Producing(
             pipeline=pipeline,
-            sends=add(SendProcessor(replica, pipeline, recalls.cancel_by_send)),
+            sends=add(SendProcessor(admission, counters, pipeline, recalls.cancel_by_send)),
             timers=timers,
-            delay_levels=add(DelayLevels(replica)),
-            transactions=add(TransactionProcessor(replica, router, add(TransactionChecks(replica, reach)))),
+            delay_levels=add(
+                DelayLevels(
+                    config, state, store, admission, replicator, clock, counters, self._copier("delayed delivery")
+                )
+            ),
+            transactions=add(
+                TransactionProcessor(
+                    state,
+                    store,
+                    admission,
+                    replicator,
+                    clock,
+                    counters,
+                    access,
+                    router,
+                    add(
+                        TransactionChecks(
+                            config, state, store, admission, replicator, self.clients, clock, counters, reach
+                        )
+                    ),
+                )
+            ),
         )
 
-    def _consuming(
-        self, replica: ReplicaContext, peers: Peers, reach: ClientReach, statistics: Statistics, cursors: Cursors
-    ) -> _Consuming:
-        add, config, pools, forwarder = self._add, self.config, replica.pools, self.replicator.forwarder
-        members = add(GroupMembers(replica, Departures(forwarder, trio.current_time, INHERIT_S)))
-        self.admission.leader_term.on_flush.append(members.log_sets)
-        add(ClientProcessor(replica, members, self.registration))
-        add(AssignmentProcessor(replica, members, self.registration))
-        leases = add(Leases(self.admission, members))
+    def _consuming(self, peers: Peers, reach: ClientReach, statistics: Statistics, cursors: Cursors) -> _Consuming:
+        config, state, store, admission = self.config, self.state, self.store, self.admission
+        replicator, clients, clock, counters = self.replicator, self.clients, self.clock, self.counters
+        access, queues, subscriptions, pools = self.access, self.queues, self.subscriptions, self.pools
+        add, forwarder = self._add, replicator.forwarder
+        members = add(
+            GroupMembers(
+                config, state, admission, replicator, clients, Departures(forwarder, trio.current_time, INHERIT_S)
+            )
+        )
+        admission.leader_term.on_flush.append(members.log_sets)
+        add(
+            ClientProcessor(
+                config, state, store, admission, replicator, clients, access, subscriptions, members, self.registration
+            )
+        )
+        add(AssignmentProcessor(state, admission, access, subscriptions, members, self.registration))
+        leases = add(Leases(admission, members))
 
-        commits = add(OffsetCommits(replica))
-        pending = add(PendingCollector(self.admission, self.replicator, forwarder))
-        leaderless = add(Leaderless(replica, forwarder, members.consumer_ids))
-        leaderless.unpack(self.store.log.marks.values.pending)
-        self.store.pending = leaderless.pack
+        commits = add(OffsetCommits(store, admission, clients, counters, queues, subscriptions))
+        pending = add(PendingCollector(admission, replicator, forwarder))
+        leaderless = add(Leaderless(state, admission, replicator, forwarder, members.consumer_ids))
+        leaderless.unpack(store.log.marks.values.pending)
+        store.pending = leaderless.pack
 
         holds = add(HoldTable(total_max=config.held_pulls_max))
-        redirect = Redirect(replica, self.env.memory_bytes)
-        pulls = add(PullProcessor(replica, commits, holds, pools.disk, pools.remote, redirect))
+        redirect = Redirect(config, state, replicator, self.env.memory_bytes)
+        pulls = add(
+            PullProcessor(
+                config,
+                state,
+                store,
+                admission,
+                replicator,
+                clients,
+                counters,
+                queues,
+                commits,
+                holds,
+                pools.disk,
+                pools.remote,
+                redirect,
+            )
+        )
         add(LongPolling(holds, pulls.resume))
 
-        add(LeaseExpiry(replica, cursors))
-        handles = Handles(self.admission, replica.queues, cursors)
-        pops = add(PopServer(config, self.admission, replica.clock, replica.counters, pools, cursors))
+        add(
+            LeaseExpiry(
+                store, admission, replicator, clock, counters, queues, subscriptions, cursors, self._copier("pop retry")
+            )
+        )
+        handles = Handles(admission, queues, cursors)
+        pops = add(PopServer(config, admission, clock, counters, pools, cursors))
         add(pops.waking)
         selector = add(
             PopSelector(
                 config,
-                self.admission,
-                replica.clients,
-                replica.counters,
-                replica.queues,
-                replica.subscriptions,
+                admission,
+                clients,
+                counters,
+                queues,
+                subscriptions,
                 cursors,
                 pops.waking.full,
             )
         )
+        add(PopProcessor(config, admission, queues, subscriptions, cursors, selector, pops, pools.disk))
+        acks = add(AckProcessor(cursors, handles, counters))
+        add(PopQueries(config, admission, cursors, selector, add(pops.waits)))
         add(
-            PopProcessor(
-                config, self.admission, replica.queues, replica.subscriptions, cursors, selector, pops, pools.disk
+            StrandedRetries(
+                state,
+                store,
+                admission,
+                replicator,
+                clients,
+                clock,
+                queues,
+                subscriptions,
+                cursors,
+                self._copier("pop retry"),
             )
         )
-        acks = add(AckProcessor(cursors, handles, replica.counters))
-        add(PopQueries(replica, cursors, selector, add(pops.waits)))
-        add(StrandedRetries(replica, cursors))
-        add(RedriveMarks(replica))
-        lite = add(LiteProcessor(replica, cursors, pops, peers))
-        add(LiteAdmin(replica, lite))
+        add(RedriveMarks(admission, queues))
+        lite = add(
+            LiteProcessor(config, state, admission, replicator, clock, queues, subscriptions, cursors, pops, peers)
+        )
+        add(LiteAdmin(state, admission, clock, queues, lite))
+        delays = DelayRouter(config, admission, clock, Wheel(config.timer_roll_s * 1000))
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
         queue_holds = QueueHolds(
-            self.admission,
-            self.replicator,
-            replica.clients,
+            admission,
+            replicator,
+            clients,
             members,
             commits,
             pending,
             leaderless,
             cursors,
-            lambda: self.store.log.lineage,
+            lambda: store.log.lineage,
         )
         return _Consuming(
             members=members,
@@ -371,30 +487,65 @@ class Wiring:
             cursors=cursors,
             commits=commits,
             queue_holds=add(queue_holds),
-            resets=OffsetResets(replica, reach, members.consumer_ids, replica.queues.notify),
+            resets=OffsetResets(
+                config, admission, clients, queues, subscriptions, reach, members.consumer_ids, queues.notify
+            ),
             leaderless=leaderless,
-            requests=add(ConsumerProcessor(replica, members, leases, pending, leaderless, cursors)),
+            requests=add(
+                ConsumerProcessor(
+                    config,
+                    state,
+                    admission,
+                    replicator,
+                    clients,
+                    queues,
+                    subscriptions,
+                    members,
+                    leases,
+                    pending,
+                    leaderless,
+                    cursors,
+                )
+            ),
             holds=holds,
             pulls=pulls,
             pop_waits=pops.waits,
             acks=acks,
-            send_back=add(SendBackProcessor(replica, cursors, handles, statistics, rng)),
+            send_back=add(
+                SendBackProcessor(
+                    config,
+                    store,
+                    admission,
+                    replicator,
+                    clock,
+                    counters,
+                    access,
+                    queues,
+                    cursors,
+                    handles,
+                    statistics,
+                    rng,
+                    delays,
+                )
+            ),
         )
 
-    def _monitoring(
-        self, replica: ReplicaContext, producing: _Producing, consuming: _Consuming, backlog: Backlog
-    ) -> Parts:
-        replicator, pools, rates = self.replicator, replica.pools, Rates()
+    def _monitoring(self, producing: _Producing, consuming: _Consuming, backlog: Backlog) -> Parts:
+        state, store, replicator, clock = self.state, self.store, self.replicator, self.clock
+        pools = self.pools
+        rates = Rates()
         put_times = self.admission.leader_term.statistics.put_times
-        self._add(Housekeeping(replica, consuming.members, rates, replicator.disk_writes.mark))
+        self._add(
+            Housekeeping(self.clients, clock, self.counters, consuming.members, rates, replicator.disk_writes.mark)
+        )
         return Parts(
             config=self.config,
-            state=self.state,
-            store=self.store,
+            state=state,
+            store=store,
             fs=self.fs,
             replicator=replicator,
-            clock=replica.clock,
-            counters=replica.counters,
+            clock=clock,
+            counters=self.counters,
             rates=rates,
             timings=Timings(
                 disk=replicator.disk_writes,
@@ -404,25 +555,24 @@ class Wiring:
                 sizes=put_times.sizes,
                 sends=put_times.sends,
             ),
-            lag=self._add(ConsumerLag(replica, backlog, consuming.commits.pulled_to)),
-            stored=self._add(StoreMetrics(replica, producing.timers)),
-            logical_topics=replica.queues.count_logical,
-            clients=replica.clients,
+            lag=self._add(ConsumerLag(state, store, replicator, clock, backlog, consuming.commits.pulled_to)),
+            stored=self._add(StoreMetrics(state, store, self.admission, replicator, clock, producing.timers)),
+            logical_topics=self.queues.count_logical,
+            clients=self.clients,
             holds=consuming.holds,
             members=consuming.members,
-            access=replica.access,
+            access=self.access,
             schedule=producing.delay_levels,
             pools={"send": pools.client, "pull": pools.disk, "ack": pools.admin, "query": pools.query},
             address=lambda: self.address,
             pid=self.env.pid,
-            started_ms=replica.clock.wall_ms(),
+            started_ms=clock.wall_ms(),
             started_s=trio.current_time(),
             version=self.env.version,
         )
 
     def _administration(
         self,
-        replica: ReplicaContext,
         peers: Peers,
         reach: ClientReach,
         consuming: _Consuming,
@@ -430,28 +580,89 @@ class Wiring:
         statistics: Statistics,
         parts: Parts,
     ) -> None:
-        add, registration, owners = self._add, self.registration, replica.queues.owners
-        add(TopicAdmin(replica, registration, add(TopicRetention(replica, peers)), owners, backlog, peers))
-        add(Moves(replica, owners, backlog, consuming.leases, consuming.cursors, peers, registration))
-        add(DiskReserve(replica, peers))
-        add(GroupAdmin(replica, consuming.members))
-        add(ProgressAdmin(replica, consuming.commits, statistics, backlog))
-        add(OffsetAdmin(replica, reach, consuming.resets))
-        add(ClientAdmin(replica, reach, consuming.members.consumer_ids))
-        add(History(replica, peers))
-        add(QueryProcessor(replica))
-        add(Inspection(replica, statistics))
-        add(BrokerAdmin(parts, LiveConfig(replica), self.admission))
-        add(CleanupAdmin(replica))
-        add(ReplicationAdmin(replica, self.hosting))
-        add(MasterSlaveAdmin(replica))
-        add(InSyncRecorder(replica))
+        config, state, store, admission = self.config, self.state, self.store, self.admission
+        replicator, clients, clock, access = self.replicator, self.clients, self.clock, self.access
+        queues, subscriptions = self.queues, self.subscriptions
+        add, registration, owners = self._add, self.registration, queues.owners
+        add(
+            TopicAdmin(
+                config,
+                state,
+                store,
+                admission,
+                replicator,
+                clients,
+                access,
+                queues,
+                subscriptions,
+                registration,
+                add(TopicRetention(state, store, admission, clock, self.counters, peers)),
+                owners,
+                backlog,
+                peers,
+            )
+        )
+        add(
+            Moves(
+                config,
+                state,
+                store,
+                admission,
+                replicator,
+                clients,
+                clock,
+                queues,
+                owners,
+                backlog,
+                consuming.leases,
+                consuming.cursors,
+                peers,
+                registration,
+            )
+        )
+        add(DiskReserve(config, store, replicator, peers))
+        add(GroupAdmin(state, admission, replicator, clients, access, consuming.members))
+        add(
+            ProgressAdmin(
+                config,
+                state,
+                store,
+                clients,
+                clock,
+                access,
+                queues,
+                subscriptions,
+                consuming.commits,
+                statistics,
+                backlog,
+            )
+        )
+        add(OffsetAdmin(config, state, admission, queues, subscriptions, reach, consuming.resets))
+        add(
+            ClientAdmin(
+                config,
+                store,
+                replicator,
+                clients,
+                clock,
+                access,
+                self.extensions.screen,
+                reach,
+                consuming.members.consumer_ids,
+            )
+        )
+        add(History(config, state, store, admission, replicator, access, queues, peers))
+        add(QueryProcessor(state, store, replicator, access, self.extensions.screen))
+        add(Inspection(config, state, store, replicator, clients, statistics))
+        add(BrokerAdmin(parts, LiveConfig(config, state, store, admission), admission))
+        add(CleanupAdmin(store))
+        add(ReplicationAdmin(config, replicator, self.hosting))
+        add(MasterSlaveAdmin(config, state, replicator))
+        add(InSyncRecorder(state, admission, replicator))
 
-    def _routes(
-        self, replica: ReplicaContext, producing: _Producing, consuming: _Consuming, plain: PlainSends
-    ) -> dict[int, RequestRoute]:
+    def _routes(self, producing: _Producing, consuming: _Consuming, plain: PlainSends) -> dict[int, RequestRoute]:
         """Return the declared routes, plus the batch paths for sends, acknowledgements and transaction ends."""
-        routes = make_routes(self._components, replica.pools, replica.access, self.config.admin_allow)
+        routes = make_routes(self._components, self.pools, self.access, self.config.admin_allow)
         routes[RequestCode.SEND_MESSAGE_V2] = replace(routes[RequestCode.SEND_MESSAGE_V2], take=plain.take)
         routes[RequestCode.ACK_MESSAGE] = replace(routes[RequestCode.ACK_MESSAGE], take=consuming.acks.take)
         ends = routes[RequestCode.END_TRANSACTION]
@@ -460,25 +671,38 @@ class Wiring:
 
     def _connect(
         self,
-        replica: ReplicaContext,
         dispatcher: Dispatcher,
         parts: Parts,
         grpc: GrpcClients,
         pop_waits: PopWaits,
     ) -> Wired:
         """Subscribe every declared hook to its event."""
-        components, state = self._components, self.state
-        state.on_topic_removed.append(self.store.queues.drop_topic)
+        state, store = self.state, self.store
+        components = self._components
+        state.on_topic_removed.append(store.queues.drop_topic)
         state.on_touched += hooks.on_stored.methods(components)
         state.on_topics += hooks.on_topics_changed.methods(components)
         state.on_accounts += hooks.on_accounts_changed.methods(components)
-        replica.queues.on_changed += hooks.on_queues_changed.methods(components)
-        self.store.waiting += hooks.retains_log.methods(components)
+        self.queues.on_changed += hooks.on_queues_changed.methods(components)
+        store.waiting += hooks.retains_log.methods(components)
         on_close = hooks.on_connection_closed.methods(components)
-        renewal = Renewal(replica.clients)
-        open_calls(grpc, replica, dispatcher.serve, pop_waits, renewal, self.address, on_close)
+        renewal = Renewal(self.clients)
+        open_calls(
+            grpc,
+            self.config,
+            state,
+            self.clients,
+            self.clock,
+            self.access,
+            self.queues,
+            dispatcher.serve,
+            pop_waits,
+            renewal,
+            self.address,
+            on_close,
+        )
         services = [
-            partial(scan_ahead, self.store, replica.access),
+            partial(scan_ahead, store, self.access),
             *hooks.background_task.methods(components),
             grpc.run,
             partial(renewal.run, grpc),

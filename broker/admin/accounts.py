@@ -20,15 +20,21 @@ import trio
 from broker.accounts import Account, Policy, Secret, merged
 from broker.auth.plain_acl import read_plain_files, updated_policies
 from broker.auth.rights import ACCOUNT_CODES, LOGIN, is_administrative
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.config import BrokerConfig
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op
+from broker.metadata.state import GroupState
 from broker.peers import Peers
 from broker.replication.base import NotLeading, Overloaded
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import RequestRoute, route
 from broker.store.fs import offload
+from broker.store.message_store import MessageStore
+from trimq.env import Clock
 from trimq.remoting.listening import host_of
 from trimq.typed_text import decode
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
@@ -62,11 +68,28 @@ _NAMED = (
 """The header fields that identify the subject of an administrative request."""
 
 
-class AccountAdmin(Feature):
+class AccountAdmin(Component):
     """Administers the accounts of one replica group."""
 
-    def __init__(self, replica: ReplicaContext, peers: Peers, accounts_copied: Callable[[], Awaitable[None]]) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        access: Access,
+        peers: Peers,
+        accounts_copied: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._access = access
         self._accounts_copied = accounts_copied
         self._peers = peers
 

@@ -29,7 +29,6 @@ from broker.config import BrokerConfig, ConfigError
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.long_poll import HoldTable
 from broker.deferred.delay import DelayLevels
-from broker.feature import Feature, ReplicaContext
 from broker.histogram import Timings
 from broker.hooks import Component
 from broker.log.admission import Admission
@@ -65,6 +64,7 @@ from trimq.wire.reasons import Reason
 from trimq.wire.signature import Credentials
 
 if TYPE_CHECKING:
+    from broker.replication.replicator import RaftReplicator
     from broker.store.fs import FileSystem
     from broker.store.message_store import MessageStore
     from trimq.env import Clock
@@ -350,8 +350,11 @@ def _duration(milliseconds: int) -> str:
     return f"[ {days} days, {hours} hours, {minutes} minutes, {seconds % 60} seconds ]"
 
 
-class CleanupAdmin(Feature):
+class CleanupAdmin(Component):
     """Serves cleanup requests for one replica."""
+
+    def __init__(self, store: MessageStore) -> None:
+        self._store = store
 
     @route(RequestCode.DELETE_EXPIRED_COMMITLOG, needs=Needs.NOTHING, destructive=True)
     async def expired_log(self, request: Request) -> bytes:
@@ -372,11 +375,23 @@ UNITS_MAX = 1_024
 """The maximum number of index units in one response."""
 
 
-class Inspection(Feature):
+class Inspection(Component):
     """Reports the internals of the replica that receives the request."""
 
-    def __init__(self, replica: ReplicaContext, statistics: Statistics) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        statistics: Statistics,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._replicator = replicator
+        self._clients = clients
         self._statistics = statistics
 
     @route(RequestCode.QUERY_CONSUME_QUEUE, needs=Needs.NOTHING, right=SEE_TOPIC)

@@ -17,12 +17,15 @@ import trio
 
 from broker.consuming.backlog import Backlog, QueueBacklog
 from broker.consuming.filter_counts import ScanBudget
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import background_task
+from broker.hooks import Component, background_task
 from broker.log.requests import Refused
 from broker.metadata.retry_topics import is_retry
+from broker.metadata.state import GroupState
+from broker.replication.replicator import RaftReplicator
 from broker.server.metrics import Family, gauge
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
+from trimq.env import Clock
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import is_system_group, is_system_topic
 
@@ -101,12 +104,23 @@ class _Scrape:
     lags: list[_Lag] | None = None
 
 
-class ConsumerLag(Feature):
+class ConsumerLag(Component):
     """Computes the lag metrics of one replica."""
 
-    def __init__(self, replica: ReplicaContext, backlog: Backlog, pulled_to: Callable[[str, str, int], int]) -> None:
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        replicator: RaftReplicator,
+        clock: Clock,
+        backlog: Backlog,
+        pulled_to: Callable[[str, str, int], int],
+    ) -> None:
         """`pulled_to(group, topic, queue)` returns the offset up to which the group has received messages."""
-        super().__init__(replica)
+        self._state = state
+        self._store = store
+        self._replicator = replicator
+        self._clock = clock
         self._pulled_to = pulled_to
         self._backlog = backlog
         self._invoke, self._requested = trio.open_memory_channel[_Scrape](PAGES_MAX)

@@ -28,7 +28,7 @@ from broker.cluster.group_settings import check_config, config_ops
 from broker.cluster.wire_forms import data_version, group_config
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.offset_resets import OffsetResets
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupDel, queue_of, tid_of
 from broker.metadata.retry_topics import deletions_with_group, is_retry, owners
@@ -54,7 +54,18 @@ from trimq.wire.headers.offset import ConsumerStatusHeader, ResetOffsetHeader
 from trimq.wire.signature import unsigned
 
 if TYPE_CHECKING:
-    from broker.metadata.clients import Consumer, ProducerMember
+    from collections.abc import Callable
+
+    from broker.config import BrokerConfig
+    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.log.admission import Admission
+    from broker.metadata.clients import ClientTable, Consumer, ProducerMember
+    from broker.metadata.state import GroupState
+    from broker.replication.replicator import RaftReplicator
+    from broker.server.access import Access
+    from broker.store.message_store import Found, MessageStore
+    from broker.topics.resolver import Queues
+    from trimq.env import Clock
 from operator import attrgetter
 
 from trimq.wire.paging import Page
@@ -63,11 +74,23 @@ from trimq.wire.reasons import Reason
 __all__ = ["ClientAdmin", "GroupAdmin", "OffsetAdmin"]
 
 
-class GroupAdmin(Feature):
+class GroupAdmin(Component):
     """Administers the consumer groups of one replica group."""
 
-    def __init__(self, replica: ReplicaContext, members: GroupMembers) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        access: Access,
+        members: GroupMembers,
+    ) -> None:
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._access = access
         self._members = members
 
     @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, right=CREATE_GROUP)
@@ -187,11 +210,24 @@ QUERIED_MAX = 64
 """The maximum number of members queried for one request."""
 
 
-class OffsetAdmin(Feature):
+class OffsetAdmin(Component):
     """Resets, clones and queries the offsets of consumer groups. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, reach: ClientReach, resets: OffsetResets) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        reach: ClientReach,
+        resets: OffsetResets,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._reach = reach
         self._resets = resets
 
@@ -315,11 +351,28 @@ CLIENT_TIMEOUT_S = 4.0
 """The timeout for a client's response. Tools wait 5 s for the broker's."""
 
 
-class ClientAdmin(Feature):
+class ClientAdmin(Component):
     """Lists the clients that are connected to one replica, and relays requests to them."""
 
-    def __init__(self, replica: ReplicaContext, reach: ClientReach, member_ids: Callable[[str], list[str]]) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        store: MessageStore,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        clock: Clock,
+        access: Access,
+        screen: Callable[[Found, str, str], Found] | None,
+        reach: ClientReach,
+        member_ids: Callable[[str], list[str]],
+    ) -> None:
+        self._config = config
+        self._store = store
+        self._replicator = replicator
+        self._clients = clients
+        self._clock = clock
+        self._access = access
+        self._screen = screen
         self._reach = reach
         self._member_ids = member_ids
 

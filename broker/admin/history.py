@@ -19,19 +19,26 @@ import trio
 
 from broker.accounts import TOPIC
 from broker.auth.rights import INSPECT, see_group
+from broker.config import BrokerConfig
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
+from broker.log.admission import Admission
 from broker.metadata import ops
 from broker.metadata.op_fields import I64_MAX
 from broker.metadata.ops import key_of, queue_of, tid_of
 from broker.metadata.row_kinds import SAVEPOINT_ENDS, SAVEPOINTS
+from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic
 from broker.peers import Peers
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.store.commit_log import CommitLog
 from broker.store.entry import Entry, EntryKind
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
+from broker.topics.resolver import Queues
 from trimq.message import names
 from trimq.message.record import iter_records
 from trimq.wire.body.base import encode_body
@@ -225,11 +232,27 @@ class _PastOffsetsHeader(Header, frozen=True, kw_only=True):
     topics: str = ""
 
 
-class History(Feature):
+class History(Component):
     """Serves the savepoints and past offsets of one replica group. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        access: Access,
+        queues: Queues,
+        peers: Peers,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._access = access
+        self._queues = queues
         self._peers = peers
         self._searches: dict[_PastOffsetsHeader, _Search] = {}
         self._searching = trio.Lock()

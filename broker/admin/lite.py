@@ -11,12 +11,16 @@ from broker.auth.rights import INSPECT, SEE_PARENT, SEE_TOPIC, see_group
 from broker.consuming.lite.backlog import Subqueue
 from broker.consuming.lite.group import LiteGroup
 from broker.consuming.lite.requests import LiteProcessor
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
+from broker.log.admission import Admission
 from broker.metadata.lite import bound_topic
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.server.request import Refused, Request
 from broker.server.routes import route
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.message.lite import ALL_LITE_TOPICS
 from trimq.wire.body.base import UNSET
 from trimq.wire.body.lite import (
@@ -39,11 +43,16 @@ NAMES_MAX: Final = 10_000
 TOP_MAX: Final = 100
 
 
-class LiteAdmin(Feature):
+class LiteAdmin(Component):
     """Reports on the lite topics of one replica group."""
 
-    def __init__(self, replica: ReplicaContext, lite: LiteProcessor) -> None:
-        super().__init__(replica)
+    def __init__(
+        self, state: GroupState, admission: Admission, clock: Clock, queues: Queues, lite: LiteProcessor
+    ) -> None:
+        self._state = state
+        self._admission = admission
+        self._clock = clock
+        self._queues = queues
         self._lite = lite
 
     @route(RequestCode.GET_BROKER_LITE_INFO, pool="query", right=INSPECT)

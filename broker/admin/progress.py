@@ -10,17 +10,25 @@ import trio
 
 from broker.accounts import TOPIC
 from broker.auth.rights import CONSUME_STATS, INSPECT, see_group, see_progress
+from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog, QueueBacklog
 from broker.consuming.filter_counts import ScanBudget
 from broker.consuming.offsets import OffsetCommits
-from broker.feature import Feature, ReplicaContext
+from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.hooks import Component
+from broker.metadata.clients import ClientTable
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, key_of
 from broker.metadata.retry_topics import pop_retries, subscribed_topic
+from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic
+from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.server.statistics import Statistics
+from broker.store.message_store import MessageStore
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.message.names import retry_topic
 from trimq.wire.body.base import UNSET, encode_body
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
@@ -42,13 +50,31 @@ _NAME = attrgetter("name")
 _I64_MAX = (1 << 63) - 1
 
 
-class ProgressAdmin(Feature):
+class ProgressAdmin(Component):
     """Reports on the consumer groups of one replica group. Requires a ready leader."""
 
     def __init__(
-        self, replica: ReplicaContext, commits: OffsetCommits, statistics: Statistics, backlog: Backlog
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        clients: ClientTable,
+        clock: Clock,
+        access: Access,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        commits: OffsetCommits,
+        statistics: Statistics,
+        backlog: Backlog,
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._store = store
+        self._clients = clients
+        self._clock = clock
+        self._access = access
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._backlog = backlog
         self._commits = commits
         self._statistics = statistics

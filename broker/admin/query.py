@@ -18,14 +18,17 @@ from msgspec import structs
 
 from broker.accounts import SUB
 from broker.auth.rights import LOGIN, READ
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
 from broker.metadata.ops import key_of
+from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic
 from broker.replication.base import NotLeading
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.store.errors import StoreError, TierError
-from broker.store.pulls import Found
+from broker.store.message_store import Found, MessageStore
 from broker.store.tag_search import SCAN_MAX, ScanTooLong, TagSearch
 from trimq.errors import BadRequest, RecordError
 from trimq.message import properties
@@ -51,11 +54,22 @@ VIEW_BYTES = 1 << 20
 """Limits on the additional messages in a VIEW_MESSAGE_BY_ID response, and on its total size."""
 
 
-class QueryProcessor(Feature):
+class QueryProcessor(Component):
     """Serves the message queries of one replica."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        replicator: RaftReplicator,
+        access: Access,
+        screen: Callable[[Found, str, str], Found] | None,
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._replicator = replicator
+        self._access = access
+        self._screen = screen
 
     def _check(self) -> None:
         if not self._replicator.serves_reads:

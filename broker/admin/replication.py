@@ -16,7 +16,9 @@ import logging
 from typing import Protocol
 
 from broker.cluster.accounts import ClusterAccounts
-from broker.feature import Feature, ReplicaContext
+from broker.config import BrokerConfig
+from broker.hooks import Component
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict
 from broker.replication.base import ChangeKind, MemberChangeRefused, MembershipChange, TransferFailed
 from broker.replication.master_slave.master import JoinRefused
@@ -60,8 +62,13 @@ class Hosting(Protocol):
         ...
 
 
-class MasterSlaveAdmin(Feature):
+class MasterSlaveAdmin(Component):
     """Serves the master-slave and suspect log requests of one replica."""
+
+    def __init__(self, config: BrokerConfig, state: GroupState, replicator: RaftReplicator) -> None:
+        self._config = config
+        self._state = state
+        self._replicator = replicator
 
     @route(RequestCode.JOIN_GROUP)
     async def join(self, request: Request) -> bytes:
@@ -138,11 +145,12 @@ class MasterSlaveAdmin(Feature):
         return self._replicator
 
 
-class ReplicationAdmin(Feature):
+class ReplicationAdmin(Component):
     """Serves membership changes, leadership transfers, and the creation and removal of replica groups."""
 
-    def __init__(self, replica: ReplicaContext, hosting: Hosting | None) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, replicator: RaftReplicator, hosting: Hosting | None) -> None:
+        self._config = config
+        self._replicator = replicator
         self._group = self._config.broker_name
         self._hosting = hosting
 

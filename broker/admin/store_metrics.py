@@ -13,12 +13,16 @@ import trio
 
 from broker.deferred.delay_routing import TIMER_TOPIC
 from broker.deferred.timer import UNIT_WORDS, TimerService
-from broker.feature import Feature, ReplicaContext
 from broker.histogram import Histogram
-from broker.hooks import background_task
+from broker.hooks import Component, background_task
+from broker.log.admission import Admission
 from broker.metadata.ops import key_of
+from broker.metadata.state import GroupState
+from broker.replication.replicator import RaftReplicator
 from broker.server.metrics import Family, gauge
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
+from trimq.env import Clock
 
 __all__ = ["StoreMetrics"]
 
@@ -30,11 +34,23 @@ DUE_WITHIN_S: Final = (0, 5, 60, 300, 900, 3_600, 14_400, 28_800, 86_400)
 """The bucket bounds. Zero is for overdue messages, and the others are RocketMQ's."""
 
 
-class StoreMetrics(Feature):
+class StoreMetrics(Component):
     """Computes the store metrics of one replica."""
 
-    def __init__(self, replica: ReplicaContext, timers: TimerService) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        timers: TimerService,
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
         self._timers = timers
         self._request, self._requests = trio.open_memory_channel[tuple[list[Family], trio.Event]](1)
 

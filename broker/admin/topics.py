@@ -18,7 +18,7 @@ from broker.accounts import DELETE, TOPIC
 from broker.auth.rights import CREATE_TOPIC, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
 from broker.log.metadata_ops import create_topic
 from broker.metadata.ops import LEVEL_6, ConfigPut, Op, TopicDel, key_of
 from broker.metadata.retention_limits import RetentionLimits
@@ -58,6 +58,15 @@ from trimq.wire.headers.route import GetRouteHeader
 
 if TYPE_CHECKING:
     from broker.cluster.registration import Registration
+    from broker.config import BrokerConfig
+    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.log.admission import Admission
+    from broker.metadata.clients import ClientTable
+    from broker.metadata.state import GroupState
+    from broker.replication.replicator import RaftReplicator
+    from broker.server.access import Access
+    from broker.store.message_store import MessageStore
+    from broker.topics.resolver import Queues
 from operator import attrgetter
 
 import trio
@@ -86,19 +95,35 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
 """The topic attributes and their supported values. Those with no listed values are numbers."""
 
 
-class TopicAdmin(Feature):
+class TopicAdmin(Component):
     """Administers the topics of one replica group."""
 
     def __init__(
         self,
-        replica: ReplicaContext,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        access: Access,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
         registration: Registration,
         retention: TopicRetention,
         owners: Owners,
         backlog: Backlog,
         peers: Peers,
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._access = access
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._backlog = backlog
         self._peers = peers
         self._owners = owners

@@ -17,9 +17,12 @@ from collections.abc import Awaitable, Callable, Collection
 import trio
 
 from broker.cluster.registration import Registration
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import background_task, before_serving
+from broker.config import BrokerConfig
+from broker.hooks import Component, background_task, before_serving
+from broker.metadata.state import GroupState
+from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
+from broker.store.message_store import MessageStore
 from trimq.wire.body.catalog import CatalogEntry
 
 __all__ = ["ClusterAccounts"]
@@ -30,11 +33,24 @@ ListEntries = Callable[[Collection[str]], Awaitable[list[CatalogEntry]]]
 """The type of `Catalog.entries`."""
 
 
-class ClusterAccounts(Feature):
+class ClusterAccounts(Component):
     """The account lock of one replica. `hosted` is the shared list of all instances in this process."""
 
-    def __init__(self, replica: ReplicaContext, hosted: list[ClusterAccounts], registration: Registration) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        replicator: RaftReplicator,
+        access: Access,
+        hosted: list[ClusterAccounts],
+        registration: Registration,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._replicator = replicator
+        self._access = access
         self._hosted = hosted
         self._registration = registration
         self._began_empty = not self._store.log.last.index

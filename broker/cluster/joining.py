@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from broker.config import BrokerConfig
-from broker.feature import Feature
-from broker.hooks import leader_task
+from broker.hooks import Component, leader_task
 from broker.metadata.ops import InSyncPut
 from broker.replication.base import StorageHealth
 from broker.replication.membership import member_of
@@ -29,6 +28,8 @@ from trimq.wire.command import Command
 from trimq.wire.headers.group import JoinGroupHeader, JoinGroupResponse
 
 if TYPE_CHECKING:
+    from broker.log.admission import Admission
+    from broker.metadata.state import GroupState
     from trimq.remoting.client import RemotingClient
 
 __all__ = ["InSyncRecorder", "Joining"]
@@ -190,8 +191,13 @@ class Joining:
             log.warning("%s", what, extra={"broker": self._config.broker_name, "node": self._replicator.node_id})
 
 
-class InSyncRecorder(Feature):
+class InSyncRecorder(Component):
     """Logs which replicas are in sync with the master, to help an operator choose one to promote."""
+
+    def __init__(self, state: GroupState, admission: Admission, replicator: RaftReplicator) -> None:
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
 
     @leader_task
     async def run_term(self) -> None:

@@ -10,9 +10,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from broker.config import BrokerConfig, ConfigError, parse_settings
-from broker.feature import Feature, ReplicaContext
+from broker.log.admission import Admission
 from broker.log.metadata_ops import CreationRules
 from broker.metadata.state import GroupState
+from broker.store.message_store import MessageStore
 
 __all__ = ["LiveConfig", "creation_rules", "in_force"]
 
@@ -44,11 +45,14 @@ def in_force(config: BrokerConfig, state: GroupState) -> BrokerConfig:
     return replace(changed, disk_clean_ratio=max(changed.disk_clean_ratio, changed.disk_used_ratio))
 
 
-class LiveConfig(Feature):
+class LiveConfig:
     """Applies the replica group's settings to the components of one replica."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, state: GroupState, store: MessageStore, admission: Admission) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
         self.now = self._config
         """The effective configuration."""
         self._state.on_settings.append(self.changed)

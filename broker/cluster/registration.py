@@ -31,7 +31,6 @@ from broker.config import BrokerConfig
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import TIMER_QUEUES, TIMER_TOPIC
 from broker.deferred.transactions import GIVEN_UP_TOPIC, HALF_TOPIC, OP_TOPIC
-from broker.feature import Feature
 from broker.hooks import Component, background_task, leader_task, on_role_change
 from broker.log.admission import Admission
 from broker.log.metadata_ops import TEMPLATE_TOPIC, CreationRules
@@ -118,8 +117,12 @@ def _wanted(config: BrokerConfig, rules: CreationRules) -> Iterator[tuple[str, i
         yield config.trace_topic_name, 1, 6
 
 
-class SystemTopics(Feature):
+class SystemTopics(Component):
     """Creates the topics and consumer groups that every replica group has."""
+
+    def __init__(self, config: BrokerConfig, admission: Admission) -> None:
+        self._config = config
+        self._admission = admission
 
     @leader_task
     async def create(self) -> None:

@@ -22,11 +22,14 @@ import trio
 from broker.accounts import GROUP, SUB, TOPIC
 from broker.auth.rights import ASSIGN, LOGIN, SEE_TOPIC, USE
 from broker.consuming.consumer_groups import GroupMembers
-from broker.consuming.subscriptions import Usage
-from broker.feature import Feature, ReplicaContext
+from broker.consuming.subscriptions import SubscriptionRegistry, Usage
+from broker.hooks import Component
+from broker.log.admission import Admission
 from broker.metadata.ops import RequestMode
 from broker.metadata.retry_topics import is_retry
+from broker.metadata.state import GroupState
 from broker.metadata.subscriptions import Subscription
+from broker.server.access import Access
 from broker.server.name_servers import NameServers
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
@@ -76,11 +79,22 @@ class _Queue(NamedTuple):
     id: int
 
 
-class AssignmentProcessor(Feature):
+class AssignmentProcessor(Component):
     """Assigns queues to members. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, members: GroupMembers, name_servers: NameServers) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        admission: Admission,
+        access: Access,
+        subscriptions: SubscriptionRegistry,
+        members: GroupMembers,
+        name_servers: NameServers,
+    ) -> None:
+        self._state = state
+        self._admission = admission
+        self._access = access
+        self._subscriptions = subscriptions
         self._members = members
         self._name_servers = name_servers
 

@@ -16,17 +16,24 @@ import trio
 
 from broker.accounts import Login
 from broker.auth.rights import CHECK, HEARTBEAT, LEAVE, OPEN
+from broker.config import BrokerConfig
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.pull import check_type, parse_failed
-from broker.feature import Feature, ReplicaContext
+from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.filter.selection import FilterError, parse_filter
-from broker.hooks import background_task, on_connection_closed
-from broker.metadata.clients import ClientLink, Consumer, DeclaredSubscription, ProducerMember
+from broker.hooks import Component, background_task, on_connection_closed
+from broker.log.admission import Admission
+from broker.metadata.clients import ClientLink, ClientTable, Consumer, DeclaredSubscription, ProducerMember
+from broker.metadata.state import GroupState
 from broker.replication.base import NotLeading, Overloaded
-from broker.server.metrics import SAMPLE_S, Rates
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
+from broker.server.metrics import SAMPLE_S, Counters, Rates
 from broker.server.name_servers import NameServers
 from broker.server.request import ClientIdentity, Refused, Request, TypedRequest, client_of
 from broker.server.routes import Needs, hot_route, route
+from broker.store.message_store import MessageStore
+from trimq.env import Clock
 from trimq.errors import BadName
 from trimq.message import names
 from trimq.remoting.server import ReplyTo
@@ -57,11 +64,30 @@ _HELLO_WORDS = ("seq", "hint")
 """The short names of the features that clients list in a header field instead of the body."""
 
 
-class ClientProcessor(Feature):
+class ClientProcessor(Component):
     """Keeps the live client table of one replica up to date."""
 
-    def __init__(self, replica: ReplicaContext, members: GroupMembers, name_servers: NameServers) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        access: Access,
+        subscriptions: SubscriptionRegistry,
+        members: GroupMembers,
+        name_servers: NameServers,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._access = access
+        self._subscriptions = subscriptions
         self._admission.leader_term.readers_of = self._clients.readers_of
         self._members = members
         self._name_servers = name_servers
@@ -277,12 +303,22 @@ class ClientProcessor(Feature):
             self._members.changed(changed, gone=ids)
 
 
-class Housekeeping(Feature):
+class Housekeeping(Component):
     """The periodic maintenance of one replica."""
 
-    def __init__(self, replica: ReplicaContext, members: GroupMembers, rates: Rates, mark: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        clients: ClientTable,
+        clock: Clock,
+        counters: Counters,
+        members: GroupMembers,
+        rates: Rates,
+        mark: Callable[[], None],
+    ) -> None:
         """`mark` is called on each pass, to keep the statistics of the last minute."""
-        super().__init__(replica)
+        self._clients = clients
+        self._clock = clock
+        self._counters = counters
         self._members = members
         self._rates = rates
         self._mark = mark

@@ -36,18 +36,20 @@ from dataclasses import dataclass
 
 import trio
 
+from broker.config import BrokerConfig
 from broker.consuming.silence import STEP_S, Client, Silence
-from broker.feature import Feature, ReplicaContext
 from broker.hooks import Component, leader_task, on_term_begin, on_term_end
 from broker.log.admission import Admission
 from broker.log.requests import Refused
-from broker.metadata.clients import NOT_SUBSCRIBED
+from broker.metadata.clients import NOT_SUBSCRIBED, ClientTable
 from broker.metadata.groups import settings_of
 from broker.metadata.locks import LockLeases
 from broker.metadata.ops import LocksPut, MembersPut, Op, queue_of, tid_of
 from broker.metadata.row_kinds import LOCK_SILENCE, MEMBER_SILENCE
+from broker.metadata.state import GroupState
 from broker.replication.base import NO_LEADER, NotLeading, Overloaded
 from broker.replication.forwarding import Forwarder
+from broker.replication.replicator import RaftReplicator
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode
 from trimq.wire.headers.client import UnregisterClientHeader
@@ -200,11 +202,23 @@ class Departures:
             del self._departed[key]
 
 
-class GroupMembers(Feature):
+class GroupMembers(Component):
     """The consumer lists and change notifications of one replica."""
 
-    def __init__(self, replica: ReplicaContext, departures: Departures) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        departures: Departures,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
         self._departures = departures
         self._notify_changes = self._config.notify_ids_changed
         self._inherited: dict[str, set[str]] = {}

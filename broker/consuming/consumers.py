@@ -9,17 +9,24 @@ than another did (docs/architecture.md, "One read"). A slave whose master is dow
 from __future__ import annotations
 
 from broker.auth.rights import LOCK, SEE_TOPIC, USE, see_progress
+from broker.config import BrokerConfig
 from broker.consuming.consumer_groups import GroupMembers, Leases
 from broker.consuming.cursor import Cursors
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.pending_offsets import PendingCollector
-from broker.feature import Feature, ReplicaContext
+from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.hooks import Component
+from broker.log.admission import Admission
+from broker.metadata.clients import ClientTable
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import key_of
+from broker.metadata.state import GroupState
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.store.errors import StoreError
 from broker.topics.queue import Queue
+from broker.topics.resolver import Queues
 from trimq.remoting.server import Connection
 from trimq.wire.body.heartbeat import MQ, ConsumerIdList, LockRequest, LockResponse
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -40,19 +47,31 @@ __all__ = ["LOCKS_MAX", "ConsumerProcessor"]
 LOCKS_MAX = 65_536
 
 
-class ConsumerProcessor(Feature):
+class ConsumerProcessor(Component):
     """Serves the consumer requests of one replica. Requires a ready leader, or for reads a slave without a master."""
 
     def __init__(
         self,
-        replica: ReplicaContext,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
         members: GroupMembers,
         leases: Leases,
         pending: PendingCollector,
         leaderless: Leaderless,
         cursors: Cursors,
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._cursors = cursors
         self._members = members
         self._leases = leases

@@ -20,8 +20,7 @@ from msgspec.structs import replace
 from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.lease_timers import LeaseTimer
 from broker.deferred.quarantine import Copier, PendingCopy
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task, on_term_begin, retains_log
+from broker.hooks import Component, leader_task, on_term_begin, retains_log
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.retry_topics import is_retry, retry_destination, subscribed_topic
@@ -35,7 +34,14 @@ from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.message.retry import DELAY_MAX_S, Failure
 
 if TYPE_CHECKING:
+    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.log.admission import Admission
     from broker.metadata.groups import GroupInfo
+    from broker.replication.replicator import RaftReplicator
+    from broker.server.metrics import Counters
+    from broker.store.message_store import MessageStore
+    from broker.topics.resolver import Queues
+    from trimq.env import Clock
 
 __all__ = ["LeaseExpiry"]
 
@@ -76,14 +82,31 @@ class _Expired:
     size: int = 0
 
 
-class LeaseExpiry(Feature):
+class LeaseExpiry(Component):
     """Handles the timers of one replica's leases while it is the leader."""
 
-    def __init__(self, replica: ReplicaContext, cursors: Cursors) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        cursors: Cursors,
+        copier: Copier,
+    ) -> None:
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._cursors = cursors
         self._timers = cursors.timers
-        self._copier = Copier(replica, "pop retry")
+        self._copier = copier
         self._grace_ends = 0.0
 
     @on_term_begin

@@ -22,13 +22,15 @@ from collections.abc import Callable
 import cbor2
 import trio
 
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import on_role_change
+from broker.hooks import Component, on_role_change
+from broker.log.admission import Admission
 from broker.metadata.ops import key_of
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict
 from broker.replication.base import EntryFate, RoleEvent, WriteOutcome
 from broker.replication.forwarding import Forwarder
 from broker.replication.master_slave.rules import RAFT
+from broker.replication.replicator import RaftReplicator
 from trimq.errors import ProtocolError
 from trimq.wire.body.heartbeat import ConsumerIdList
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -47,12 +49,21 @@ Master-slave groups hold no elections, so `raftElectionMs` does not apply.
 """
 
 
-class Leaderless(Feature):
+class Leaderless(Component):
     """The provisional offsets of one replica while it has no leader."""
 
-    def __init__(self, replica: ReplicaContext, forwarder: Forwarder, members: Callable[[str], list[str]]) -> None:
+    def __init__(
+        self,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        forwarder: Forwarder,
+        members: Callable[[str], list[str]],
+    ) -> None:
         """`members` returns the client ids of a consumer group, as this replica sees them."""
-        super().__init__(replica)
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
         self._members = members
         self._forwarder = forwarder
         self._leaderless_since = trio.current_time()

@@ -14,12 +14,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from broker.consuming.subscriptions import Usage
-from broker.feature import Feature, ReplicaContext
-from broker.metadata.clients import Consumer
+from broker.config import BrokerConfig
+from broker.consuming.subscriptions import SubscriptionRegistry, Usage
+from broker.log.admission import Admission
+from broker.metadata.clients import ClientTable, Consumer
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import Reset, queue_of, tid_of
 from broker.server.client_calls import ClientReach
+from broker.topics.resolver import Queues
 from trimq.wire.body.fastjson import bare_keys
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import reset_body
@@ -33,17 +35,25 @@ TRIMQ_LANGUAGE = "PYTHON"
 """The language that trimq's clients report. They are always notified of a reset, and apply it without a pause."""
 
 
-class OffsetResets(Feature):
+class OffsetResets:
     """Resets the offsets of consumer groups on the leader."""
 
     def __init__(
         self,
-        replica: ReplicaContext,
+        config: BrokerConfig,
+        admission: Admission,
+        clients: ClientTable,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
         reach: ClientReach,
         member_ids: Callable[[str], list[str]],
         wake: Callable[[Mapping[int, int]], None],
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._admission = admission
+        self._clients = clients
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._reach = reach
         self.member_ids = member_ids
         """Returns the client ids of a consumer group's members, on whichever replica they are connected."""

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from broker.auth.rights import CONSUME
 from broker.consuming.long_poll import HeldPull
 from broker.consuming.subscriptions import Usage
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
 from broker.log.requests import Refused
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Reset, queue_of
@@ -37,6 +37,12 @@ from trimq.wire.headers.pull import PullFlag, PullHeader
 from trimq.wire.requests import decode_update_offset
 
 if TYPE_CHECKING:
+    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.log.admission import Admission
+    from broker.metadata.clients import ClientTable
+    from broker.server.metrics import Counters
+    from broker.store.message_store import MessageStore
+    from broker.topics.resolver import Queues
     from trimq.remoting.server import ReplyTo
 
 __all__ = ["OffsetCommits"]
@@ -55,11 +61,24 @@ class _Puller:
     """The offset after the messages that were delivered on this connection."""
 
 
-class OffsetCommits(Feature):
+class OffsetCommits(Component):
     """Serves the offset commits of one replica."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        store: MessageStore,
+        admission: Admission,
+        clients: ClientTable,
+        counters: Counters,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+    ) -> None:
+        self._store = store
+        self._admission = admission
+        self._clients = clients
+        self._counters = counters
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._newest: dict[tuple[str, str, int], _Puller] = {}
 
     @hot_route(RequestCode.UPDATE_CONSUMER_OFFSET, decoder=decode_update_offset, needs=Needs.ADMITTING, right=CONSUME)

@@ -27,20 +27,24 @@ from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
 from broker.consuming.long_poll import HeldPull, HoldTable
 from broker.consuming.offsets import OffsetCommits
-from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilter
-from broker.hooks import background_task
-from broker.metadata.clients import DeclaredSubscription
+from broker.hooks import Component, background_task
+from broker.log.admission import Admission
+from broker.metadata.clients import ClientTable, DeclaredSubscription
 from broker.metadata.groups import settings_of
 from broker.metadata.row_kinds import TRIMMED
+from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic
 from broker.replication.base import NotLeading
+from broker.replication.replicator import RaftReplicator
+from broker.server.metrics import Counters
 from broker.server.request import QueueElsewhere, Refused, TypedRequest, client_of
 from broker.server.routes import Needs, hot_route
 from broker.server.worker_pool import WorkerPool
 from broker.store.errors import StoreError
-from broker.store.message_store import Found
+from broker.store.message_store import Found, MessageStore
 from broker.topics.owners import FORWARDED_HOLD_MS
+from broker.topics.resolver import Queues
 from trimq.message.tags import TagFilter
 from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.remoting.server import Connection, ReplyTo
@@ -70,11 +74,13 @@ APART_BYTES = 16 << 10
 FORMER_MASTER = "this replica cannot serve reads until it knows whether its unreplicated messages are still valid"
 
 
-class Redirect(Feature):
+class Redirect:
     """Chooses the replica that a consumer should pull from next."""
 
-    def __init__(self, replica: ReplicaContext, memory_bytes: int) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, state: GroupState, replicator: RaftReplicator, memory_bytes: int) -> None:
+        self._config = config
+        self._state = state
+        self._replicator = replicator
         self._enabled = self._config.slave_read
         self._share_bytes = memory_bytes * self._config.memory_ratio // 100
 
@@ -124,19 +130,33 @@ def _takes_large_responses(header: PullHeader, reply: ReplyTo) -> bool:
     return client_of(reply) is not None or bool(header.origin)
 
 
-class PullProcessor(Feature):
+class PullProcessor(Component):
     """Serves the pulls of one replica, including held ones."""
 
     def __init__(
         self,
-        replica: ReplicaContext,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        counters: Counters,
+        queues: Queues,
         commits: OffsetCommits,
         holds: HoldTable,
         disk: WorkerPool,
         remote: WorkerPool,
         redirect: Redirect,
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._counters = counters
+        self._queues = queues
         self._redirect = redirect
         self._commits = commits
         self._holds = holds

@@ -10,10 +10,12 @@ from __future__ import annotations
 from typing import Final
 
 from broker.auth.rights import REDRIVE_MARKS
-from broker.feature import Feature
+from broker.hooks import Component
+from broker.log.admission import Admission
 from broker.metadata.row_kinds import REDRIVEN
 from broker.server.request import Refused, Request
 from broker.server.routes import route
+from broker.topics.resolver import Queues
 from trimq.message.names import DLQ_PREFIX
 from trimq.wire.body.base import I64, decode_body, encode_body
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -25,8 +27,12 @@ MARKS_MAX: Final = 10_000
 """The maximum number of marks in one queue."""
 
 
-class RedriveMarks(Feature):
+class RedriveMarks(Component):
     """Stores and returns redrive marks. Requires a ready leader."""
+
+    def __init__(self, admission: Admission, queues: Queues) -> None:
+        self._admission = admission
+        self._queues = queues
 
     @route(RequestCode.MARK_REDRIVEN, pool="client", right=REDRIVE_MARKS)
     async def mark(self, request: Request) -> bytes:

@@ -14,21 +14,29 @@ from functools import partial
 
 from broker.accounts import SUB
 from broker.auth.rights import use_group
+from broker.config import BrokerConfig
 from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.pop.handles import Handles, no_longer_valid
-from broker.deferred.delay_routing import DelayRouter, Wheel
+from broker.deferred.delay_routing import DelayRouter
 from broker.deferred.quarantine import log_quarantined
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
+from broker.log.admission import Admission
 from broker.log.requests import PutMessage
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.ops import key_of
 from broker.producing.send import MAX_RECONSUME_VERSION
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
+from broker.server.metrics import Counters
 from broker.server.request import QueueElsewhere, Refused, Request
 from broker.server.routes import Needs, route
 from broker.server.statistics import Statistics
 from broker.store.errors import StoreError, TierError
+from broker.store.message_store import MessageStore
 from broker.topics.copies import dead_letter, origin_topic, retry_of
 from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, consumer_policy, transition
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.errors import RecordError
 from trimq.message import names, properties
 from trimq.message.ids import offset_message_id
@@ -44,18 +52,38 @@ FIRST_RETRY_LEVEL = 3
 """The delay level of the first retry, 10 s by default. Each further attempt uses the next level."""
 
 
-class SendBackProcessor(Feature):
+class SendBackProcessor(Component):
     """Serves send-backs. Requires a leader that admits writes."""
 
     def __init__(
-        self, replica: ReplicaContext, cursors: Cursors, handles: Handles, statistics: Statistics, rng: random.Random
+        self,
+        config: BrokerConfig,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+        access: Access,
+        queues: Queues,
+        cursors: Cursors,
+        handles: Handles,
+        statistics: Statistics,
+        rng: random.Random,
+        delays: DelayRouter,
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
+        self._access = access
+        self._queues = queues
         self._cursors = cursors
         self._handles = handles
         self._statistics = statistics
         self._rng = rng
-        self._delays = DelayRouter(replica, Wheel(self._config.timer_roll_s * 1000))
+        self._delays = delays
 
     @route(RequestCode.CONSUMER_SEND_MSG_BACK, pool="client", needs=Needs.ADMITTING, right=use_group("group"))
     async def send_back(self, request: Request) -> bytes | None:

@@ -22,20 +22,27 @@ import trio
 
 from broker.accounts import TOPIC
 from broker.auth.rights import LOGIN, READ, SEND
+from broker.config import BrokerConfig
 from broker.deferred.cron import expand, next_time
 from broker.deferred.delay import IDLE_S, DeliveryLoop, addressed, transit_topic
-from broker.feature import ReplicaContext
+from broker.deferred.quarantine import Copier
+from broker.log.admission import Admission
 from broker.log.requests import NO_HOST, PutMessage
 from broker.metadata.ops import LEVEL_4, Op
 from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE, CronSchedule
+from broker.metadata.state import GroupState
 from broker.metadata.tables import Tables
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
 from broker.peers import Peers
 from broker.producing.pipeline import OCCURRENCE, SCHEDULE, Pipeline, RequestKind
 from broker.replication.base import ReplicatorError
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
+from broker.server.metrics import Counters
 from broker.server.request import Refused, Request
 from broker.server.routes import route
+from trimq.env import Clock
 from trimq.message import names, properties
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.timers import ScheduleRow
@@ -105,8 +112,25 @@ class _ScheduleHeader(Header, frozen=True, kw_only=True):
 class CronSchedules(DeliveryLoop):
     """Stores the schedules of one replica group, and sends their messages while this replica is the ready leader."""
 
-    def __init__(self, replica: ReplicaContext, pipeline: Pipeline, peers: Peers) -> None:
-        super().__init__(replica, "schedules")
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+        access: Access,
+        pipeline: Pipeline,
+        peers: Peers,
+        copier: Copier,
+    ) -> None:
+        super().__init__(state, admission, copier)
+        self._config = config
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
+        self._access = access
         self._pipeline = pipeline
         self._peers = peers
         self._stuck: set[tuple[int, str]] = set()  # membership only

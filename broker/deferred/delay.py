@@ -17,16 +17,22 @@ from dataclasses import dataclass
 
 import trio
 
+from broker.config import BrokerConfig
 from broker.deferred.quarantine import Copier, PendingCopy
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task, on_stored, retains_log
+from broker.hooks import Component, leader_task, on_stored, retains_log
+from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.ops import Op, TopicPut, key_of, tid_of
 from broker.metadata.row_kinds import DELAY_OFFSETS
+from broker.metadata.state import GroupState
 from broker.metadata.tables import Tables
 from broker.metadata.topics import Topic
 from broker.replication.base import EntryFate, Overloaded, WriteOutcome
+from broker.replication.replicator import RaftReplicator
+from broker.server.metrics import Counters
+from broker.store.message_store import MessageStore
 from broker.topics.copies import copy_of
+from trimq.env import Clock
 from trimq.message import properties
 from trimq.message.names import TRANSIT_TOPIC
 from trimq.message.record import Record, unpack_records
@@ -114,7 +120,7 @@ def transit_topic(tables: Tables) -> list[Op]:
     return [TopicPut(tables.topics.highest + 1, TRANSIT_TOPIC, 1, 1, 4)]
 
 
-class DeliveryLoop(Feature, ABC):
+class DeliveryLoop(Component, ABC):
     """Delivers the messages that wait in one topic while this replica is the ready leader.
 
     The subclass decides when they are due. Progress is logged in the same entry as the delivery, so after a failure,
@@ -123,9 +129,10 @@ class DeliveryLoop(Feature, ABC):
 
     topic = DELAY_TOPIC.encode()
 
-    def __init__(self, replica: ReplicaContext, task: str) -> None:
-        super().__init__(replica)
-        self._copier = Copier(replica, task)
+    def __init__(self, state: GroupState, admission: Admission, copier: Copier) -> None:
+        self._state = state
+        self._admission = admission
+        self._copier = copier
         self._tid = 0
         self._failed = False
         self._wake = trio.Event()
@@ -210,8 +217,23 @@ class _Level:
 class DelayLevels(DeliveryLoop):
     """Delivers delayed messages of one replica group while this replica is its ready leader."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica, "delayed delivery")
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+        copier: Copier,
+    ) -> None:
+        super().__init__(state, admission, copier)
+        self._config = config
+        self._store = store
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
         self._delays_ms = self._config.delay_levels_ms
         self._levels: list[_Level] = []
 

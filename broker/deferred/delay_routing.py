@@ -23,10 +23,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from broker.config import BrokerConfig
 from broker.deferred.delay import delayed, divert, real_message
-from broker.feature import Feature, ReplicaContext
+from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused
 from broker.topics.copies import copy_of
+from trimq.env import Clock
 from trimq.message import properties
 from trimq.message.record import Record
 from trimq.wire.codes import ResponseCode
@@ -136,11 +138,13 @@ def rolled(record: Record, now_ms: int, wheel: Wheel) -> PutMessage:
     return message
 
 
-class DelayRouter(Feature):
+class DelayRouter:
     """Routes the delayed messages of one replica group, while this replica is the leader."""
 
-    def __init__(self, replica: ReplicaContext, wheel: Wheel) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, admission: Admission, clock: Clock, wheel: Wheel) -> None:
+        self._config = config
+        self._admission = admission
+        self._clock = clock
         self._wheel = wheel
         self._levels = len(self._config.delay_levels_ms)
         self._rotation = 0

@@ -12,12 +12,15 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from broker.feature import Feature, ReplicaContext
+from broker.config import BrokerConfig
+from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused, illegal
 from broker.metadata.ops import Op, TopicPut
 from broker.replication.base import ReplicatorError, WriteOutcome
+from broker.server.metrics import Counters
 from broker.topics.copies import dead_letter, origin_topic
 from broker.topics.delivery import Dead
+from trimq.env import Clock
 from trimq.message import names, properties
 from trimq.message.record import Record
 from trimq.message.retry import Failure
@@ -45,11 +48,14 @@ class _Poison(NamedTuple):
     error: Exception
 
 
-class Copier(Feature):
+class Copier:
     """Stores the copies that one background task makes."""
 
-    def __init__(self, replica: ReplicaContext, task: str) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, admission: Admission, clock: Clock, counters: Counters, task: str) -> None:
+        self._config = config
+        self._admission = admission
+        self._clock = clock
+        self._counters = counters
         self._task = task
         self.batch_bytes = min(BATCH_BYTES, self._config.segment_bytes // 4)
         """The number of bytes of records to read for one entry."""

@@ -36,6 +36,7 @@ import trio
 
 from broker.accounts import PUB, SUB, TOPIC
 from broker.auth.rights import READ, SEND
+from broker.config import BrokerConfig
 from broker.deferred.delay import IDLE_S, DeliveryLoop
 from broker.deferred.delay_routing import (
     FAR_QUEUE,
@@ -49,17 +50,24 @@ from broker.deferred.delay_routing import (
     rolled,
     slot_of,
 )
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import background_task, on_stored, retains_log
+from broker.deferred.quarantine import Copier
+from broker.hooks import Component, background_task, on_stored, retains_log
+from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Response, refusal_frame
 from broker.metadata.ops import key_of, queue_of, tid_of
+from broker.metadata.state import GroupState
 from broker.metadata.timers import CANCELLED_MAX, QueueDone, TimerCancel, TimerDone
 from broker.metadata.topics import Topic
 from broker.replication.base import NotLeading, Overloaded
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
+from broker.server.metrics import Counters
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.store.errors import EntryDamaged, StoreError, TierError
+from broker.store.message_store import MessageStore
 from broker.store.scattered_reads import ScatteredReads
+from trimq.env import Clock
 from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.record import Record, unpack_record, unpack_records
@@ -194,8 +202,22 @@ class TimerService(DeliveryLoop):
 
     topic = TIMER_TOPIC.encode()
 
-    def __init__(self, replica: ReplicaContext, wheel: Wheel) -> None:
-        super().__init__(replica, "timer delivery")
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+        wheel: Wheel,
+        copier: Copier,
+    ) -> None:
+        super().__init__(state, admission, copier)
+        self._store = store
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
         self._wheel = wheel
         self._slots: dict[int, OpenSlot] = {}
         self._ahead: dict[int, int] = {}
@@ -430,11 +452,29 @@ CANCELS_MAX = 256
 FOREVER_MS = 1 << 62
 
 
-class TimerProcessor(Feature):
+class TimerProcessor(Component):
     """Recalls and lists the timed messages of one replica group. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, timer: TimerService) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+        access: Access,
+        timer: TimerService,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
+        self._access = access
         self._timer = timer
         self._cancels_in, self._cancels_out = trio.open_memory_channel[tuple[str, str, Response]](CANCELS_MAX)
 

@@ -38,18 +38,26 @@ from msgspec import Struct
 
 from broker.accounts import PUB
 from broker.auth.rights import INSPECT, LOGIN
+from broker.config import BrokerConfig
 from broker.deferred.check_schedule import Audience, CheckSchedule
 from broker.deferred.delay import addressed, divert
 from broker.deferred.delay_routing import DelayRouter
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task, retains_log
+from broker.hooks import Component, leader_task, retains_log
+from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused
+from broker.metadata.clients import ClientTable
+from broker.metadata.state import GroupState
 from broker.metadata.transactions import OPEN_MAX, End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
 from broker.server.client_calls import ClientReach
+from broker.server.metrics import Counters
 from broker.server.request import Request
 from broker.server.routes import route
 from broker.store.errors import StoreError, TierError
+from broker.store.message_store import MessageStore
 from broker.topics.copies import copy_of
+from trimq.env import Clock
 from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.ids import offset_message_id, parse_offset_message_id
@@ -109,11 +117,13 @@ TICK_MIN_S = 0.05
 _OUTCOMES = {End.COMMIT: "committed", End.ROLLBACK: "rolled back", End.GIVEN_UP: f"given up (see {GIVEN_UP_TOPIC})"}
 
 
-class Deferral(Feature):
+class Deferral:
     """The last step of the produce pipeline, for messages that must not be visible immediately."""
 
-    def __init__(self, replica: ReplicaContext, delays: DelayRouter) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, state: GroupState, admission: Admission, delays: DelayRouter) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
         self._delays = delays
 
     def defer(self, message: PutMessage, found: dict[str, str]) -> None:
@@ -221,11 +231,29 @@ def _producer_group(record: Record) -> str:
     return (properties.get(record.properties, b"PGROUP") or b"").decode(errors="replace")
 
 
-class TransactionChecks(Feature):
+class TransactionChecks(Component):
     """Checks undecided transactions with their producers, and gives up on them. Runs on the ready leader."""
 
-    def __init__(self, replica: ReplicaContext, reach: ClientReach) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        clock: Clock,
+        counters: Counters,
+        reach: ClientReach,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._clock = clock
+        self._counters = counters
         self._reach = reach
         self._schedule = CheckSchedule()
         self._newest = -1
@@ -428,11 +456,28 @@ class _Commit(Struct):
     half_stored_ms: int
 
 
-class TransactionProcessor(Feature):
+class TransactionProcessor(Component):
     """Commits and rolls back transactions. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, delays: DelayRouter, checks: TransactionChecks) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+        access: Access,
+        delays: DelayRouter,
+        checks: TransactionChecks,
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
+        self._access = access
         self._delays = delays
         self._checks = checks
         self._commits: dict[int, _Commit] = {}

@@ -12,8 +12,9 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from broker.feature import Feature, ReplicaContext
+from broker.config import BrokerConfig
 from broker.metadata.lite import bound_topic
+from broker.metadata.state import GroupState
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Commands, Exchange, GrpcClient
 from trimq.grpc.lite import change_request
@@ -52,11 +53,12 @@ def unsubscribe_all(client: GrpcClient) -> list[Command]:
     ]
 
 
-class LiteCalls(Feature):
+class LiteCalls:
     """Serves the lite consumers of one replica."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, state: GroupState) -> None:
+        self._config = config
+        self._state = state
         self._routes: dict[str, tuple[float, list[str]]] = {}
         self._turn = 0
         self._state.on_topics.append(self._routes.clear)

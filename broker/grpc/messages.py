@@ -23,10 +23,13 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec import structs
 
-from broker.feature import Feature, ReplicaContext
+from broker.config import BrokerConfig
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
+from broker.server.access import Access
 from broker.topics.keys import KeyRouter, implied_key
+from trimq.env import Clock
 from trimq.errors import BadRequest, RecordError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, Commands, Exchange, GrpcClient, Steps
@@ -292,12 +295,22 @@ def _check_type(name: str, topic: Topic | None, kind: int) -> None:
         )
 
 
-class Sending(Feature):
+class Sending:
     """The gRPC calls of producers."""
 
-    def __init__(self, replica: ReplicaContext, start: Callable[[GrpcClient, Steps], None]) -> None:
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        clock: Clock,
+        access: Access,
+        start: Callable[[GrpcClient, Steps], None],
+    ) -> None:
         """`start` runs steps in the background on behalf of a client."""
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._clock = clock
+        self._access = access
         self._start = start
         self._keys = KeyRouter(self._config.broker_name, self._state.tables, QUEUES_OF_NEW)
         self._turn = 0

@@ -28,15 +28,19 @@ from typing import Final
 import trio
 from msgspec import structs
 
+from broker.config import BrokerConfig
 from broker.consuming.pop.checks import INVISIBLE_MAX_MS
-from broker.feature import Feature, ReplicaContext
 from broker.grpc.lite import LiteCalls
 from broker.grpc.messages import milliseconds, received, set_time, timestamp
 from broker.grpc.renewal import LEASE_MS, Renewal, receipt_of
+from broker.metadata.clients import ClientTable
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import LEVEL_7, key_of
+from broker.metadata.state import GroupState
 from broker.topics.delivery import LAST_ATTEMPT_FAILED
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.backoff import retry_delay_ms
 from trimq.grpc.calls import ENTRIES_MAX, RECEIVE_DEFAULT_BYTES, Commands, Exchange, GrpcClient, Steps
@@ -59,11 +63,15 @@ SHARE_S: Final = 5.0
 """The cache lifetime of a share. Push consumers query their assignment at the same interval."""
 
 
-class Assigning(Feature):
+class Assigning:
     """Computes assignments from the topic's route and the consumer group's members."""
 
-    def __init__(self, replica: ReplicaContext, routing: Routing, address: str) -> None:
-        super().__init__(replica)
+    def __init__(
+        self, config: BrokerConfig, state: GroupState, clients: ClientTable, routing: Routing, address: str
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._clients = clients
         self._routing = routing
         self._address = address
 
@@ -122,11 +130,23 @@ INVISIBLE_MIN_MS: Final = 1_000
 """The minimum invisible time of a failed message, unless the consumer group has a retry policy."""
 
 
-class Receiving(Feature):
+class Receiving:
     """The gRPC calls of consumers."""
 
-    def __init__(self, replica: ReplicaContext, renewal: Renewal, assigning: Assigning, lite: LiteCalls) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        clock: Clock,
+        queues: Queues,
+        renewal: Renewal,
+        assigning: Assigning,
+        lite: LiteCalls,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._clock = clock
+        self._queues = queues
         self._lite = lite
         self._assigning = assigning
         self._renewal = renewal

@@ -9,9 +9,13 @@ from typing import Final
 
 from broker.accounts import SUB, TOPIC
 from broker.auth.rights import OPEN, SEND, SUBSCRIBE_LITE, Need, Right, use_group
-from broker.feature import Feature, ReplicaContext
+from broker.config import BrokerConfig
+from broker.hooks import Component
+from broker.metadata.state import GroupState
+from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.topics.resolver import Queues
 from trimq.grpc.calls import GrpcClient
 from trimq.grpc.relay import AUTHORIZATION, DATE_TIME, RelayGrpcHeader, unwrapped
 from trimq.grpc.status import Code, Refusal
@@ -32,15 +36,17 @@ _RELAYED: Final[Mapping[int, Right]] = {
 """The requests that may be relayed, with the right that the client needs from its own address."""
 
 
-class GrpcRelay(Feature):
+class GrpcRelay(Component):
     """Sends this replica's relayed requests to their replica groups, and serves those that arrive."""
 
     serve: Callable[[ReplyTo, Sequence[bytes]], object]
     """Serves frames as if they had arrived on this connection. Set once the dispatcher exists."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
-        self._replica = replica
+    def __init__(self, config: BrokerConfig, state: GroupState, access: Access, queues: Queues) -> None:
+        self._config = config
+        self._state = state
+        self._access = access
+        self._queues = queues
 
     @route(RequestCode.RELAY_GRPC_REQUEST, pool="remote", needs=Needs.NOTHING, right=OPEN)
     async def relay(self, request: Request) -> bytes | None:
@@ -67,7 +73,9 @@ class GrpcRelay(Feature):
     def _authorise(self, header: RelayGrpcHeader, command: Command) -> None:
         """Sign the request with the client's credentials. Raises `Refused` unless the client may make it."""
         try:
-            credentials = login(self._replica, {AUTHORIZATION: header.authorization, DATE_TIME: header.date_time})
+            credentials = login(
+                self._state, self._access, {AUTHORIZATION: header.authorization, DATE_TIME: header.date_time}
+            )
         except Refusal as refusal:
             raise Refused(ResponseCode.NO_PERMISSION, refusal.status.message) from None
         if credentials is not None:
@@ -75,20 +83,20 @@ class GrpcRelay(Feature):
         self._access.check(command, header.client_addr, _RELAYED[command.code])
 
 
-def login(replica: ReplicaContext, metadata: Mapping[str, str]) -> Credentials | None:
+def login(state: GroupState, access: Access, metadata: Mapping[str, str]) -> Credentials | None:
     """Verify a call's signature, and return the credentials with which to sign its remoting requests.
 
     The client signs the timestamp in its metadata. Returns None if authentication is off or the call is unsigned.
     Raises `Refusal` if the signature is invalid.
     """
     declared = metadata.get(AUTHORIZATION, "")
-    if not replica.access.on or not declared:
+    if not access.on or not declared:
         return None
     parts = dict(part.strip().partition("=")[::2] for part in declared.partition(" ")[2].split(","))
     user, given = parts.get("Credential", "").partition("/")[0], parts.get("Signature", "")
     if not user:
         return None
-    account = replica.state.accounts.by_name.get(user)
+    account = state.accounts.by_name.get(user)
     signed = metadata.get(DATE_TIME, "").encode()
     for secret in account.secrets if account is not None and not account.disabled else ():
         made = hmac.digest(secret.text.encode(), signed, sha1).hex()

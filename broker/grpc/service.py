@@ -22,16 +22,21 @@ from weakref import WeakKeyDictionary, WeakSet
 from msgspec import structs
 
 from broker.auth.rights import HEARTBEAT, SEND
+from broker.config import BrokerConfig
 from broker.consuming.pop.waits import PopWaits
-from broker.feature import Feature, ReplicaContext
 from broker.grpc.lite import LiteCalls, unsubscribe_all
 from broker.grpc.messages import ACCEPTED, Sending, received
 from broker.grpc.receiving import Assigning, Receiving
 from broker.grpc.relay import login
 from broker.grpc.renewal import Renewal
 from broker.log.requests import Refused
+from broker.metadata.clients import ClientTable
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.lite import LiteSettings
+from broker.metadata.state import GroupState
+from broker.server.access import Access
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import CallKind, Exchange, GrpcClient, GrpcClients, Steps
 from trimq.grpc.decisions import Decisions, transaction_id
@@ -53,11 +58,14 @@ _ROUTE_TYPES: Final = {**ACCEPTED, "PRIORITY": EVERY_TYPE, "LITE": EVERY_TYPE}
 """The message types listed in a route, by `message.type`. PRIORITY and LITE break older clients, even consumers."""
 
 
-class ClientRegistry(Feature):
+class ClientRegistry:
     """Registers the gRPC clients of one replica. Implements `calls.Telemetry`."""
 
-    def __init__(self, replica: ReplicaContext, renewal: Renewal) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, state: GroupState, clock: Clock, access: Access, renewal: Renewal) -> None:
+        self._config = config
+        self._state = state
+        self._clock = clock
+        self._access = access
         self._renewal = renewal
         self._sent: WeakKeyDictionary[GrpcClient, bytes] = WeakKeyDictionary()
         """The settings last sent to each client."""
@@ -200,8 +208,13 @@ def _heartbeat_without_settings(client: GrpcClient, group: str) -> Command:
 
 
 def open_calls(
-    clients: GrpcClients,
-    replica: ReplicaContext,
+    grpc: GrpcClients,
+    config: BrokerConfig,
+    state: GroupState,
+    clients: ClientTable,
+    clock: Clock,
+    access: Access,
+    queues: Queues,
     serve: Callable[[GrpcClient, Sequence[bytes]], object],
     waits: PopWaits,
     renewal: Renewal,
@@ -211,7 +224,7 @@ def open_calls(
     """Start serving gRPC clients on this replica."""
 
     def types(topic: str) -> Sequence[pb.MessageType]:
-        known = replica.state.topics.get(topic.encode())
+        known = state.topics.get(topic.encode())
         return EVERY_TYPE if known is None else _ROUTE_TYPES.get(known.message_type, EVERY_TYPE)
 
     def closed(client: GrpcClient) -> None:
@@ -219,12 +232,12 @@ def open_calls(
             callback(client)
 
     routing = Routing(address, types)
-    assigning = Assigning(replica, routing, address)
-    lite = LiteCalls(replica)
+    assigning = Assigning(config, state, clients, routing, address)
+    lite = LiteCalls(config, state)
     sending, receiving, membership = (
-        Sending(replica, clients.start),
-        Receiving(replica, renewal, assigning, lite),
-        ClientRegistry(replica, renewal),
+        Sending(config, state, clock, access, grpc.start),
+        Receiving(config, state, clock, queues, renewal, assigning, lite),
+        ClientRegistry(config, state, clock, access, renewal),
     )
     kinds = {
         "QueryRoute": CallKind(pb.QueryRouteRequest, pb.QueryRouteResponse, routing.query),
@@ -234,7 +247,7 @@ def open_calls(
             pb.NotifyClientTerminationRequest, pb.NotifyClientTerminationResponse, membership.unregister
         ),
         "SendMessage": CallKind(pb.SendMessageRequest, pb.SendMessageResponse, sending.send),
-        **Decisions(replica.config.broker_name).kinds,
+        **Decisions(config.broker_name).kinds,
         "ReceiveMessage": CallKind(
             pb.ReceiveMessageRequest, pb.ReceiveMessageResponse, receiving.receive, receiving.nothing
         ),
@@ -249,12 +262,12 @@ def open_calls(
             receiving.give_up,
         ),
     }
-    clients.open(
+    grpc.open(
         kinds,
         membership,
         serve,
-        login=lambda metadata: login(replica, metadata),
-        guarded=lambda: replica.access.on,
+        login=lambda metadata: login(state, access, metadata),
+        guarded=lambda: access.on,
         cancelled=waits.cancelled,
         closed=closed,
     )

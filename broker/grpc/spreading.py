@@ -12,12 +12,15 @@ import trio
 from msgspec import structs
 
 from broker.auth.rights import SUBSCRIBE_LITE
+from broker.config import BrokerConfig
 from broker.consuming.lite.reach import must_reach_all
-from broker.feature import Feature
+from broker.hooks import Component
+from broker.metadata.state import GroupState
 from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.topics.owners import AGAIN_S, WAIT_S
+from broker.topics.resolver import Queues
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -34,8 +37,13 @@ _UNAVAILABLE: Final = (
 )
 
 
-class LiteSpreading(Feature):
+class LiteSpreading(Component):
     """Spreads the changes that gRPC clients make through this replica."""
+
+    def __init__(self, config: BrokerConfig, state: GroupState, queues: Queues) -> None:
+        self._config = config
+        self._state = state
+        self._queues = queues
 
     @route(RequestCode.SPREAD_LITE_SUBSCRIPTION, pool="remote", needs=Needs.NOTHING, right=SUBSCRIBE_LITE)
     async def spread(self, request: Request) -> bytes:

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from broker.config import BrokerConfig
 from broker.consuming.pull import PullProcessor
-from broker.feature import Feature, ReplicaContext
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.topics.queue import LocalQueue
+from broker.topics.resolver import Queues
 from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
@@ -27,13 +29,15 @@ class _Reader(NamedTuple):
     topic: str
 
 
-class ChainItems(Feature):
+class ChainItems:
     """Serves mapping items. Only the leader responds, so the owner never mistakes a lagging replica's end for an
     item's.
     """
 
-    def __init__(self, replica: ReplicaContext, pulls: PullProcessor) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, replicator: RaftReplicator, queues: Queues, pulls: PullProcessor) -> None:
+        self._config = config
+        self._replicator = replicator
+        self._queues = queues
         self._pulls = pulls
 
     async def pull(self, request: Request) -> bytes:

@@ -13,14 +13,18 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
 from broker.logical.send_order import SendOrder
+from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic
 from broker.peers import Peers
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Request
 from broker.topics.keys import adopt_key_rule, may_adopt_key_rule
+from broker.topics.resolver import Queues
 from trimq.message import names
 from trimq.wire.body.group import KEY_RULE, Hello
 from trimq.wire.headers.send import SendHeader
@@ -33,11 +37,24 @@ IDLE_S: Final = 10.0
 """A topic adopts the new key rule once it has received no message for this long and is fully consumed."""
 
 
-class MessageGroups(Feature):
+class MessageGroups(Component):
     """Forwards one replica's FIFO sends, and migrates topics to the new key rule."""
 
-    def __init__(self, replica: ReplicaContext, peers: Peers, backlog: Backlog) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        queues: Queues,
+        peers: Peers,
+        backlog: Backlog,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._queues = queues
         self._peers = peers
         self._backlog = backlog
         self._order = SendOrder()

@@ -29,13 +29,15 @@ import trio
 
 from broker.auth.rights import CREATE_TOPIC, INSPECT
 from broker.cluster.registration import Registration
+from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog, Unprocessed
 from broker.consuming.consumer_groups import Leases
 from broker.consuming.cursor import Cursors
 from broker.deferred.cron_schedules import cron_schedules_of
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
 from broker.logical.handover import MovedInFlight
+from broker.metadata.clients import ClientTable
 from broker.metadata.holds import HOLDS, Hold
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
 from broker.metadata.ops import LEVEL_5, LEVEL_7, LEVEL_OF, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
@@ -50,14 +52,19 @@ from broker.metadata.queue_mapping import (
     with_uid,
 )
 from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, change_conflict, conflict
 from broker.metadata.topics import LogicalTopic, topic_of
 from broker.peers import Peers
 from broker.replication.base import ReplicatorError
 from broker.replication.master_slave.rules import RAFT
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.store.message_store import MessageStore
 from broker.topics.owners import AGAIN_S, Owners, succeeded
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.errors import BadName
 from trimq.message import names
 from trimq.message.imports import REDRIVE_PREFIX
@@ -120,12 +127,19 @@ def _bad(remark: str) -> Refused:
     return Refused(ResponseCode.INVALID_PARAMETER, remark)
 
 
-class Moves(Feature):
+class Moves(Component):
     """Creates and moves the logical queues of one replica group. Requires a ready leader."""
 
     def __init__(
         self,
-        replica: ReplicaContext,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        clock: Clock,
+        queues: Queues,
         owners: Owners,
         backlog: Backlog,
         leases: Leases,
@@ -133,7 +147,14 @@ class Moves(Feature):
         peers: Peers,
         registration: Registration,
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._clock = clock
+        self._queues = queues
         self._owners = owners
         self._backlog = backlog
         self._leases = leases

@@ -21,19 +21,25 @@ from typing import Any
 from msgspec import structs
 
 from broker.accounts import PUB, SUB
+from broker.config import BrokerConfig
 from broker.consuming.consumers import LOCKS_MAX, ConsumerProcessor
 from broker.consuming.holds import QueueHolds, read_request
 from broker.consuming.send_back import SendBackProcessor
 from broker.deferred.transactions import TransactionProcessor
-from broker.feature import Feature, ReplicaContext
+from broker.log.admission import Admission
 from broker.logical.chain_items import ChainItems
 from broker.logical.message_groups import MessageGroups
 from broker.logical.sends import LogicalSends
+from broker.metadata.clients import ClientTable
 from broker.metadata.ops import LEVEL_5
+from broker.metadata.state import GroupState
 from broker.peers import Peers
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
 from broker.server.request import Refused, Request, TypedRequest
 from broker.server.routes import RequestRoute, Slow
 from broker.topics.owners import succeeded
+from broker.topics.resolver import Queues
 from trimq.errors import ProtocolError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.atomic import decode_atomic
@@ -60,12 +66,18 @@ _OFFSET_QUERIES = (
 _LOGICAL_NAME = LOGICAL_GROUP.encode()
 
 
-class LogicalRoutes(Feature):
+class LogicalRoutes:
     """Adds `RequestRoute.detach` to the routes of other features."""
 
     def __init__(
         self,
-        replica: ReplicaContext,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        access: Access,
+        queues: Queues,
         peers: Peers,
         sends: LogicalSends,
         message_groups: MessageGroups,
@@ -75,7 +87,13 @@ class LogicalRoutes(Feature):
         send_back: SendBackProcessor,
         transactions: TransactionProcessor,
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._access = access
+        self._queues = queues
         self._owners = self._queues.owners
         self._logical = self._state.topics.logical
         self._peers = peers

@@ -17,8 +17,9 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import on_connection_closed
+from broker.config import BrokerConfig
+from broker.hooks import Component, on_connection_closed
+from broker.log.admission import Admission
 from broker.log.requests import Response
 from broker.logical.send_order import SendOrder
 from broker.logical.transit import TransitForwarder
@@ -26,8 +27,11 @@ from broker.metadata.queue_mapping import Chain
 from broker.metadata.topics import LogicalTopic
 from broker.producing.pipeline import is_deferred
 from broker.producing.send import SendProcessor
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request, TypedRequest
 from broker.server.routes import Slow
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.route import LogicalHeader
@@ -69,14 +73,27 @@ class _RelayedReply:
         self.relay.send(frame)
 
 
-class LogicalSends(Feature):
+class LogicalSends(Component):
     """Serves one replica's sends to logical queues."""
 
     start_task: Callable[[Request, Slow], None]
     """The dispatcher's method, assigned later because the dispatcher is created after this feature."""
 
-    def __init__(self, replica: ReplicaContext, sends: SendProcessor, transit: TransitForwarder) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        queues: Queues,
+        sends: SendProcessor,
+        transit: TransitForwarder,
+    ) -> None:
+        self._config = config
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._queues = queues
         self._owners = self._queues.owners
         self._sends = sends
         self._transit = transit

@@ -12,16 +12,20 @@ from collections.abc import Mapping
 
 import trio
 
+from broker.config import BrokerConfig
 from broker.deferred.delay import BATCH_MAX, real_message
 from broker.deferred.quarantine import Copier
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task, retains_log
+from broker.hooks import Component, leader_task, retains_log
+from broker.log.admission import Admission
 from broker.metadata.ops import LEVEL_4, TopicPut, Trim, key_of, tid_of
+from broker.metadata.state import GroupState
 from broker.peers import Peers
 from broker.replication.base import ReplicatorError
 from broker.server.request import Refused
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
 from broker.topics.owners import AGAIN_S, HOPS_MAX
+from broker.topics.resolver import Queues
 from trimq.message import properties
 from trimq.message.ids import host_text
 from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
@@ -38,20 +42,33 @@ log = logging.getLogger(__name__)
 _TRANSIT = TRANSIT_TOPIC.encode()
 
 
-class TransitForwarder(Feature):
+class TransitForwarder(Component):
     """Sends the messages in the transit topic to the owners of their queues, one at a time, and then trims them.
 
     It acts like trimq's producer. The producer id is derived from the replica group's name and the sequence number from
     the record, so the owner deduplicates a resend by any later leader.
     """
 
-    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        queues: Queues,
+        peers: Peers,
+        copier: Copier,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._queues = queues
         self._owners = self._queues.owners
         self._peers = peers
         self._changed = trio.Event()
         self._state.on_touched.append(self._touched)
-        self._copier = Copier(replica, "transit to a logical queue")
+        self._copier = copier
         self._pid = hashlib.blake2b(self._config.broker_name.encode(), digest_size=8).hexdigest()
 
     def _touched(self, keys: Mapping[int, int]) -> None:

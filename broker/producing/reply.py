@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from broker.auth.rights import SEND
-from broker.feature import Feature, ReplicaContext
+from broker.hooks import Component
 from broker.producing.pipeline import REPLY, Pipeline
 from broker.producing.send import decode_message
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
@@ -26,6 +26,11 @@ from trimq.wire.headers.send import PushReplyHeader, SendHeader, SendResponse
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from broker.config import BrokerConfig
+    from broker.log.admission import Admission
+    from broker.server.metrics import Counters
+    from trimq.env import Clock
+
 
 __all__ = ["ReplyProcessor"]
 
@@ -35,13 +40,23 @@ PUSH_S = 2.0
 """How long the requester has to accept a reply. The replier waits 3 s for the broker's response."""
 
 
-class ReplyProcessor(Feature):
+class ReplyProcessor(Component):
     """Serves replies. Requires a leader that admits writes."""
 
     def __init__(
-        self, replica: ReplicaContext, pipeline: Pipeline, reach: ClientReach, address: Callable[[], str]
+        self,
+        config: BrokerConfig,
+        admission: Admission,
+        clock: Clock,
+        counters: Counters,
+        pipeline: Pipeline,
+        reach: ClientReach,
+        address: Callable[[], str],
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._admission = admission
+        self._clock = clock
+        self._counters = counters
         self._pipeline = pipeline
         self._reach = reach
         self._address = address

@@ -19,18 +19,21 @@ from typing import Final
 import trio
 
 from broker.auth import rights
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import background_task
+from broker.hooks import Component, background_task
+from broker.log.admission import Admission
 from broker.log.dedup import same_id
 from broker.log.requests import PutMessage, Response, born_host, illegal, refusal_frame
 from broker.metadata.groups import retry_policy
 from broker.metadata.retry_topics import is_retry, named_owner, possible_owners
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict
 from broker.producing.pipeline import ATOMIC, BATCH, SEND, Pipeline, is_deferred
 from broker.replication.base import NotLeading, Overloaded
+from broker.server.metrics import Counters
 from broker.server.request import Refused, TypedRequest, later
 from broker.server.routes import Needs, hot_route
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
 from broker.topics.delivery import Dead, DeliveryEvent, consumer_policy, transition
 from trimq.errors import ProtocolError, RecordError
 from trimq.message import names, properties
@@ -55,13 +58,14 @@ MAX_RECONSUME_VERSION = 121
 _CANCEL: Final = b"TIMER_DEL_UNIQKEY"
 
 
-class SendProcessor(Feature):
+class SendProcessor(Component):
     """Serves the sends of one replica. Requires a leader that admits writes."""
 
     def __init__(
-        self, replica: ReplicaContext, pipeline: Pipeline, cancel: Callable[[str, str, Response], None]
+        self, admission: Admission, counters: Counters, pipeline: Pipeline, cancel: Callable[[str, str, Response], None]
     ) -> None:
-        super().__init__(replica)
+        self._admission = admission
+        self._counters = counters
         self._pipeline = pipeline
         self._cancel = cancel
         self._admission.sends.duplicates.on_same_id = self._count_same_ids
@@ -205,11 +209,16 @@ AGAIN_MAX = 64
 CANDIDATES_MAX = 64
 
 
-class AtomicProcessor(Feature):
+class AtomicProcessor(Component):
     """Serves atomic sends. Requires a leader that admits writes."""
 
-    def __init__(self, replica: ReplicaContext, pipeline: Pipeline) -> None:
-        super().__init__(replica)
+    def __init__(
+        self, state: GroupState, store: MessageStore, admission: Admission, counters: Counters, pipeline: Pipeline
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._counters = counters
         self._pipeline = pipeline
         self._again_in, self._again_out = trio.open_memory_channel[
             tuple[list[PutMessage], tuple[int, int, int, int] | None, Response]

@@ -23,13 +23,18 @@ from typing import Final, TypeVarTuple
 
 import trio
 
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
 from broker.log.requests import Refused
 from broker.metadata.ops import Compacted, queue_of, tid_of
+from broker.metadata.state import GroupState
 from broker.replication.base import Overloaded, ReplicatorError
+from broker.replication.replicator import RaftReplicator
+from broker.server.metrics import Counters
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
 from broker.store.queue_index import Blocks
+from trimq.env import Clock
 from trimq.message import properties
 from trimq.message.record import RecordHead, iter_records, unpack_record
 from trimq.wire.body.topic_config import CLEANUP_POLICY
@@ -65,11 +70,24 @@ A pass reads new data at most twice, so at most half as much arrives meanwhile, 
 """
 
 
-class Compaction(Feature):
+class Compaction(Component):
     """Compacts the queues that are due, while this replica is the ready leader."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        counters: Counters,
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._counters = counters
         self._capacity = 0
         """The part of `KEYS_MAX` that the running passes have not used."""
         self._credit = CREDIT_BYTES

@@ -19,19 +19,25 @@ from typing import Final
 import trio
 
 from broker.auth.rights import DELETE_TOPIC
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import background_task, leader_task
+from broker.config import BrokerConfig
+from broker.hooks import Component, background_task, leader_task
+from broker.log.admission import Admission
 from broker.log.requests import OutcomeUnknown
 from broker.metadata.ops import LEVEL_4, LEVEL_7, TRIM_LEVEL, Op, Trim, key_of, queue_of, tid_of
 from broker.metadata.retention_limits import RetentionLimits
 from broker.metadata.row_kinds import TRIMMED
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
 from broker.peers import Peers
+from broker.replication.replicator import RaftReplicator
+from broker.server.metrics import Counters
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
 from trimq import typed_values
+from trimq.env import Clock
 from trimq.message import names
 from trimq.wire.body.topic_config import KEEP_TIME
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -45,11 +51,23 @@ TRIM_EVERY_S: Final = 10.0
 MEASURE_EVERY_S: Final = 1.0
 
 
-class TopicRetention(Feature):
+class TopicRetention(Component):
     """Deletes the oldest messages of individual topics."""
 
-    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        clock: Clock,
+        counters: Counters,
+        peers: Peers,
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._clock = clock
+        self._counters = counters
         self._peers = peers
 
     async def allow(self, topic: str, age_ms: int = 0) -> None:
@@ -155,11 +173,13 @@ class TopicRetention(Feature):
         return count
 
 
-class DiskReserve(Feature):
+class DiskReserve(Component):
     """Measures a replica's free disk space, and rejects sends while it leads and is down to the reserve."""
 
-    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, store: MessageStore, replicator: RaftReplicator, peers: Peers) -> None:
+        self._config = config
+        self._store = store
+        self._replicator = replicator
         self._peers = peers
 
     @background_task

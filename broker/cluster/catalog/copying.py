@@ -28,11 +28,16 @@ from broker.cluster.accounts import ClusterAccounts
 from broker.cluster.catalog.entries import Catalog
 from broker.cluster.catalog.topic_kinds import TopicKinds
 from broker.cluster.registration import Registration, catalog_state
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.config import BrokerConfig
+from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
 from broker.metadata.row_kinds import CATALOG_STATE
+from broker.metadata.state import GroupState
 from broker.replication.base import Overloaded
+from broker.server.access import Access
 from broker.server.request import Refused
+from trimq.env import Clock
 from trimq.errors import BrokerError, TrimqError
 from trimq.message.names import is_users_topic
 from trimq.remoting.catalog import read_catalog
@@ -60,19 +65,29 @@ UNLOCK_AFTER_S = 5.0
 """How long a command that creates the first accounts, one replica group at a time, has to reach this one."""
 
 
-class CatalogCopier(Feature):
+class CatalogCopier(Component):
     """Copies the catalog. Each `run_*` method is a task of the ready leader."""
 
     def __init__(
         self,
-        replica: ReplicaContext,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        clock: Clock,
+        access: Access,
+        subscriptions: SubscriptionRegistry,
         catalog: Catalog,
         kinds: TopicKinds,
         lock: ClusterAccounts,
         registration: Registration,
         invoke: Callable[[str, Command], Awaitable[Command]],
     ) -> None:
-        super().__init__(replica)
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._clock = clock
+        self._access = access
+        self._subscriptions = subscriptions
         self._catalog = catalog
         self._kinds = kinds
         self._lock = lock

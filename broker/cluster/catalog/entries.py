@@ -16,12 +16,16 @@ from broker.accounts import Account, Policy, Secret
 from broker.cluster.catalog.topic_kinds import TopicKinds
 from broker.cluster.group_settings import check_config, config_ops
 from broker.cluster.wire_forms import group_config
-from broker.feature import Feature, ReplicaContext
+from broker.config import BrokerConfig
+from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.log.admission import Admission
 from broker.metadata.accounts import AccountPut, Audited
 from broker.metadata.change_times import configured
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op, RequestMode
+from broker.metadata.state import GroupState
 from broker.metadata.topic_kinds import all_kinds_elsewhere, kind_of
 from broker.peers import Peers
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused
 from trimq.errors import BadName
 from trimq.message import names
@@ -52,11 +56,24 @@ SLICE = 512
 _KINDS = (ACCOUNT, CONSUMER_GROUP, REQUEST_MODE, SUBSCRIPTION, TOPIC)
 
 
-class Catalog(Feature):
+class Catalog:
     """The catalog of one replica group. Any replica can list it, but only the ready leader can merge."""
 
-    def __init__(self, replica: ReplicaContext, peers: Peers, kinds: TopicKinds) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        subscriptions: SubscriptionRegistry,
+        peers: Peers,
+        kinds: TopicKinds,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._subscriptions = subscriptions
         self._peers = peers
         self._kinds = kinds
 

@@ -16,8 +16,13 @@ import msgspec
 from broker.accounts import Account
 from broker.auth.rights import INSPECT
 from broker.cluster.catalog.entries import Catalog
-from broker.feature import Feature, ReplicaContext
+from broker.config import BrokerConfig
+from broker.hooks import Component
+from broker.log.admission import Admission
 from broker.metadata.accounts import Audited
+from broker.metadata.state import GroupState
+from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
 from broker.server.request import Refused, Request, require_local
 from broker.server.routes import route
 from trimq.wire.body.base import decode_body, encode_body
@@ -31,11 +36,23 @@ __all__ = ["CatalogRequests"]
 PAGE_BYTES = 2 << 20
 
 
-class CatalogRequests(Feature):
+class CatalogRequests(Component):
     """Serves the catalog requests. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, catalog: Catalog) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        access: Access,
+        catalog: Catalog,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._access = access
         self._catalog = catalog
 
     @route(RequestCode.GET_CATALOG, right=INSPECT)

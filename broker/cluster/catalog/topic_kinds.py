@@ -13,8 +13,9 @@ from collections.abc import Mapping
 import trio
 
 from broker.cluster.registration import RETRY_S, Registration
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.config import BrokerConfig
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
 from broker.metadata.topic_kinds import all_kinds_elsewhere, kinds_elsewhere, kinds_op
 from trimq.wire.body.base import decode_body
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -29,11 +30,12 @@ BYTES_PER_S = 1 << 20
 OPS_PER_ENTRY = 1_000
 
 
-class TopicKinds(Feature):
+class TopicKinds(Component):
     """Keeps the table up to date while this replica is the ready leader."""
 
-    def __init__(self, replica: ReplicaContext, registration: Registration) -> None:
-        super().__init__(replica)
+    def __init__(self, config: BrokerConfig, admission: Admission, registration: Registration) -> None:
+        self._config = config
+        self._admission = admission
         self._registration = registration
         self._listed: frozenset[str] = frozenset()
         """The replica groups that the name server has listed."""

@@ -15,6 +15,7 @@ import trio
 from msgspec import structs
 
 from broker.auth.rights import ACK, CONSUME, SUBSCRIBE_LITE
+from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
@@ -24,19 +25,23 @@ from broker.consuming.lite.selector import EVICTED_MAX
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
 from broker.consuming.pop.server import PopServer, hold_deadline
 from broker.consuming.pop.subscription import PopWait
-from broker.consuming.subscriptions import Usage, check_binding
-from broker.feature import Feature, ReplicaContext
+from broker.consuming.subscriptions import SubscriptionRegistry, Usage, check_binding
 from broker.filter.selection import ALL
-from broker.hooks import leader_task, on_queues_changed
+from broker.hooks import Component, leader_task, on_queues_changed
+from broker.log.admission import Admission
 from broker.metadata import lite
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import LEVEL_6, tid_of
+from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.peers import Peers
 from broker.replication.base import NotLeading
+from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.topics.resolver import Queues
+from trimq.env import Clock
 from trimq.errors import BadName
 from trimq.message import names
 from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
@@ -52,11 +57,29 @@ CLIENT_ID_MAX: Final = 1_024
 _RELAYED: Final = (RequestCode.POP_LITE_MESSAGE, RequestCode.ACK_MESSAGE, RequestCode.CHANGE_MESSAGE_INVISIBLETIME)
 
 
-class LiteProcessor(Feature):
+class LiteProcessor(Component):
     """Runs a `LiteGroup` for each bound consumer group while this replica is the leader."""
 
-    def __init__(self, replica: ReplicaContext, cursors: Cursors, server: PopServer, peers: Peers) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clock: Clock,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        cursors: Cursors,
+        server: PopServer,
+        peers: Peers,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._admission = admission
+        self._replicator = replicator
+        self._clock = clock
+        self._queues = queues
+        self._subscriptions = subscriptions
         self.directory = LiteDirectory()
         self._server = server
         self._cursors = cursors

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from broker.auth.rights import CONSUME, see_progress
+from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.pop.checks import COUNT_MAX, check_permissions, check_wait, topic_of
 from broker.consuming.pop.selector import PopSelector
 from broker.consuming.pop.subscription import PopWait
 from broker.consuming.pop.waits import PopWaits
-from broker.feature import Feature, ReplicaContext
 from broker.filter.selection import ALL
+from broker.hooks import Component
+from broker.log.admission import Admission
 from broker.server.request import Request
 from broker.server.routes import route
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -23,11 +25,14 @@ from trimq.wire.headers.pop import (
 __all__ = ["PopQueries"]
 
 
-class PopQueries(Feature):
+class PopQueries(Component):
     """Serves the read-only pop requests of one replica."""
 
-    def __init__(self, replica: ReplicaContext, cursors: Cursors, selector: PopSelector, waits: PopWaits) -> None:
-        super().__init__(replica)
+    def __init__(
+        self, config: BrokerConfig, admission: Admission, cursors: Cursors, selector: PopSelector, waits: PopWaits
+    ) -> None:
+        self._config = config
+        self._admission = admission
         self._cursors = cursors
         self._selector = selector
         self._waits = waits

@@ -16,8 +16,7 @@ import trio
 from broker.consuming.cursor import Change, Cursors
 from broker.consuming.subscriptions import Usage
 from broker.deferred.quarantine import Copier, PendingCopy
-from broker.feature import Feature, ReplicaContext
-from broker.hooks import leader_task
+from broker.hooks import Component, leader_task
 from broker.log.requests import PutMessage
 from broker.metadata import retry_topics
 from broker.metadata.ops import key_of
@@ -29,8 +28,16 @@ from trimq.message import properties
 from trimq.message.record import Record, unpack_records
 
 if TYPE_CHECKING:
+    from broker.consuming.subscriptions import SubscriptionRegistry
+    from broker.log.admission import Admission
+    from broker.metadata.clients import ClientTable
+    from broker.metadata.state import GroupState
     from broker.metadata.topics import Topic
+    from broker.replication.replicator import RaftReplicator
+    from broker.store.message_store import MessageStore
     from broker.topics.queue import Queue
+    from broker.topics.resolver import Queues
+    from trimq.env import Clock
 
 __all__ = ["StrandedRetries"]
 
@@ -42,13 +49,32 @@ BUSY_S: Final = 0.01
 BATCH_MAX: Final = 64
 
 
-class StrandedRetries(Feature):
+class StrandedRetries(Component):
     """Moves the stranded retries of one replica group while this replica is the leader."""
 
-    def __init__(self, replica: ReplicaContext, cursors: Cursors) -> None:
-        super().__init__(replica)
+    def __init__(
+        self,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+        clients: ClientTable,
+        clock: Clock,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        cursors: Cursors,
+        copier: Copier,
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._admission = admission
+        self._replicator = replicator
+        self._clients = clients
+        self._clock = clock
+        self._queues = queues
+        self._subscriptions = subscriptions
         self._cursors = cursors
-        self._copier = Copier(replica, "pop retry")
+        self._copier = copier
         self._keys: frozenset[int] = frozenset()
         """The queues of all topics that can hold pop retries."""
         self._wake = trio.Event()

@@ -11,19 +11,16 @@ from types import SimpleNamespace
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import TIMER_QUEUES, TIMER_TOPIC, DelayRouter, Wheel
 from broker.deferred.transactions import HALF_TOPIC, Deferral
-from broker.feature import ReplicaContext
 from broker.log.dedup import stamps
 from broker.log.leader_term import AdmissionConfig
 from broker.log.plain_sends import PlainSends
 from broker.log.requests import PutMessage
-from broker.metadata.clients import ClientTable
 from broker.metadata.id_window import PERIOD_MS
 from broker.metadata.ops import TopicPut
 from broker.metadata.topics import MULTI_TAG
 from broker.producing.pipeline import Pipeline
 from broker.producing.send import SendProcessor
 from broker.replication.base import Overloaded
-from broker.server.access import Access
 from broker.server.metrics import Counters
 from broker.server.request import Refused
 from broker.topics.compaction import Compaction
@@ -60,19 +57,18 @@ class Server:
         """The refusals."""
         admission, clock = self.replica.admission, self.replica.clock
         roomy = SimpleNamespace(closed_to_producers=False)
-        served = ReplicaContext(
-            self.config, self.replica.state, store=roomy, admission=admission, replicator=None, clients=ClientTable(),
-            clock=clock, counters=self.counters, access=Access({}), queues=None, subscriptions=None, pools=None,
-        )  # fmt: skip
+        state = self.replica.state
         pipeline = Pipeline(
-            served.config,
-            served.admission,
-            served.store,
-            before_store=served.before_store,
-            defer=Deferral(served, DelayRouter(served, Wheel(3_600_000))).defer,
-            spend_credit=Compaction(served).spend,
+            self.config,
+            admission,
+            roomy,
+            before_store=None,
+            defer=Deferral(
+                self.config, state, admission, DelayRouter(self.config, admission, clock, Wheel(3_600_000))
+            ).defer,
+            spend_credit=Compaction(state, roomy, admission, None, clock, self.counters).spend,
         )
-        self._single = SendProcessor(served, pipeline, lambda *_: None)
+        self._single = SendProcessor(admission, self.counters, pipeline, lambda *_: None)
         self.plain = PlainSends(admission.sends, self.config, pipeline.idle, pipeline.defer_all, self.counters.took)
         self._take = self.plain.take if runs else None
         self.batches = 0
