@@ -24,7 +24,7 @@ from trimq.client.options import PopOptions
 from trimq.client.pop_api import PopApi
 from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.client.retries import Retries
-from trimq.errors import Disconnected, TrimqError
+from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.pop import NORMAL
 from trimq.message.retry import Failure
@@ -117,36 +117,36 @@ class Leases(shared.Leases):
         self._pipelines: dict[str, AckPipeline] = {}
         session.runtime.spawn(self._run)
 
-    async def pop(self, topic: str, replica_group: str, count: int, *, reports_starts: bool = False) -> list[Lease]:
+    async def pop(self, topic: str, replica_group: str, count: int) -> list[Lease]:
+        """Like `pop_at`, at any replica."""
+        pop = partial(self.pop_at, topic=topic, replica_group=replica_group, count=count)
+        return await self.api.at_any_replica(replica_group, pop)
+
+    async def pop_at(
+        self, address: str, topic: str, replica_group: str, count: int, *, reports_starts: bool = False
+    ) -> list[Lease]:
         """Lease up to `count` of the messages that are available now.
 
         This does not use long polling, so that the broker cannot give a task to a consumer that has since become busy
         or left. With `reports_starts`, the caller must pass the messages to `deliver`.
         """
-        failure = Disconnected(f"no known address for replica group {replica_group}")
-        for address in self.instance.targets(replica_group):
-            now = anyio.current_time()
-            try:
-                found, _ = await self.api.pop(
-                    address,
-                    replica_group,
-                    topic,
-                    EVERYTHING,
-                    count=count,
-                    invisible_ms=round(self.invisible_s * 1000),
-                    hold_s=0,
-                    start=Start.FIRST,
-                    ordered=False,
-                    attempt="",
-                    reports_starts=reports_starts,
-                )
-            except Disconnected as error:
-                failure = error
-                continue
-            leases = [Lease(self, replica_group, topic, popped, now) for popped in found]
-            self._held.update(leases)
-            return leases
-        raise failure
+        now = anyio.current_time()
+        found, _ = await self.api.pop(
+            address,
+            replica_group,
+            topic,
+            EVERYTHING,
+            count=count,
+            invisible_ms=round(self.invisible_s * 1000),
+            hold_s=0,
+            start=Start.FIRST,
+            ordered=False,
+            attempt="",
+            reports_starts=reports_starts,
+        )
+        leases = [Lease(self, replica_group, topic, popped, now) for popped in found]
+        self._held.update(leases)
+        return leases
 
     def deliver(self, lease: Lease, to: Callable[[Lease], None]) -> None:
         """Pass a message on: at once, or if it is a suspect, when the suspects before it are settled."""

@@ -1,13 +1,13 @@
 """Consumes task queues within a channel's prefetch limit.
 
-For each replica group of a queue, a background task waits for the broker's notification and then pops as many messages
+For each replica group of a queue, the polling loop waits for the broker's notification and then pops as many messages
 as the limit allows. Only messages that are valid, due and addressed to this queue reach the application.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -22,8 +22,7 @@ from trimq.celery.notices import warn_once
 from trimq.celery.places import Place, is_unusable, old_place, warn_old_names
 from trimq.celery.session import Session
 from trimq.client.model import Queue
-from trimq.client.refusals import FailureStreak
-from trimq.client.routes import PERM_READ, Route
+from trimq.client.polling import Pollers, readable_groups
 from trimq.client.timing import Backoff, map_concurrently
 from trimq.errors import BadInput, BadName, Denied, TrimqError
 from trimq.logs import library_log
@@ -44,8 +43,6 @@ EARLY = timedelta(seconds=1)
 """Allowance for clock skew. A task that arrives at most this early waits in the worker."""
 REVOCATIONS_S = 1.0
 """Maximum staleness of the known revocations for a task without an eta. A running worker's own list covers the gap."""
-CHECK_S = 0.25
-"""Interval for checking the cached route for new replica groups."""
 RELOCATE_S = 30.0
 """Interval for checking the names of the first release, whose senders and rights may still be in use."""
 
@@ -141,7 +138,7 @@ class TaskQueue:
         """Start consuming. Raise `Denied` if the account lacks the right."""
         place = await self._session.place(self.name)
         await self._session.topics.ensure(place.topic)
-        for group in _readable(await self._session.topics.find(place.topic))[:1]:
+        for group in readable_groups(await self._session.topics.find(place.topic))[:1]:
             try:
                 await self._reading.leases(place.group).api.has_messages(group, place.topic, hold_s=0)
             except TrimqError as error:
@@ -165,9 +162,10 @@ class TaskQueue:
 
     async def _get_from(self, place: Place) -> Lease | None:
         found: list[Lease] = []
+        leases = self._reading.leases(place.group)
 
         async def take(group: str) -> None:
-            while not found and (own := await self._pop_own(place, group, 1)):
+            while not found and (own := await self._pop_own(partial(leases.pop, place.topic, group, 1))):
                 found.extend(await self._screen(own))
 
         # Without a time limit, because a cancelled pop would hide its message.
@@ -185,7 +183,7 @@ class TaskQueue:
         while groups and (timers := await admin.timers(place.topic, limit=10_000)):
             count += sum(await map_concurrently(admin.cancel_timer, timers, most=64))
         for group in groups:
-            while found := await self._pop_own(place, group, POP_MAX):
+            while found := await self._pop_own(partial(leases.pop, place.topic, group, POP_MAX)):
                 for lease in found:
                     if self._decode(lease) and not await self._reroute(lease):
                         lease.settle(Outcome.ACK)
@@ -208,7 +206,7 @@ class TaskQueue:
         return own
 
     async def _groups(self, place: Place) -> list[str]:
-        groups = _readable(await self._session.topics.find(place.topic))
+        groups = readable_groups(await self._session.topics.find(place.topic))
         self._instance.rng.shuffle(groups)
         return groups
 
@@ -241,66 +239,23 @@ class TaskQueue:
             self._stopped.set()
 
     async def _follow(self, place: Place, on_message: Callable[[], None]) -> None:
-        routes, membership, reading = self._instance.routes, self._session.membership(place.group), set[str]()
-        routes.want(place.topic)
-        membership.add(place.topic)
-        try:
-            async with anyio.create_task_group() as tasks:
-                while True:
-                    for group in set(_readable(routes.known(place.topic))) - reading:
-                        reading.add(group)
-                        tasks.start_soon(self._read, place, group, on_message)
-                    await anyio.sleep(CHECK_S)
-        finally:
-            membership.remove(place.topic)
-            routes.unwant(place.topic)
-
-    async def _read(self, place: Place, group: str, on_message: Callable[[], None]) -> None:
-        leases, window = self._reading.leases(place.group), self._reading.window
-        rng, refusals = self._instance.rng, FailureStreak()
-        after_error, after_miss = Backoff(rng, first_s=0.05, most_s=1.0), Backoff(rng, first_s=0.002, most_s=0.1)
-        backlog = False
-
-        def deliver(lease: Lease) -> None:
-            if self._scope.cancel_called:
-                lease.settle(Outcome.RELEASE)
-                return
-            window.occupy(lease)
-            self.ready.append(lease)
-            if lease.is_suspect:
-                on_message()
-
-        while True:
+        routes, membership = self._instance.routes, self._session.membership(place.group)
+        async with anyio.create_task_group() as tasks:
+            pollers = Pollers(self._instance, tasks, lambda _, group: _Source(self, place, group, on_message))
+            routes.want(place.topic)
+            membership.add(place.topic)
             try:
-                if not backlog and not await leases.api.has_messages(group, place.topic, hold_s=HOLD_S):
-                    await anyio.sleep(after_miss.next_s())
-                    continue
-                passed = self._passed
-                async with window.reserve() as count:
-                    with anyio.CancelScope(shield=True):  # every popped message must be delivered or released
-                        found = await self._pop_own(place, group, count, reports_starts=True)
-                        for lease in await self._screen(found):
-                            leases.deliver(lease, deliver)
-                if found:
-                    on_message()
-                    after_miss.reset()
-                elif self._passed > passed and place.topic != self._own_topic:
-                    await anyio.sleep(SHARED_PAUSE_S)
-                elif not backlog:  # all idle workers are notified, so those that lose the race back off
-                    await anyio.sleep(after_miss.next_s())
-                backlog = len(found) >= min(count, 2)
-                after_error.reset()
-                refusals.reset()
-            except TrimqError as error:
-                log.log(refusals.level(error), "pop failed", extra={"topic": place.topic, "error": error})
-                backlog = False
-                await anyio.sleep(after_error.next_s())
-                await self._instance.routes.find_leader(group)
+                pollers.follow(place.topic)
+                await anyio.sleep_forever()
+            finally:
+                pollers.stop()
+                membership.remove(place.topic)
+                routes.unwant(place.topic)
 
-    async def _pop_own(self, place: Place, group: str, count: int, *, reports_starts: bool = False) -> list[Lease]:
-        """Pop up to `count` of this queue's messages. A topic of the first release may also hold other workers'."""
-        leases, passed = self._reading.leases(place.group), set[str]()
-        while found := await leases.pop(place.topic, group, count, reports_starts=reports_starts):
+    async def _pop_own(self, pop: Callable[[], Awaitable[list[Lease]]]) -> list[Lease]:
+        """Pop until there are messages of this queue. A topic of the first release may also hold other workers'."""
+        passed = set[str]()
+        while found := await pop():
             others = {lease for lease in found if self._is_for_others(lease)}
             for lease in others:
                 warn_once(f"the topic {lease.topic} also has tasks of another queue or virtual host, which are skipped")
@@ -386,5 +341,49 @@ class TaskQueue:
         return leases
 
 
-def _readable(route: Route | None) -> list[str]:
-    return [group.name for group in route.groups if group.perm & PERM_READ] if route else []
+class _Source:
+    """A queue's topic in one replica group, as a `TaskQueue` polls it."""
+
+    def __init__(self, queue: TaskQueue, place: Place, group: str, on_message: Callable[[], None]) -> None:
+        self._queue = queue
+        self._topic = place.topic
+        self._group = group
+        self._on_message = on_message
+        self._leases = queue._reading.leases(place.group)
+        self._window = queue._reading.window
+        self._after_miss = Backoff(queue._instance.rng, first_s=0.002, most_s=0.1)
+        self._has_backlog = False
+
+    async def wait_for_demand(self) -> None:
+        """Return at once. Slots are reserved only once there are messages, so that idle queues take none."""
+
+    async def poll(self, address: str) -> None:
+        queue, leases, topic = self._queue, self._leases, self._topic
+        had_backlog, self._has_backlog = self._has_backlog, False
+        if not had_backlog and not await leases.api.has_messages_at(address, self._group, topic, hold_s=HOLD_S):
+            await anyio.sleep(self._after_miss.next_s())
+            return
+        passed = queue._passed
+        async with self._window.reserve() as count:
+            with anyio.CancelScope(shield=True):  # every popped message must be delivered or released
+                pop = partial(leases.pop_at, address, topic, self._group, count, reports_starts=True)
+                found = await queue._pop_own(pop)
+                for lease in await queue._screen(found):
+                    leases.deliver(lease, self._deliver)
+        if found:
+            self._on_message()
+            self._after_miss.reset()
+        elif queue._passed > passed and topic != queue._own_topic:
+            await anyio.sleep(SHARED_PAUSE_S)
+        elif not had_backlog:  # all idle workers are notified, so those that lose the race back off
+            await anyio.sleep(self._after_miss.next_s())
+        self._has_backlog = len(found) >= min(count, 2)
+
+    def _deliver(self, lease: Lease) -> None:
+        if self._queue._scope.cancel_called:
+            lease.settle(Outcome.RELEASE)
+            return
+        self._window.occupy(lease)
+        self._queue.ready.append(lease)
+        if lease.is_suspect:
+            self._on_message()

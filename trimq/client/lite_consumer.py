@@ -19,9 +19,9 @@ import anyio.abc
 from trimq.client.connection import Instance, Link, refusal
 from trimq.client.model import Filter, Position, Start, to_ms
 from trimq.client.options import LiteOptions, PopOptions
+from trimq.client.polling import readable_groups
 from trimq.client.pop_api import PopApi
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
-from trimq.client.routes import PERM_READ
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
@@ -208,8 +208,7 @@ class LiteConsumer(PopConsumer):
             await self._instance.routes.refresh(self._parent)
 
     def _replica_groups(self) -> list[str]:
-        route = self._instance.routes.known(self._parent)
-        return [] if route is None else [group.name for group in route.groups if group.perm & PERM_READ]
+        return readable_groups(self._instance.routes.known(self._parent))
 
     async def _send(self, action: LiteAction, names: list[str], option: OffsetOption | None, group: str) -> None:
         response = await self._request_change(action, names, option, group)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 import anyio
 import msgspec
@@ -40,6 +42,8 @@ from trimq.wire.reasons import Reason, reason_of
 __all__ = ["PopApi"]
 
 log = library_log(__name__)
+
+T = TypeVar("T")
 
 CANCEL_AGAIN_S: Final = 0.2
 """The time after which a cancellation is repeated, because it may have overtaken its pop."""
@@ -148,7 +152,21 @@ class PopApi:
             if held.link.channel.closed:
                 return
 
+    async def at_any_replica(self, group: str, request: Callable[[str], Awaitable[T]]) -> T:
+        """Call `request` with the addresses of a replica group in turn, until it does not raise `Disconnected`."""
+        failure = Disconnected(f"no address is known for replica group {group}")
+        for address in self._instance.targets(group):
+            try:
+                return await request(address)
+            except Disconnected as error:
+                failure = error
+        raise failure
+
     async def has_messages(self, group: str, topic: str, *, hold_s: float) -> bool:
+        """Like `has_messages_at`, at any replica."""
+        return await self.at_any_replica(group, partial(self.has_messages_at, group=group, topic=topic, hold_s=hold_s))
+
+    async def has_messages_at(self, addr: str, group: str, topic: str, *, hold_s: float) -> bool:
         """Wait up to `hold_s` until a pop would find a message. This leases nothing, so it is safe to cancel."""
         header = NotificationHeader(
             consumer_group=self._group,
@@ -158,22 +176,16 @@ class PopApi:
             born_time=self._instance.clock.wall_ms(),
             bname=group,
         )
-        failure = Disconnected(f"no address is known for replica group {group}")
-        for addr in self._instance.targets(group):
-            try:
-                with anyio.fail_after(hold_s + HOLD_MARGIN_S):
-                    link = await self._instance.links.get(addr)
-                    response = await link.channel.invoke(Command(code=RequestCode.NOTIFICATION, ext=header.to_ext()))
-            except TimeoutError:
-                raise Disconnected(f"{addr} did not respond within {hold_s + HOLD_MARGIN_S:g} s") from None
-            except Disconnected as error:
-                failure = error
-                continue
-            self._instance.note_leader(self._instance.routes.group(group), response)
-            if response.code != ResponseCode.SUCCESS:
-                raise refusal(response, addr)
-            return NotificationResponse.from_ext(response.ext).has_msg
-        raise failure
+        try:
+            with anyio.fail_after(hold_s + HOLD_MARGIN_S):
+                link = await self._instance.links.get(addr)
+                response = await link.channel.invoke(Command(code=RequestCode.NOTIFICATION, ext=header.to_ext()))
+        except TimeoutError:
+            raise Disconnected(f"{addr} did not respond within {hold_s + HOLD_MARGIN_S:g} s") from None
+        self._instance.note_leader(self._instance.routes.group(group), response)
+        if response.code != ResponseCode.SUCCESS:
+            raise refusal(response, addr)
+        return NotificationResponse.from_ext(response.ext).has_msg
 
     def _command(self, header: PopHeader) -> Command:
         return Command(code=RequestCode.POP_MESSAGE, ext=header.to_ext())

@@ -1,6 +1,6 @@
 """The pop consumer, which leases individual messages instead of owning queues.
 
-A consumer runs one polling task for each topic and replica group. It pops while a caller is waiting for a message, and
+A consumer polls each topic and replica group (`polling.py`). It pops while a caller is waiting for a message, and
 prefetches while there is a backlog and handlers are fast (`prefetch.py`). When no caller has waited for a moment, it
 cancels its long polls, so that other members get the messages. `pop_lease.py` takes over from their arrival.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import TypeVar
 
@@ -24,17 +25,14 @@ from trimq.client.encoding import decode_record, tags_of
 from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.model import Filter, Queue, Received, Start
 from trimq.client.options import DEFAULT_ATTEMPTS, PopOptions
+from trimq.client.polling import Pollers
 from trimq.client.pop_api import PopApi
 from trimq.client.pop_lease import Outstanding, PopLease, owner_of
 from trimq.client.push_consumer import describe
-from trimq.client.refusals import FailureStreak
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import PERM_READ
-from trimq.client.timing import Backoff, open_background
+from trimq.client.timing import open_background
 from trimq.client.unawaited import as_handler
 from trimq.client.wildcards import Match, Wildcards
-from trimq.errors import Disconnected, TrimqError
-from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL
 from trimq.wire.body.heartbeat import ConsumerData
@@ -44,8 +42,6 @@ from trimq.wire.pop import Popped
 
 __all__ = ["PopConsumer", "open_pop_consumer"]
 
-
-log = library_log(__name__)
 
 C = TypeVar("C", bound="PopConsumer")
 
@@ -89,7 +85,7 @@ class PopConsumer:
         self._tasks = tasks
         self._offered = ReadyQueue(self._on_rest)
         self._outstanding = Outstanding(instance, self._api, options, self._offered)
-        self._pollers: dict[tuple[str, str], anyio.CancelScope] = {}
+        self._pollers = Pollers(instance, tasks, partial(_Source, self))
         self._topics = dict(options.topics)
         self._matched: dict[str, int] = {}
         """For each topic that matches a pattern, the time at which the group subscribed to the pattern."""
@@ -254,7 +250,7 @@ class PopConsumer:
         """Register with the brokers and start polling."""
         await self._instance.heartbeat_all()
         for topic in self._topics:
-            self._route_changed(topic)
+            self._pollers.follow(topic)
 
     async def _take_matches(self, matches: Mapping[str, Match]) -> None:
         if self._stopped:
@@ -263,10 +259,9 @@ class PopConsumer:
         for topic in sorted(self._matched.keys() - matches.keys()):
             del self._matched[topic], self._topics[topic]
             routes.unwant(topic)
-            for place in [place for place in self._pollers if place[0] == topic]:
-                self._pollers.pop(place).cancel()
-                self._outstanding.passed_over.pop(place, None)
-                self._backlogs.discard(place)
+            for group in self._pollers.unfollow(topic):
+                self._outstanding.passed_over.pop((topic, group), None)
+                self._backlogs.discard((topic, group))
         for topic, (wanted, since_ms) in matches.items():
             if topic not in self._topics:
                 await self._broker.find_topic(self.group, topic, wanted, create=False)
@@ -284,50 +279,10 @@ class PopConsumer:
             ):
                 await self._broker.commit(self.group, queue, await self._broker.offset_at(queue, since_ms))
 
-    def _route_changed(self, topic: str) -> None:
-        """Start a poller for each of the topic's replica groups that has none yet."""
-        route = self._instance.routes.known(topic) if topic in self._topics and not self._stopped else None
-        for group in route.groups if route is not None else ():
-            if group.perm & PERM_READ and (topic, group.name) not in self._pollers:
-                scope = self._pollers[topic, group.name] = anyio.CancelScope()
-                self._tasks.start_soon(self._poll_within, scope, topic, group.name, self._topics[topic])
-
     def _forget_topics(self) -> None:
         """Undo `_discover`."""
         for topic in self._topics:
             self._instance.routes.unwant(topic)
-
-    async def _poll_within(self, scope: anyio.CancelScope, topic: str, group: str, wanted: Filter) -> None:
-        with scope:
-            await self._poll(topic, group, wanted)
-
-    async def _poll(self, topic: str, group: str, wanted: Filter) -> None:
-        """Pop one topic from one replica group whenever there is demand."""
-        backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
-        start, refusals = self._options.start, FailureStreak()
-        attempt, tries = self._new_attempt(), 0
-        while True:
-            await self._wait_for_turn((topic, group))
-            targets = self._instance.targets(group)
-            if not targets:
-                await anyio.sleep(backoff.next_s())
-                await self._instance.routes.find_leader(group)
-                continue
-            try:
-                if start is Start.LAST and topic in self._matched:
-                    await self._begin_at(topic, group, self._matched[topic])
-                    start = Start.FIRST
-                await self._pop(targets[tries % len(targets)], group, topic, wanted, start, attempt)
-            except TrimqError as error:
-                text = "pop failed, trying another replica" if isinstance(error, Disconnected) else "pop rejected"
-                log.log(refusals.level(error), text, extra={"topic": topic, "group": group, "error": error})
-                tries += 1
-                await anyio.sleep(backoff.next_s())
-                await self._instance.routes.find_leader(group)
-                continue
-            backoff.reset()
-            refusals.reset()
-            attempt, tries = self._new_attempt(), 0
 
     async def _wait_for_turn(self, place: tuple[str, str]) -> None:
         """Wait for demand that the topic which was passed over first has not met within its head start."""
@@ -373,7 +328,7 @@ class PopConsumer:
                     max_attempts=options.max_attempts,
                     reports_starts=True,
                 )
-            if more and not options.ordered and place in self._pollers:
+            if more and not options.ordered and self._pollers.is_following(topic):
                 self._backlogs.add(place)
             else:
                 self._backlogs.discard(place)
@@ -453,8 +408,7 @@ class PopConsumer:
         self._offered.close()
         if not self._options.ordered:
             self._outstanding.withdraw()
-        for scope in self._pollers.values():
-            scope.cancel()
+        self._pollers.stop()
 
     async def _leave(self) -> None:
         """Wait for handlers and prefetches to finish, then release the undelivered messages."""
@@ -463,6 +417,29 @@ class PopConsumer:
         await self._outstanding.close()
         with anyio.move_on_after(CANCEL_S, shield=True):
             await self._api.cancel_held()
+
+
+class _Source:
+    """One topic in one replica group, as a pop consumer polls it."""
+
+    def __init__(self, consumer: PopConsumer, topic: str, group: str) -> None:
+        self._consumer = consumer
+        self._topic = topic
+        self._group = group
+        self._filter = consumer._topics[topic]
+        self._start = consumer._options.start
+        self._attempt = consumer._new_attempt()
+
+    async def wait_for_demand(self) -> None:
+        await self._consumer._wait_for_turn((self._topic, self._group))
+
+    async def poll(self, address: str) -> None:
+        consumer, topic = self._consumer, self._topic
+        if self._start is Start.LAST and topic in consumer._matched:
+            await consumer._begin_at(topic, self._group, consumer._matched[topic])
+            self._start = Start.FIRST
+        await consumer._pop(address, self._group, topic, self._filter, self._start, self._attempt)
+        self._attempt = consumer._new_attempt()
 
 
 @asynccontextmanager
@@ -478,7 +455,6 @@ async def open_pop_consumer(
         try:
             await consumer._discover()
             instance.add_consumer(consumer)
-            stop_watching = instance.routes.watch(consumer._route_changed)
             stop_responding = instance.feature(AdminRequests).add_report(options.group, consumer._running_info)
             try:
                 if options.strict_filter:
@@ -496,7 +472,6 @@ async def open_pop_consumer(
                 consumer.stop()
                 await consumer._leave()
                 instance.remove_consumer(consumer)
-                stop_watching()
                 stop_responding()
         finally:
             consumer._forget_topics()
