@@ -11,11 +11,14 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec import structs
 
 import trimq.blocking
 from broker.config import BrokerConfig
+from broker.consuming.pull import PullProcessor
 from broker.metadata.topics import Topics
 from broker.producing.pipeline import Pipeline
+from broker.server.request import Refused
 from tests.backup.support import bodies, record, run, write_topic
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from trimq.backup import archive
@@ -23,6 +26,7 @@ from trimq.message.compression import compress
 from trimq.sim import Simulation, run_simulation
 from trimq.standalone import BrokerThread
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, TopicConfig
+from trimq.wire.codes import ResponseCode
 
 Names = Callable[[str], str]
 
@@ -81,6 +85,34 @@ def test_a_refused_restore_changes_nothing(
     changed, put = list[str](), Topics.put
     monkeypatch.setattr(Topics, "put", lambda self, op: changed.append(op.name) or put(self, op))
     assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+    assert "T" not in changed
+
+
+def test_a_refused_restore_closes_a_topic_that_an_older_broker_serves_only_when_open(new, tmp_path, monkeypatch):
+    readable = PullProcessor.readable_topic
+    monkeypatch.setattr(
+        PullProcessor, "readable_topic", lambda self, header: readable(self, structs.replace(header, inspect=None))
+    )
+    write_topic(tmp_path / "live", topic(perm=2), [numbered([7])])
+    write_topic(tmp_path / "b", topic(), [numbered([0])])
+    run("restore", tmp_path / "live", "-n", new)
+    assert "1 already present" in run("restore", tmp_path / "live", "-n", new).stdout
+    perms, put = list[int](), Topics.put
+    monkeypatch.setattr(Topics, "put", lambda self, op: (op.name == "T" and perms.append(op.perm)) or put(self, op))
+    assert "not from this backup" in run("restore", tmp_path / "b", "-n", new, status=1).stderr
+    assert perms[-1] == 2
+
+
+def test_a_restore_whose_comparison_fails_does_not_open_the_topic(new, tmp_path, monkeypatch):
+    def refuse(self, header):
+        raise Refused(ResponseCode.SYSTEM_ERROR, "the disk has failed")
+
+    write_topic(tmp_path, topic(perm=2), [numbered([0])])
+    run("restore", tmp_path, "-n", new)
+    changed, put = list[str](), Topics.put
+    monkeypatch.setattr(Topics, "put", lambda self, op: changed.append(op.name) or put(self, op))
+    monkeypatch.setattr(PullProcessor, "readable_topic", refuse)
+    assert "the disk has failed" in run("restore", tmp_path, "-n", new, status=1).stderr
     assert "T" not in changed
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -26,6 +26,7 @@ import anyio
 import anyio.to_thread
 
 import trimq
+from trimq.admin.replica_groups import is_trimq
 from trimq.admin.waiting import LEVELS_TOPIC, Waiting
 from trimq.admin.waiting import destination as due_in
 from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
@@ -52,9 +53,10 @@ from trimq.errors import BadRequest, BrokerError, Denied, NotStored, RecordError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
 from trimq.message.imports import COPY_GROUP, properties_for
-from trimq.message.names import RETRY_PREFIX, retry_topic
+from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX, retry_topic
 from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, annotated, append, get
 from trimq.message.record import Record, unpack_record, unpack_records
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "CopyProducers",
@@ -281,9 +283,7 @@ async def restore(
     delayed = Counter(
         (queue, unique_id(record)) for queue, records in _delayed(folder, wanted, destination) for record in records
     )
-    await _refuse_unrelated(mq, folder, destination, queues, delayed)
-    for name, broker in destination.layouts.items():
-        await define(mq, name, broker)
+    await _prepare(mq, destination, partial(_refuse_unrelated, mq, folder, destination, queues, delayed))
     routes = mq.instance.routes  # the comparison has cached those of topics that were not writable then
     await map_concurrently(routes.refresh, sorted(filter(routes.known, names)), most=QUEUES_AT_ONCE)
     await put_entries(mq, [*catalog.entries, *destination.subscriptions], destination.layouts, left_out)
@@ -330,16 +330,35 @@ async def restore(
     )
 
 
+async def _prepare(
+    mq: trimq.Client, destination: Destination, compare: Callable[[], Awaitable[Mapping[str, BrokerLayout]]]
+) -> None:
+    """Create or open the topics, unless `compare` refuses them.
+
+    RocketMQ's and older brokers do not serve a closed topic. It is compared once it is open, and closed if that fails.
+    """
+    closed = await compare()
+    for name, broker in destination.layouts.items():
+        await define(mq, name, broker)
+    try:
+        if closed:
+            await compare()
+    except TrimqError:
+        for name, broker in closed.items():
+            await restrict(mq, name, broker)
+        raise
+
+
 async def _refuse_unrelated(
     mq: trimq.Client, folder: Path, destination: Destination, queues: Sequence[QueueSpan], delayed: Container[Named]
-) -> None:
-    """Raise `BadRequest` if a queue has other messages than an earlier run's, before anything is changed.
+) -> Mapping[str, BrokerLayout]:
+    """Raise `BadRequest` if a queue has other messages than an earlier run's. This changes nothing.
 
-    RocketMQ's and older brokers do not serve a closed topic, so `_restore_queue` compares that once it is opened.
+    If a broker does not serve a closed queue, return the topics' settings. Otherwise the result is empty.
     """
     saved = {destination.queue(span.place): span for span in queues}
     if not saved:
-        return
+        return {}
     brokers = await describe(mq, {queue.topic for queue in saved})
     used = [there for there in await spans(mq, brokers) if there.end and there.place in saved]
     async with mq.pull() as reader:
@@ -353,14 +372,23 @@ async def _refuse_unrelated(
                     count += known
             await _delivered(reader, there.place, count, delayed)
 
-        async def verify(there: QueueSpan) -> None:
+        async def verify(there: QueueSpan) -> bool:
             try:
                 await compare(there)
-            except (Denied, BrokerError):
-                if brokers[there.broker].is_readable(there):
+            except (Denied, BrokerError) as error:
+                if brokers[there.broker].is_readable(there) or not await _cannot_inspect(mq, there.broker, error):
                     raise
+                return False
+            return True
 
-        await map_concurrently(verify, used, most=QUEUES_AT_ONCE)
+        return {} if all(await map_concurrently(verify, used, most=QUEUES_AT_ONCE)) else brokers
+
+
+async def _cannot_inspect(mq: trimq.Client, broker: str, error: Denied | BrokerError) -> bool:
+    """Return whether a read failed only because the queue is closed to consumers."""
+    if error.reason in (Reason.NOT_READABLE, Reason.NO_SUCH_QUEUE):
+        return True
+    return broker != LOGICAL_GROUP and not await is_trimq(mq.admin.session, broker)
 
 
 async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
