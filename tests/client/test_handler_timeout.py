@@ -144,3 +144,25 @@ async def test_the_timeout_in_limits_does_not_stop_an_ordered_or_broadcast_handl
             await trio.sleep(60)
     assert ended == [1]
     assert "pass process_s itself" in caplog.text
+
+
+@one_node
+async def test_a_hand_over_outlasts_the_timeout_in_limits_where_that_does_not_apply(sim: Simulation) -> None:
+    started = []
+
+    async def handle(message: Received) -> None:
+        started.append(message.id)
+        await trio.sleep(60)
+
+    options = {"group": "g", "ordered": True, "limits": Limits(process_s=2)}
+    async with sim.client() as mq, sim.client() as other, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("t", queues=2)
+        async with mq.subscribe("t", **options) as first:
+            await nursery.start(first.run, handle)
+            await mq.send("t", "one")
+            await mq.send("t", "two")
+            await trio.sleep(1)
+            async with other.subscribe("t", **options) as second:
+                await nursery.start(second.run, handle)
+                await trio.sleep(200)
+    assert len(started) == len(set(started)) == 2

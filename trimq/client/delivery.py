@@ -462,10 +462,11 @@ class HandlerQueue:
 
     @property
     def _patience_s(self) -> float:
-        """How long other work waits for a handler: until its timeout is settled, or by the default limit."""
-        limit_s = self._limits.process_s
+        """How long other work waits for a handler: until its timeout is settled, or as if it had the default one."""
+        limit_s = self._options.handler_timeout_s
         if limit_s == inf:
-            limit_s = DEFAULT_PROCESS_S
+            expected_s = self._limits.process_s  # even if it does not apply, it tells how long a handler may take
+            limit_s = expected_s if DEFAULT_PROCESS_S < expected_s < inf else DEFAULT_PROCESS_S
         return limit_s + grace_s(limit_s) + CLOSE_GRACE_S
 
     async def _wait_until(self, is_true: Callable[[], bool]) -> None:
