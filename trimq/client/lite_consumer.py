@@ -139,6 +139,8 @@ class LiteConsumer(PopConsumer):
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
             if action == "PARTIAL_ADD":
                 self._names.update(names)
+                for group in self._missed.keys() & reached:
+                    self._missed[group].difference_update(names)
                 for group in down:
                     self._missed.setdefault(group, set()).update(names)
                 return
@@ -154,24 +156,26 @@ class LiteConsumer(PopConsumer):
     async def _sync(self, group: str) -> None:
         """Send the whole subscription to a replica group, and the takeovers that it has missed."""
         missed = self._missed.get(group, set())
-        if missed:
-            others = [other for other in self._replica_groups() if other not in self._missed]
-            await map_concurrently(self._drop_lost, others, most=GROUPS_AT_ONCE)
-        await self._send("COMPLETE_ADD", sorted(self._names), None, group)
-        if names := sorted(missed & self._names):
-            await self._send("PARTIAL_ADD", names, None, group)
-        self._missed.pop(group, None)
+        others = [other for other in self._replica_groups() if other not in self._missed] if missed else []
+        is_confirmed = all(await map_concurrently(self._drop_lost, others, most=GROUPS_AT_ONCE))
+        await self._send("COMPLETE_ADD", sorted(self._names if is_confirmed else self._names - missed), None, group)
+        if is_confirmed:  # otherwise only these lite topics wait, for the next sync
+            if names := sorted(missed & self._names):
+                await self._send("PARTIAL_ADD", names, None, group)
+            self._missed.pop(group, None)
         self._synced[group] = anyio.current_time()
 
-    async def _drop_lost(self, group: str) -> None:
-        """Drop the lite topics that other consumers have taken over in a replica group, without waiting for a pop."""
-        with suppress(TrimqError):  # one group that is down must not keep this consumer from another
-            while True:
+    async def _drop_lost(self, group: str) -> bool:
+        """Drop the lite topics that other consumers have taken over in a replica group. Return False if that fails."""
+        while True:
+            try:
                 response = await self._request_change("COMPLETE_ADD", sorted(self._names), None, group)
-                lost = self._names.intersection(response.ext.get(UNSUBSCRIBED, "").split(","))
-                if not lost:
-                    return
-                self._names.difference_update(lost)
+            except TrimqError:
+                return False
+            lost = self._names.intersection(response.ext.get(UNSUBSCRIBED, "").split(","))
+            if not lost:
+                return response.code in (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
+            self._names.difference_update(lost)
 
     async def _spread(self, send: Callable[[str], Awaitable[Command]]) -> tuple[list[str], list[str]]:
         """Send a change to the parent's replica groups. Return those that applied it, and those that miss it.
