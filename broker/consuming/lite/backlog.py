@@ -188,11 +188,17 @@ class LiteBacklog:
             del scan.subqueues[subqueue.name]
         elif not lease.is_ready:
             scan.in_flight[offsets[0]] = subqueue
-        elif subqueue.name not in self.unreadable and not self._is_expired(subqueue, self._admission.log_time()):
+        elif not self._must_wait(subqueue):
             self._set_ready(subqueue, True)
             return offsets[0]
         self._set_ready(subqueue, False)
         return None
+
+    def _must_wait(self, subqueue: Subqueue) -> bool:
+        """Return whether a first message that is ready cannot be delivered."""
+        if (subqueue.key, subqueue.offsets[0]) in self.unreadable.heads:
+            return True
+        return self._is_expired(subqueue, self._admission.log_time())
 
     def _set_ready(self, subqueue: Subqueue, ready: bool) -> None:
         if ready != (subqueue in self.ready):
@@ -231,11 +237,11 @@ class LiteBacklog:
 
     def set_aside(self, subqueue: Subqueue, offset: int, error: Exception) -> None:
         """Make a lite topic wait, because its first message cannot be read."""
-        self._wait_for([name_hash(subqueue.name)], subqueue.key, offset, error)
+        self.unreadable.add_head(subqueue.key, offset)
+        self._warn_unreadable(offset, error)
         self.refresh(subqueue)
 
-    def _wait_for(self, hashes: list[int], key: int, offset: int, error: Exception) -> None:
-        self.unreadable.add(hashes, key, offset)
+    def _warn_unreadable(self, offset: int, error: Exception) -> None:
         event = "cannot read a message, so its lite topic waits"
         self._log.warning(event, self.group, group=self.group, topic=self.topic, offset=offset, error=str(error))
 
@@ -250,18 +256,24 @@ class LiteBacklog:
         if not all(hashes):
             return False
         if hashes:
-            self._wait_for(hashes, queue.key, offsets[0], error)
+            self.unreadable.add_passed_over(queue.key, offsets[0], hashes)
+            self._warn_unreadable(offsets[0], error)
         scan.position = offsets[-1] + 1
         return True
 
     async def retry_unreadable(self) -> None:
-        """Start all scans again if an unreadable message can be read now. Otherwise raise one of `READ_ERRORS`."""
+        """Let the waiting lite topics continue if an unreadable message can be read now."""
         key, offset = self.unreadable.next_place()
         if (queue := self._queues.find(key)) is not None:
-            await read_names(queue, max(offset, queue.bounds()[0]))
-        self.unreadable.clear()
-        for scanned in list(self._scans):
+            try:
+                await read_names(queue, max(offset, queue.bounds()[0]))
+            except READ_ERRORS:
+                return
+        for scanned in list(self._scans) if self.unreadable.hashes else ():
             self.drop(scanned)
+        self.unreadable.clear()
+        for subqueue in self.subqueues():
+            self.refresh(subqueue)
 
     # --- scanning the queues
 
@@ -318,7 +330,7 @@ class LiteBacklog:
             )
         try:
             for message in messages:
-                if self._lease(key, message.offset) is not None and message.name not in self.unreadable:
+                if self._lease(key, message.offset) is not None and not self.unreadable.is_incomplete(message.name):
                     self._append(key, scan, message)
         except BaseException:
             self.drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
@@ -369,7 +381,7 @@ class LiteBacklog:
     def sweep(self) -> bool:
         """Finish a batch of expired or deleted messages. Return whether there may be more."""
         queues = self.queues()
-        is_complete = not self.unreadable and all(self.has_scanned(queue, queue.bounds()[1]) for queue in queues)
+        is_complete = all(self.has_scanned(queue, queue.bounds()[1]) for queue in queues)
         return True in [self._sweep(queue, may_expire=is_complete) for queue in queues]
 
     def _sweep(self, queue: Queue, *, may_expire: bool) -> bool:
@@ -384,7 +396,7 @@ class LiteBacklog:
             if subqueue is None:
                 return False
             if self._lease(key, subqueue.offsets[-1]) is not None:
-                if not (may_expire and self._is_expired(subqueue, now)):
+                if not (may_expire and self._is_expired(subqueue, now)) or self.unreadable.is_incomplete(subqueue.name):
                     return False
                 self.finish(key, subqueue.offsets)
             self.refresh(subqueue)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from typing import Final
 
 import trio
@@ -184,8 +183,7 @@ class LiteGroup:
     async def _sweep(self) -> bool:
         """Do a slice of the periodic work. Return whether there is more."""
         if self.backlog.unreadable:
-            with suppress(*READ_ERRORS):
-                await self.backlog.retry_unreadable()
+            await self.backlog.retry_unreadable()
         removed = await self._remove_silent()
         more = self.backlog.sweep() or removed
         self.queues_changed()  # so a scan that has failed or was dropped is repeated
@@ -264,21 +262,25 @@ class LiteGroup:
     # --- seeking
 
     async def scan_all(self) -> None:
-        """Scan the queues to their ends, so that the subqueues are complete. Raises one of `READ_ERRORS`."""
+        """Scan the queues to their ends, so that the subqueues are complete. Raises `Refused` if they cannot be."""
         async with self._lock:
             await self._scan_all()
+            if self.backlog.unreadable.hashes:
+                raise self._cannot_read()
+
+    def _cannot_read(self) -> Refused:
+        cause = self.backlog.failure or "see the broker's log"
+        return Refused(ResponseCode.SYSTEM_ERROR, f"cannot read all messages of topic {self.backlog.topic}: {cause}")
 
     async def _scan_all(self) -> None:
         ends = [(queue, queue.bounds()[1]) for queue in self.backlog.queues()]
-        if self.backlog.unreadable:
+        if self.backlog.unreadable.hashes:
             await self.backlog.retry_unreadable()
         while await self.backlog.scan() and not all(self.backlog.has_scanned(*each) for each in ends):
             await self._replicator.capacity()
             await trio.lowlevel.checkpoint()
         if self.backlog.failure is not None:
-            raise self.backlog.failure
-        if self.backlog.unreadable:
-            raise OSError(f"some messages of topic {self.backlog.topic} cannot be read")
+            raise self._cannot_read()
 
     async def _seek(self, names: Collection[str], option: OffsetOption) -> None:
         if not names or (option.type == "POLICY" and option not in (EARLIEST, LATEST)):
@@ -289,6 +291,8 @@ class LiteGroup:
             await self._directory.subqueues(queue, self._clock.wall_ms())
         async with self._lock:
             await self._scan_all()
+            if any(map(self.backlog.unreadable.is_incomplete, names)):
+                raise self._cannot_read()
             for name in sorted(names):
                 for queue in parent:
                     await self._seek_in(queue, name, option)

@@ -21,20 +21,28 @@ def name_hash(name: str) -> int:
 
 
 class Unreadable:
-    """The waiting lite topics of one consumer group, and some of the reads that failed."""
+    """The unreadable messages of one consumer group."""
 
     def __init__(self) -> None:
-        self._hashes: set[int] = set()  # membership only
+        self.heads: set[tuple[int, int]] = set()  # membership only
+        """The queue keys and offsets of those that are first in their subqueues."""
+        self.hashes: set[int] = set()  # membership only
+        """The lite topics of those that a scan has passed over. Their subqueues are incomplete."""
         self._places: deque[tuple[int, int]] = deque(maxlen=PLACES_MAX)
+        """Where some of the failed reads began."""
 
     def __bool__(self) -> bool:
-        return bool(self._hashes)
+        return bool(self._places)
 
-    def __contains__(self, name: str) -> bool:
-        return bool(self._hashes) and name_hash(name) in self._hashes
+    def is_incomplete(self, name: str) -> bool:
+        return bool(self.hashes) and name_hash(name) in self.hashes
 
-    def add(self, hashes: list[int], key: int, offset: int) -> None:
-        self._hashes.update(hashes)
+    def add_head(self, key: int, offset: int) -> None:
+        self.heads.add((key, offset))
+        self._places.append((key, offset))
+
+    def add_passed_over(self, key: int, offset: int, hashes: list[int]) -> None:
+        self.hashes.update(hashes)
         self._places.append((key, offset))
 
     def next_place(self) -> tuple[int, int]:
@@ -43,5 +51,6 @@ class Unreadable:
         return self._places[0]
 
     def clear(self) -> None:
-        self._hashes.clear()
+        self.heads.clear()
+        self.hashes.clear()
         self._places.clear()

@@ -19,6 +19,7 @@ __all__ = [
     "check_amount",
     "check_group_name",
     "check_permissions",
+    "check_readable",
     "check_wait",
     "topic_of",
 ]
@@ -71,12 +72,17 @@ def check_permissions(config: BrokerConfig, view: LeaderView, subscription: Subs
     group = view.tables.groups.by_id.get(subscription.gid)
     if group is None:
         raise Refused(ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
-    if not config.permission & 4:
-        raise Refused(ResponseCode.NO_PERMISSION, f"the broker[{config.broker_name}] pop message is forbidden")
-    if not topic_of(view, subscription.topic).perm & 4:
-        raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{subscription.topic}] pop message is forbidden (perm)")
+    check_readable(config, view, subscription.topic)
     if not settings_of(group.settings).consume_enable:
         raise Refused(ResponseCode.NO_PERMISSION, f"subscription group no permission, {group.name}")
+
+
+def check_readable(config: BrokerConfig, view: LeaderView, topic: str) -> None:
+    """Raise `Refused` unless the topic exists, and neither it nor the broker is closed to consumers."""
+    if not config.permission & 4:
+        raise Refused(ResponseCode.NO_PERMISSION, f"the broker[{config.broker_name}] pop message is forbidden")
+    if not topic_of(view, topic).perm & 4:
+        raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{topic}] pop message is forbidden (perm)")
 
 
 def topic_of(view: LeaderView, name: str) -> Topic:

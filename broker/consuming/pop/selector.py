@@ -21,7 +21,7 @@ from itertools import islice, takewhile
 
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Change, Cursor, Cursors
-from broker.consuming.pop.checks import check_group_name, topic_of
+from broker.consuming.pop.checks import check_group_name, check_readable, topic_of
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
 from broker.consuming.pop.subscription import Pair, PopWait, Subscription
 from broker.consuming.subscriptions import SubscriptionRegistry
@@ -105,7 +105,7 @@ class PopSelector(Component):
         found, known = self._cached.pop((group, topic), None), self._admission.view.group(group)
         if found is None or known is None or found.gid != known.gid:
             check_group_name(group)
-            topic_of(self._admission.view, topic)
+            check_readable(self._config, self._admission.view, topic)
             found = Subscription(self._admission.ensure_group(group).gid, group, topic, self)
         self._cached[group, topic] = found
         if len(self._cached) > CACHED_MAX:

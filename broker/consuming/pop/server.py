@@ -153,6 +153,8 @@ class PopServer(Component):
             try:
                 got = await fetch.run()
                 is_served = not wait.reply.closed and self._take(wait, got)
+                if not is_served and got.refusal is not None:
+                    raise got.refusal
             except Exception as error:
                 self._fail(wait, error)
                 return

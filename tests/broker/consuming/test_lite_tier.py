@@ -8,12 +8,15 @@ import trio
 import broker.factories
 import trimq.sim.cluster
 from broker.env import Env
+from broker.server.request import Refused
 from broker.store.message_store import StoreConfig
+from broker.topics.queue import LocalQueue
 from tests.broker.helpers.tiering import BODIES
 from tests.store.helpers.tier import Objects
 from trimq import Start
 from trimq.errors import TrimqError
 from trimq.sim import SimSettings, simulate
+from trimq.wire.codes import ResponseCode
 
 TIER = {"tier": "/tier", "tier_local_bytes": 0}
 SETTINGS = SimSettings(nodes=1, beat_ms=500, election_ms=2_000, segment_bytes=1 << 20, broker=TIER)
@@ -79,12 +82,16 @@ async def test_a_new_leader_knows_which_lite_topic_is_in_the_tier(sim, tier, fau
     async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=["a", "b"]) as chats:
         await send(mq, "a2", "b2")
         assert await drain(chats, wait=12) == ["b1", "b2"]
+        await chats.subscribe("z", start=Start.LAST)
+        with pytest.raises(TrimqError, match="cannot read all messages"):
+            await chats.subscribe("a", start=Start.LAST)
         tier.fault = ""
         assert await drain(chats, wait=12) == ["a1", "a2"]
 
 
+@pytest.mark.parametrize("skip", [False, True])
 @one_node
-async def test_a_lite_topic_whose_first_message_has_moved_to_the_tier_waits_alone(sim, tier):
+async def test_a_lite_topic_whose_first_message_has_moved_to_the_tier_waits_alone(sim, tier, skip):
     async with sim.client() as mq:
         await mq.admin.create_topic("chats", queues=1, lite=True)
         await mq.admin.create_topic("bulk", queues=1)
@@ -97,8 +104,12 @@ async def test_a_lite_topic_whose_first_message_has_moved_to_the_tier_waits_alon
             await chats.subscribe("a")
             await send(mq, "a2", "b1", "b2")
             assert await drain(chats, wait=12) == ["b1", "b2"]
-            tier.fault = ""
-            assert await drain(chats, wait=12) == ["a1", "a2"]
+            if skip:
+                await chats.subscribe("a", start=Start.LAST)
+                await send(mq, "a3")
+            else:
+                tier.fault = ""
+            assert await drain(chats, wait=12) == (["a3"] if skip else ["a1", "a2"])
 
 
 @one_node
@@ -116,3 +127,22 @@ async def test_an_unknown_message_in_the_tier_holds_up_only_its_queue(sim, tier)
         after = await drain(chats, wait=12)
     assert [body for body in after if body[0] == "a"] == ["a1", "a2"]
     assert len(during + after) == 9
+
+
+@one_node
+async def test_a_message_that_an_extension_rejects_after_a_read_from_disk_ends_the_pop(sim, tier, monkeypatch, caplog):
+    async def reject(*_):
+        reads.append(trio.current_time())
+        await trio.sleep(0.001)
+        raise Refused(ResponseCode.NO_PERMISSION, "rejected by an extension")
+
+    reads = []
+    async with sim.client() as mq:
+        await mq.admin.create_topic("chats", queues=1, lite=True)
+        await send(mq, "a1")
+        monkeypatch.setattr(LocalQueue, "_read", lambda *_: None)
+        monkeypatch.setattr(LocalQueue, "_fetch", reject)
+        async with mq.lite("chats", group="web", lite_topics="a") as chats:
+            assert await drain(chats) == []
+    assert 0 < len(reads) < 20
+    assert "pop rejected" in caplog.text
