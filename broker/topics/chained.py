@@ -71,6 +71,7 @@ class _RemoteQueue:
             sys_flag=int(PullFlag.SUBSCRIPTION),
             subscription=wanted.expression,
             expression_type="SQL92" if isinstance(wanted, SqlFilter) else "TAG",
+            inspect=True,  # the owner has applied the topic's permissions
         )
         response = await self._query(Code.PULL_MESSAGE, **header.to_ext())
         found = PullResponse.from_ext(response.ext)

@@ -338,9 +338,9 @@ async def _prepare(
     RocketMQ's and older brokers do not serve a closed topic. It is compared once it is open, and closed if that fails.
     """
     closed = await compare()
-    for name, broker in destination.layouts.items():
-        await define(mq, name, broker)
     try:
+        for name, broker in destination.layouts.items():
+            await define(mq, name, broker)
         if closed:
             await compare()
     except TrimqError:
