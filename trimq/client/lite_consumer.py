@@ -137,31 +137,40 @@ class LiteConsumer(PopConsumer):
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
-            if action == "PARTIAL_ADD":
-                self._names.update(names)
-                for group in self._missed.keys() & reached:
-                    self._missed[group].difference_update(names)
-                for group in down:
-                    self._missed.setdefault(group, set()).update(names)
-                return
+            self._note_change(action, names, reached, down)
+
+    def _note_change(self, action: LiteAction, names: list[str], reached: list[str], down: list[str]) -> None:
+        if action == "PARTIAL_REMOVE":
             self._names.difference_update(names)
             for missed in self._missed.values():
                 missed.difference_update(names)
             if down:
-                log.warning(
-                    "unsubscribed, but a replica group is down and does not rewind the lite topics",
-                    extra={"group": self.group, "replica_groups": ",".join(down)},
-                )
+                self._warn_down("unsubscribed, but a replica group is down and does not rewind the lite topics", down)
+            return
+        self._names.update(names)
+        for group in self._missed.keys() & reached:
+            self._missed[group].difference_update(names)
+        if new := [group for group in down if group not in self._missed]:
+            self._warn_down("a replica group is down: it gets takeovers when it returns, and may not rewind them", new)
+        for group in down:
+            self._missed.setdefault(group, set()).update(names)
+
+    def _warn_down(self, event: str, groups: list[str]) -> None:
+        log.warning(event, extra={"group": self.group, "replica_groups": ",".join(groups)})
 
     async def _sync(self, group: str) -> None:
         """Send the whole subscription to a replica group, and the takeovers that it has missed."""
         missed = self._missed.get(group, set())
         others = [other for other in self._replica_groups() if other not in self._missed] if missed else []
-        is_confirmed = all(await map_concurrently(self._drop_lost, others, most=GROUPS_AT_ONCE))
-        await self._send("COMPLETE_ADD", sorted(self._names if is_confirmed else self._names - missed), None, group)
-        if is_confirmed:  # otherwise only these lite topics wait, for the next sync
-            if names := sorted(missed & self._names):
-                await self._send("PARTIAL_ADD", names, None, group)
+        if not all(await map_concurrently(self._drop_lost, others, most=GROUPS_AT_ONCE)):
+            await self._send("COMPLETE_ADD", sorted(self._names - missed), None, group)  # these wait for the next sync
+        else:
+            await self._send("COMPLETE_ADD", sorted(self._names), None, group)
+            if others:  # only they know whether a takeover still stands
+                if names := sorted(missed & self._names):
+                    await self._send("PARTIAL_ADD", names, None, group)
+                missed.clear()
+        if not missed:
             self._missed.pop(group, None)
         self._synced[group] = anyio.current_time()
 

@@ -251,20 +251,19 @@ class LiteBacklog:
         with suppress(*READ_ERRORS):
             await queue.fetch_stored("", offsets[-1], 1, 1)
             del offsets[1:]  # the readable ones begin somewhere in this batch
-        leases = (self._lease(queue.key, offset) for offset in offsets)
-        hashes = [lease.lite_topic for lease in leases if lease is not None]
-        if not all(hashes):
+        hashes = {at: lease.lite_topic for at in offsets if (lease := self._lease(queue.key, at)) is not None}
+        if not all(hashes.values()):
             return False
         if hashes:
-            self.unreadable.add_passed_over(queue.key, offsets[0], hashes)
-            self._warn_unreadable(offsets[0], error)
+            self.unreadable.add_passed_over(queue.key, min(hashes), list(hashes.values()))
+            self._warn_unreadable(min(hashes), error)
         scan.position = offsets[-1] + 1
         return True
 
     async def retry_unreadable(self) -> None:
-        """Let the waiting lite topics continue if an unreadable message can be read now."""
+        """Let the waiting lite topics continue if an unreadable message can be read now, or was skipped."""
         key, offset = self.unreadable.next_place()
-        if (queue := self._queues.find(key)) is not None:
+        if (queue := self._queues.find(key)) is not None and self._lease(key, offset) is not None:
             try:
                 await read_names(queue, max(offset, queue.bounds()[0]))
             except READ_ERRORS:

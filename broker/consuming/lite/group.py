@@ -27,6 +27,7 @@ from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import LiteSettings
 from broker.replication.base import Overloaded
 from broker.replication.replicator import RaftReplicator
+from broker.store.errors import StoreError
 from broker.topics.queue import Queue
 from broker.topics.resolver import Queues
 from trimq.env import Clock
@@ -268,8 +269,7 @@ class LiteGroup:
             if self.backlog.unreadable.hashes:
                 raise self._cannot_read()
 
-    def _cannot_read(self) -> Refused:
-        cause = self.backlog.failure or "see the broker's log"
+    def _cannot_read(self, cause: object = "see the broker's log") -> Refused:
         return Refused(ResponseCode.SYSTEM_ERROR, f"cannot read all messages of topic {self.backlog.topic}: {cause}")
 
     async def _scan_all(self) -> None:
@@ -280,15 +280,18 @@ class LiteGroup:
             await self._replicator.capacity()
             await trio.lowlevel.checkpoint()
         if self.backlog.failure is not None:
-            raise self._cannot_read()
+            raise self._cannot_read(self.backlog.failure)
 
     async def _seek(self, names: Collection[str], option: OffsetOption) -> None:
         if not names or (option.type == "POLICY" and option not in (EARLIEST, LATEST)):
             return
         parent = [queue for queue in self.backlog.queues() if not queue.topic.holds_copies]
         # the slow part runs outside the lock, so that new messages are still scanned
-        for queue in parent if option != LATEST else ():
-            await self._directory.subqueues(queue, self._clock.wall_ms())
+        try:
+            for queue in parent if option != LATEST else ():
+                await self._directory.subqueues(queue, self._clock.wall_ms())
+        except (OSError, StoreError) as error:
+            raise self._cannot_read(error) from error
         async with self._lock:
             await self._scan_all()
             if any(map(self.backlog.unreadable.is_incomplete, names)):

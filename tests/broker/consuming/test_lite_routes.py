@@ -75,6 +75,23 @@ async def test_a_takeover_that_was_replaced_during_the_outage_is_not_sent_later(
 
 
 @simulate(seeds=1, settings=SETTINGS)
+async def test_a_takeover_is_not_sent_later_while_no_replica_group_can_confirm_it(sim, caplog):
+    name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
+    async with (
+        sim.client() as mq,
+        mq.lite("chats", group="web", lite_topics=name) as earlier,
+        mq.lite("chats", group="web", lite_topics=name) as later,
+    ):
+        assert "may not rewind" in caplog.text
+        await restart_with(sim, "broker-b")
+        (message,) = await later.receive(wait=90)
+        await message.ack()
+        assert await earlier.receive(wait=40) == []
+        assert await later.receive(wait=5) == []
+        assert (earlier.lite_topics, later.lite_topics) == (set(), {name})
+
+
+@simulate(seeds=1, settings=SETTINGS)
 async def test_a_lite_topic_can_be_taken_back_while_a_replica_group_is_missing(sim):
     name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
     await restart_with(sim, "broker-a", "broker-b")

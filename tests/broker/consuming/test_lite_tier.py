@@ -18,7 +18,7 @@ from trimq.errors import TrimqError
 from trimq.sim import SimSettings, simulate
 from trimq.wire.codes import ResponseCode
 
-TIER = {"tier": "/tier", "tier_local_bytes": 0}
+TIER = {"tier": "/tier", "tier_local_bytes": 0, "admin_allow": (trimq.sim.cluster.CLIENT_IP,)}
 SETTINGS = SimSettings(nodes=1, beat_ms=500, election_ms=2_000, segment_bytes=1 << 20, broker=TIER)
 one_node = simulate(seeds=1, settings=SETTINGS)
 
@@ -146,3 +146,16 @@ async def test_a_message_that_an_extension_rejects_after_a_read_from_disk_ends_t
             assert await drain(chats) == []
     assert 0 < len(reads) < 20
     assert "pop rejected" in caplog.text
+
+
+@one_node
+async def test_a_lite_topic_continues_once_its_unreadable_message_is_skipped(sim, tier):
+    await move_to_tier(sim, queues=1, seen=True)
+    tier.fault = "away"
+    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=["a", "b"]) as chats:
+        assert await drain(chats) == ["b1"]
+        with pytest.raises(TrimqError, match="cannot read all messages"):
+            await chats.subscribe("b", start=Start.FIRST)
+        await mq.admin.skip("web", "chats")
+        await send(mq, "a2")
+        assert await drain(chats, wait=12) == ["a2"]
