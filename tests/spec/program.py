@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, fields, replace
+from math import inf
 from pathlib import Path
 
 import trio
@@ -24,6 +25,7 @@ from trimq.errors import first_cause
 from trimq.sim import Simulation, run_simulation
 
 Patch = Callable[[], AbstractContextManager[object]]
+LIMIT_S = 3600
 
 
 @dataclass(frozen=True)
@@ -110,6 +112,7 @@ def _run(
 
     async def scenario(sim: Simulation) -> None:
         nonlocal ended
+        sim.nursery.start_soon(_limit_time)
         stage = Stage(Deployment(sim, program.setup), Path(folder))
         stage.model.reached = reached
         stage.model.log = log or stage.model.log
@@ -129,12 +132,18 @@ def _run(
     logging.disable(logging.NOTSET if log else logging.CRITICAL)
     try:
         with tempfile.TemporaryDirectory() as folder, simulated_tools(), counting(reached), patch():
-            run_simulation(scenario, seed=program.seed, settings=program.setup.settings())
+            run_simulation(scenario, seed=program.seed, settings=program.setup.settings(), limit_s=inf)
     except Exception as error:
         violation = _as_violation(error)
     finally:
         logging.disable(disabled)
     return Result(replace(program, steps=tuple(ran)), violation, ended, reached)
+
+
+async def _limit_time() -> None:
+    """End a program that hangs. The simulator's own limit is a deadline, which would replace every client's timeout."""
+    await trio.sleep(LIMIT_S)
+    raise trio.TooSlowError(f"the program has run for {LIMIT_S} s")
 
 
 def _as_violation(error: Exception) -> Violation:
