@@ -17,6 +17,7 @@ from tests.spec.planted import PLANTED
 from tests.spec.program import explore, replay, shrink
 from tests.spec.reached import REQUIRED
 from tests.spec.steps import LITE_STEPS, STEPS
+from tests.spec.tolerances import TOLERANCES
 
 CAMPAIGN_SEEDS = 20
 """From this many programs on, a run with workers must reach every situation."""
@@ -70,6 +71,8 @@ def main() -> int:
                 print(report, flush=True)
     print(", ".join(f"{kind.__name__} {steps[kind.__name__]}" for kind in STEPS | LITE_STEPS | JOB_STEPS))
     print(", ".join(f"{name} {reached[name]}" for name in REQUIRED))
+    print("tolerated:", ", ".join(f"{tolerance.name} {reached[tolerance.name]}" for tolerance in TOLERANCES))
+    print("known differences:", ", ".join(f"{name} {reached[name]}" for name in KNOWN))
     missed = [name for name in REQUIRED if options.workers and len(seeds) >= CAMPAIGN_SEEDS and not reached[name]]
     if missed:
         print(f"never reached: {', '.join(missed)}")

@@ -25,9 +25,7 @@ import trimq.app
 import trimq.client.client
 import trimq.sim.cluster
 from broker.env import Env
-from broker.replication import member_changes
 from namesrv.config import NamesrvConfig
-from tests.spec.known import is_known
 from tests.store.helpers.tier import Objects
 from trimq.cli import main
 from trimq.cli.admin.spread import Drain
@@ -179,7 +177,6 @@ def simulated_tools() -> Iterator[None]:
         return Env(seed=seed, open_tier=lambda _: bucket, **fields)
 
     with (
-        patch.object(member_changes, "BALANCE_S", 1e6 if is_known("no-balancing") else member_changes.BALANCE_S),
         patch.object(trimq.app, "connect", lambda connect: connect()),
         patch.object(anyio.to_thread, "run_sync", in_place),
         patch.object(trio.to_thread, "run_sync", in_place),

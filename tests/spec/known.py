@@ -12,7 +12,8 @@ from contextlib import contextmanager
 
 KNOWN = {
     "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",
-    "no-balancing": "Leader balancing is off, so no program has a change of leader that it did not cause.",
+    "attempts-restart": "The attempts of an ordered member are forgotten when its group changes between push and pop.",
+    "outcome-given-up": "After an outage longer than its lease, a pop member reports only unordered acknowledgements.",
 }
 _suspended: set[str] = set()
 

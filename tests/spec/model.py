@@ -4,8 +4,8 @@ It uses plain dictionaries and lists, and imports nothing from trimq. Steps repo
 their deliveries. A method raises `Violation` when a report contradicts the model.
 
 A subscription is *owed* a message (a `Debt`) until it is acknowledged, dead-lettered, expired or deleted. It
-*tolerates* a delivery where trimq guarantees only at-least-once: after a crash, or when two operations race. Nothing
-else may be delivered, except under an entry of `known.py`.
+*tolerates* a delivery where trimq guarantees only at-least-once (`tolerances.py`). Nothing else may be delivered,
+except under an entry of `known.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,19 @@ from fnmatch import fnmatchcase
 from math import inf
 
 from tests.spec.known import is_known
+from tests.spec.tolerances import (
+    AT_THE_START,
+    COMMITTED_OFFSET,
+    IDLE_S,
+    REMOVED,
+    RESET,
+    SECOND_COPY,
+    TIMED_OUT,
+    UNCOMMITTED,
+    UNCONFIRMED,
+    Allowance,
+    Tolerance,
+)
 
 MAX_ATTEMPTS = 3
 RETENTION_S = 5
@@ -25,6 +38,10 @@ RACE_S = 0.1
 """Two events this close may take effect in either order."""
 TIMER_LAG_S = 3.0
 """A delayed message is in its queue at most this long after it is due."""
+COMMIT_S = 5.0
+"""A push member commits this often."""
+BURIAL_S = 1.0
+"""A gRPC member fails a message by hiding it for this long. Only then can the broker make it a dead letter."""
 
 LITE = ("lite", "grpc-lite")
 LITE_TOPICS = ("k1", "k2")
@@ -82,8 +99,14 @@ class Message:
     """The message is kept for the subscriptions that are owed it, but new ones may not receive it."""
     sequence: tuple[str, int] | None = None
     """Messages with the same (key, layout) are delivered in order."""
-    irregular: bool = False
-    """The message was stored twice or its queue was hidden, so any subscription may receive it again."""
+    copies: int = 0
+    """How often it was redriven to its topic."""
+    hidden: bool = False
+    """Its queue may have been closed for reading, and may be opened again."""
+
+    @property
+    def irregular(self) -> bool:
+        return self.hidden or self.copies > 0
 
     def __str__(self) -> str:
         return f"message {self.number} of {self.topic.name}"
@@ -99,6 +122,8 @@ class Debt:
     seen: bool = False
     released: bool = False
     redriven: bool = False
+    may_restart: bool = False
+    """See "attempts-restart" in `known.py`."""
 
 
 @dataclass(eq=False)
@@ -112,6 +137,13 @@ class Run:
     attempt: int
 
 
+@dataclass(frozen=True)
+class Outcome:
+    at: float
+    number: int
+    action: str
+
+
 @dataclass
 class Subscription:
     group: str
@@ -122,13 +154,17 @@ class Subscription:
     mode: str = "push"
     online_since: float | None = None
     owed: dict[int, Debt] = field(default_factory=dict)
-    tolerated: dict[int, float] = field(default_factory=dict)
-    """The time until which a delivery is tolerated, by message number."""
+    tolerated: dict[int, list[Allowance]] = field(default_factory=dict)
+    """The unused allowances of every message that has had one."""
+    active_at: float = 0
+    """The time of its last delivery, or of the last event that may cause one."""
     letters: list[int] = field(default_factory=list)
     """Dead letters that were not redriven."""
     handled: list[int] = field(default_factory=list)
-    uncommitted: list[int] = field(default_factory=list)
-    """Messages handled by the current members."""
+    outcomes: list[Outcome] = field(default_factory=list)
+    """What the handlers of the current members have returned."""
+    burials: dict[int, float] = field(default_factory=dict)
+    """The times at which the messages that a gRPC member has failed in their last attempts become dead letters."""
     running: list[Run] = field(default_factory=list)
     skipped: int = 0
     """Messages that are not owed, but count as lag until a member has read past them."""
@@ -151,15 +187,16 @@ class Subscription:
     def wants(self, message: Message) -> bool:
         return self.mode not in LITE or message.key in self.lite_topics
 
-    def tolerate(self, numbers: Iterable[int], until: float = inf) -> None:
+    def tolerate(self, numbers: Iterable[int], why: Tolerance, until: float = inf) -> None:
+        """Allow one more delivery for each time that a number is listed."""
         for number in numbers:
-            self.tolerated[number] = max(until, self.tolerated.get(number, 0))
+            self.tolerated.setdefault(number, []).append(Allowance(why, until))
 
-    def forgive(self, numbers: Iterable[int], until: float = inf) -> None:
+    def forgive(self, numbers: Iterable[int], why: Tolerance) -> None:
         """Mark these messages as no longer owed, but still tolerated."""
         for number in list(numbers):
             self.owed.pop(number, None)
-            self.tolerate([number], until)
+            self.tolerate([number], why)
 
 
 class Model:
@@ -176,6 +213,9 @@ class Model:
         self.disturbed = False
         """A machine is failing or recovering, so any response may be lost."""
         self.reached: Counter[str] = Counter()
+        """How often each situation was reached, and each tolerance was used."""
+        self._failure = (-inf, -inf)
+        """The start and the end of the latest failure."""
         self._numbers = 0
         self._waiting: list[Message] = []
 
@@ -189,10 +229,9 @@ class Model:
         topic.deleted = True
         for sub in self._readers(topic):
             for message in topic.messages:
-                sub.tolerated.pop(message.number, None)
-                sub.owed.pop(message.number, None)
+                copies = len(sub.tolerated.pop(message.number, ())) + bool(sub.owed.pop(message.number, None))
                 if sub.online:  # it may be in the member's memory
-                    sub.tolerate([message.number], self.now() + self._held_for(sub))
+                    sub.tolerated[message.number] = [Allowance(REMOVED, self.now() + self._held_for(sub))] * copies
             sub.unconfirmed = sub.source == name
 
     def purge(self, name: str) -> None:
@@ -208,17 +247,17 @@ class Model:
             for sub in self._readers(topic):
                 debt = sub.owed.pop(message.number, None)
                 if debt and (sub.online or not certain or debt.redriven or debt.highest > 1 or not debt.in_order):
-                    sub.tolerate([message.number])
+                    sub.tolerate([message.number], REMOVED)
 
     def let_go(self, topic: Topic, *, hidden: bool = False) -> None:
         """Record that the cluster dropped some fully consumed queues. Existing debts remain."""
         topic.young = False
         for sub in self._readers(topic):
             if hidden and sub.mode == "broadcast":  # the cluster does not track its offsets
-                sub.forgive(number for number, debt in sub.owed.items() if debt.message.topic is topic)
+                sub.forgive([number for number, debt in sub.owed.items() if debt.message.topic is topic], REMOVED)
         for message in topic.messages:
             if message.due < self.now() + RACE_S:
-                message.irregular |= hidden
+                message.hidden |= hidden
                 message.sequence = None
                 message.dropped = True
 
@@ -287,67 +326,81 @@ class Model:
                 by_age = start == "last" and mode not in PUSH and source == topic.name
                 self._start(sub, topic, "first" if by_age else start)
                 if by_age and not topic.young:
-                    sub.forgive([number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1])
+                    sub.forgive(self._owed_by_now(sub), AT_THE_START)
         elif sub.unconfirmed and mode in GRPC and mode not in LITE:  # gRPC cannot start at the first message
-            sub.forgive(sub.owed)
+            sub.forgive(sub.owed, AT_THE_START)
         if sub.unconfirmed and sub.start == "last":
-            sub.forgive(number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1)
-        if sub.mode not in PUSH and (mode in PUSH or (mode in ORDERED) != (sub.mode in ORDERED)):
-            self._resume_at_offsets(sub)
-        if sub.mode in PUSH and mode not in PUSH:  # only push members know the attempts of an ordered push member
-            for debt in sub.owed.values():
-                debt.lowest = 1
+            sub.forgive(self._owed_by_now(sub), AT_THE_START)
+        self._change_mode(sub, mode)
+        self._touch(sub)
         sub.mode, sub.online_since, sub.unconfirmed = mode, self.now(), False
         return sub
+
+    def _change_mode(self, sub: Subscription, mode: str) -> None:
+        if (sub.mode in PUSH) == (mode in PUSH):
+            return
+        if sub.mode in ORDERED and is_known("attempts-restart"):
+            for debt in sub.owed.values():
+                debt.may_restart = True
+        has_gaps = any(debt.released or debt.highest > debt.lowest for debt in sub.owed.values())
+        if sub.mode in PUSH and (has_gaps or any(sub.tolerated.values())):
+            sub.tolerate(set(sub.handled), COMMITTED_OFFSET)
+
+    def _owed_by_now(self, sub: Subscription) -> list[int]:
+        return [number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1]
 
     def leave(self, group: str, *, crashed: bool = False, polling: bool = True) -> None:
         """Record that the group's last member has gone."""
         sub = self.subscriptions[group]
         self.member_left(sub, crashed=crashed, polling=polling)
         if sub.unconfirmed and sub.start == "last":
-            sub.forgive(sub.owed)
-        sub.online_since, sub.uncommitted = None, []
+            sub.forgive(sub.owed, AT_THE_START)
+        sub.online_since, sub.outcomes = None, []
         if sub.mode == "broadcast":
             del self.subscriptions[group]
 
     def member_left(self, sub: Subscription, *, crashed: bool, polling: bool = True) -> None:
+        self._touch(sub)
         if crashed:
-            self._lose_responses(sub)
+            self._lose_outcomes(sub)
         for debt in sub.owed.values():
-            uses_attempt = sub.mode not in PUSH and (crashed or sub.mode in GRPC)
-            if uses_attempt and (polling or debt.seen or debt.message.due > -inf):
+            if crashed or (sub.mode in GRPC and (polling or debt.seen or debt.message.due > -inf)):
                 debt.highest += 1  # it may be in the response to the poll that is cancelled
             if crashed or debt.seen:
                 debt.in_order &= sub.mode in ORDERED
 
     def toggle_lite_topic(self, sub: Subscription, name: str) -> None:
+        self._touch(sub)
         sub.lite_topics ^= {name}
         sub.arriving |= {*sub.owed, *sub.tolerated} if sub.online else set()
 
     def seek(self, sub: Subscription, name: str, to: str) -> None:
         """Move the group to one end of a lite topic."""
+        self._touch(sub)
         for message in self.topics[sub.source].messages:
             if message.key == name:
                 if not self._visible(message) or (message.number in sub.owed and sub.wants(message)):
-                    sub.tolerate([message.number])
+                    sub.tolerate([message.number], RESET)
                 if message.due < self.now() + 1:
                     debt = sub.owed.pop(message.number, None)
                     if debt and (debt.redriven or not debt.in_order):
-                        sub.tolerate([message.number])
+                        sub.tolerate([message.number], RESET)
                     if to == "first":
                         self._offer(sub, message)
                     if to == "first" and message.dropped:
-                        sub.forgive([message.number])
+                        sub.forgive([message.number], REMOVED)
         sub.lite_topics.add(name)
 
     def reset(self, group: str, name: str, to: str) -> None:
         """Move the group to one end of the topic. Retries that are waiting may still arrive."""
         sub, topic = self.subscriptions[group], self.topics[name]
+        self._touch(sub)
+        sub.tolerate([number for number, due in sub.burials.items() if due > self.now() - RACE_S], RESET)
         for number, debt in list(sub.owed.items()):
             if debt.message.topic is topic:
                 del sub.owed[number]
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
-                    sub.tolerate([number])
+                    sub.tolerate([number], RESET)
         self._start(sub, topic, to)
 
     def _start(self, sub: Subscription, topic: Topic, start: str) -> None:
@@ -355,20 +408,23 @@ class Model:
             if start == "first" or message.due > self.now() + 1:
                 self._offer(sub, message)
                 if message.dropped:
-                    sub.forgive([message.number])
+                    sub.forgive([message.number], REMOVED)
             elif message.irregular or not self._visible(message):
-                sub.tolerate([message.number])
+                sub.tolerate([message.number] * (1 + message.copies), AT_THE_START)
 
     def _offer(self, sub: Subscription, message: Message) -> None:
         if message.tombstone or sub.tag not in (None, message.tag) or (sub.mode in LITE and message.key is None):
             sub.skipped += 1
             return
-        if message.irregular:
-            sub.tolerate([message.number])
+        sub.tolerate([message.number] * message.copies, SECOND_COPY)
+        if message.hidden:
+            sub.tolerate([message.number], REMOVED)
         if sub.unconfirmed and sub.start == "last" and not sub.online:
-            sub.tolerate([message.number])
+            sub.tolerate([message.number], AT_THE_START)
         else:
-            sub.owed[message.number] = Debt(message)
+            sub.owed[message.number] = debt = Debt(message)
+            if self.disturbed and sub.online:
+                self._lose_response(sub, [debt])
 
     # Deliveries
 
@@ -388,8 +444,10 @@ class Model:
             raise Violation("early", f"{group} got {message} {message.due - now:.1f} s before it was due")
         if message.expires + RACE_S < sub.online_since:
             raise Violation("expired", f"{group} got {message}, which expired before the member joined")
-        debt, tolerated = sub.owed.get(number), sub.tolerated.get(number, 0) > now
-        if debt is None and not tolerated:
+        self._touch(sub)
+        debt = sub.owed.get(number)
+        allowance = next((found for found in sub.tolerated.get(number, ()) if found.until > now), None)
+        if debt is None and allowance is None:
             if message.topic.deleted:
                 raise Violation("deleted", f"{group} got {message}, whose topic was deleted")
             raise Violation("duplicate" if number in sub.handled else "not owed", f"{group} got {message}")
@@ -397,30 +455,59 @@ class Model:
             raise Violation("not subscribed", f"{group} got {message} of the lite topic {message.key}")
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
-        sub.uncommitted.append(number)
-        if self.disturbed and sub.mode in PUSH:
-            sub.tolerate([number])
-        if debt is not None and not tolerated:
-            if not self.disturbed and any(other.debt is debt for other in sub.running):
-                raise Violation("concurrent", f"{group} got {message} while a handler has it")
-            if not debt.lowest <= attempt <= min(debt.highest + self.disturbed, MAX_ATTEMPTS):
-                raise Violation("attempts", f"{group} got {message} as attempt {attempt}, not {debt.lowest}")
+        if debt is None:
+            sub.tolerated[number].remove(allowance)
+            self.reached[allowance.tolerance.name] += 1
+        elif violation := self._irregularity(sub, debt, attempt):
+            if allowance is None:
+                raise violation
+            self.reached[allowance.tolerance.name] += 1  # the copy that ends last uses the allowance up
+        elif attempt < debt.lowest:
+            self.reached["attempts-restart"] += 1
+        elif attempt > debt.lowest:
+            self.reached[TIMED_OUT.name] += 1
         if debt is not None and sub.mode in ORDERED:
             self._check_order(sub, debt)
         self.reached["concurrent handlers"] += bool(sub.running)
         sub.running.append(run := Run(sub, message, debt, attempt))
         return run
 
+    def _irregularity(self, sub: Subscription, debt: Debt, attempt: int) -> Violation | None:
+        """Return why this cannot be the next delivery of a message that has only one copy."""
+        got = f"{sub.group} got {debt.message}"
+        if any(other.debt is debt for other in sub.running):
+            return Violation("concurrent", f"{got} while a handler has it")
+        lowest = 1 if debt.may_restart else debt.lowest
+        if not lowest <= attempt <= min(debt.highest, MAX_ATTEMPTS):
+            return Violation("attempts", f"{got} as attempt {attempt}, not {debt.lowest}")
+        return None
+
+    def _touch(self, sub: Subscription) -> None:
+        """Record an event that may cause deliveries. If the group was idle before it, earlier events cause no more."""
+        is_served = sub.online and not sub.running and not self.disturbed and len(sub.lite_topics) == len(LITE_TOPICS)
+        if is_served and self.now() > sub.active_at + IDLE_S:
+            for allowances in sub.tolerated.values():
+                allowances[:] = [kept for kept in allowances if not kept.tolerance.ends_when_idle]
+        sub.active_at = self.now()
+
     def end(self, run: Run) -> str:
         """Record that a handler is about to return, and return its outcome: "ack", "fail", "reject" or "release"."""
-        run.sub.running.remove(run)
-        if run.debt is None or run.sub.owed.get(run.message.number) is not run.debt:
-            return "ack"
-        return self._handle(run.sub, run.debt, run.attempt)
+        sub, number = run.sub, run.message.number
+        self._touch(sub)
+        sub.running.remove(run)
+        action = "ack"
+        if run.debt is not None and sub.owed.get(number) is run.debt:
+            action = self._handle(sub, run.debt, run.attempt)
+        sub.outcomes.append(outcome := Outcome(self.now(), number, action))
+        if self.disturbed:
+            self._give_up(sub, [outcome])
+        return action
 
     def interrupt(self, run: Run) -> None:
         """Record that a handler has died with its process. The message is still owed."""
         run.sub.running.remove(run)
+        if run.debt is None or run.sub.owed.get(run.message.number) is not run.debt:
+            run.sub.tolerate([run.message.number], UNCOMMITTED if run.sub.mode in PUSH else UNCONFIRMED)
 
     def _check_order(self, sub: Subscription, debt: Debt) -> None:
         message = debt.message
@@ -435,6 +522,7 @@ class Model:
     def _handle(self, sub: Subscription, debt: Debt, attempt: int) -> str:
         number, handling, first = debt.message.number, debt.message.handling, not debt.seen
         debt.seen, debt.lowest, debt.highest = True, attempt, attempt
+        debt.may_restart = False
         debt.in_order &= sub.mode in ORDERED
         if debt.redriven:
             handling = "ack"
@@ -445,6 +533,8 @@ class Model:
             debt.lowest = debt.highest = attempt + 1
             if attempt >= MAX_ATTEMPTS:
                 self.bury(sub, number)
+                if sub.mode in GRPC:
+                    sub.burials[number] = self.now() + BURIAL_S
             return "fail"
         if handling == "reject":
             self.bury(sub, number)
@@ -457,7 +547,7 @@ class Model:
         sub, message = self.subscriptions[group], self.messages[number]
         if not (number in sub.tolerated or message.topic.deleted or self._optional(message)):
             raise Violation("outcome", f"{group} could not settle {message}: {error}")
-        sub.tolerate([number])
+        sub.tolerate([number], UNCONFIRMED)
 
     def pending(self, sub: Subscription) -> list[Debt]:
         """Return the debts that the cluster must still deliver."""
@@ -510,18 +600,21 @@ class Model:
         if number in sub.letters:
             sub.letters.remove(number)
         if number in sub.owed:  # there are two copies now
-            sub.tolerate([number])
+            sub.tolerate([number], SECOND_COPY)
         if to == "topic":
-            message.irregular, message.sequence, message.handling = True, None, "ack"
+            message.copies += 1
+            message.sequence, message.handling = None, "ack"
             if message not in message.topic.messages:  # it was purged
                 message.topic.messages.append(message)
-            for each in self._readers(message.topic):
-                self._offer(each, message)
+            for reader in self._readers(message.topic):
+                self._offer(reader, message)
                 if message.kept_until < inf:
-                    each.forgive([number])
+                    reader.forgive([number], REMOVED)
         elif message.topic.deleted:
-            sub.tolerate([number])
-            sub.stranded += is_known("stranded-letter")
+            sub.tolerate([number], REMOVED)
+            if is_known("stranded-letter"):
+                sub.stranded += 1
+                self.reached["stranded-letter"] += 1
         else:
             sub.owed[number] = Debt(message, 1, 1, in_order=False, redriven=True)
 
@@ -529,21 +622,40 @@ class Model:
 
     def disturb(self, disturbed: bool) -> None:
         """Call with True when a machine fails, and with False when the cluster has recovered."""
+        for sub in self.subscriptions.values():
+            self._touch(sub)
         self.disturbed = disturbed
+        self._failure = (self.now(), inf) if disturbed else (self._failure[0], self.now())
         if disturbed:
             self._waiting = [message for message in self.messages.values() if not self._visible(message)]
         for message in self._waiting:
             pause = 35 if message.awaits_check else 0  # checks resume after the producer's next heartbeat
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
-            if sub.online:
-                self._lose_responses(sub)
+            if sub.online and disturbed:
+                self._give_up(sub, [outcome for outcome in sub.outcomes if outcome.at > self.now() - RACE_S])
+                self._lose_response(sub, sub.owed.values())
 
-    def _lose_responses(self, sub: Subscription) -> None:
-        if sub.mode in PUSH:
-            sub.tolerate(sub.uncommitted)
-        for debt in sub.owed.values():
-            debt.lowest, debt.highest = 1, debt.highest + 1
+    def _lose_response(self, sub: Subscription, debts: Iterable[Debt]) -> None:
+        """A lost response times out as an attempt of a gRPC member, but not of one that uses trimq's client."""
+        if sub.mode in GRPC:
+            for debt in debts:
+                debt.highest += 1
+
+    def _give_up(self, sub: Subscription, outcomes: Iterable[Outcome]) -> None:
+        """Record the outcomes that a failure may keep from the broker for longer than their leases."""
+        if is_known("outcome-given-up") and sub.mode not in PUSH and sub.mode not in GRPC:
+            lost = [outcome.number for outcome in outcomes if sub.mode in ORDERED or outcome.action != "ack"]
+            sub.tolerate(lost, Tolerance("outcome-given-up"))
+
+    def _lose_outcomes(self, sub: Subscription) -> None:
+        """Tolerate a repeat of the deliveries whose outcomes a member that crashes now has not stored."""
+        delay = RACE_S + (COMMIT_S if sub.mode in PUSH else 0)
+        since, (failed_at, recovered_at) = self.now() - delay, self._failure
+        if recovered_at > since:
+            since = min(since, failed_at - delay)
+        lost = {outcome.number: None for outcome in sub.outcomes if outcome.at > since}
+        sub.tolerate(lost, UNCOMMITTED if sub.mode in PUSH else UNCONFIRMED)
 
     def copied(self) -> None:
         """Record that the cluster was replaced by a copy, which has the offsets but no in-flight state."""
@@ -552,10 +664,11 @@ class Model:
 
     def _resume_at_offsets(self, sub: Subscription) -> None:
         """Tolerate redelivery from the oldest message in flight, which the committed offset does not pass."""
-        if sub.mode in LITE and sub.owed:  # it may have finished later messages of other lite topics
-            sub.tolerate(sub.handled)
-        if sub.tolerated or any(debt.seen or debt.highest > 1 or not debt.in_order for debt in sub.owed.values()):
-            sub.tolerate([*sub.handled, *sub.owed])
+        has_gaps = any(debt.seen or debt.highest > 1 or not debt.in_order for debt in sub.owed.values())
+        if has_gaps or any(sub.tolerated.values()):
+            sub.tolerate({*sub.handled, *sub.owed}, COMMITTED_OFFSET)
+        elif sub.mode in LITE and sub.owed:  # it may have finished later messages of other lite topics
+            sub.tolerate(set(sub.handled), COMMITTED_OFFSET)
 
     # Contents
 

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from broker.replication.member_changes import Balance
 from tests.sim.bug import replaced
 from trimq.client.acks import AckBatcher
 from trimq.client.lease import Lease
@@ -20,13 +21,14 @@ REQUIRED = (
     "outages",
     "faults during sends",
     "master-slave",
+    "leader balancing",
 )
 """What a campaign of programs with workers must reach."""
 
 
 @contextmanager
 def counting(reached: Counter[str]) -> Iterator[None]:
-    """Count what pop consumers do in the background."""
+    """Count what pop consumers and leaders do in the background."""
 
     def arrivals(arrived):
         def counted(self, group, topic, wanted, found, *, prefetched):
@@ -51,7 +53,15 @@ def counting(reached: Counter[str]) -> Iterator[None]:
 
         return counted
 
+    def transfers(tried):
+        def counted(self, now):
+            reached["leader balancing"] += 1
+            tried(self, now)
+
+        return counted
+
     with (
+        replaced(Balance, "tried", transfers),
         replaced(PopConsumer, "_arrived", arrivals),
         replaced(Lease, "prolong", extensions),
         replaced(AckBatcher, "send", batches),

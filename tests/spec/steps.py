@@ -631,11 +631,6 @@ class Reset(OnGroup):
         return super().suits(sub, stage) and sub.source == self.topic in stage.model.topics and not sub.unconfirmed
 
     async def run(self, stage: Stage) -> None:
-        sub = stage.model.subscriptions[self.group]
-        if sub.online and sub.mode in GRPC:
-            await stage.settle(sub)
-            await trio.sleep(0.1)
-            await stage.members[self.group].wait_for_burials()
         stage.model.reset(self.group, self.topic, self.to)
         async with stage.deployment.connect() as mq:
             await mq.admin.reset(self.group, self.topic, to=trimq.Start(self.to))

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.spec.deployment import Setup
+from tests.spec.job_steps import Outage, SendSlow, StartWorker
 from tests.spec.known import KNOWN, strict
 from tests.spec.program import Program, replay
 from tests.spec.steps import (
@@ -10,6 +11,7 @@ from tests.spec.steps import (
     CreateTopic,
     DeleteTopic,
     Join,
+    Leave,
     Redrive,
     Send,
     Wait,
@@ -27,6 +29,14 @@ SHOWN = {
     "stranded-letter": (
         "lag",
         program(CreateTopic(), POP, Send(handling="reject"), Wait(), DeleteTopic(), Redrive(), CheckLag()),
+    ),
+    "attempts-restart": (
+        "attempts",
+        program(ONE_QUEUE, Join(mode="ordered"), Send(handling="fail once"), Leave(), POP),
+    ),
+    "outcome-given-up": (
+        "duplicate",
+        program(ONE_QUEUE, StartWorker(mode="pop-ordered"), SendSlow(takes=0.3), Outage(seconds=30)),
     ),
 }
 

@@ -1,0 +1,69 @@
+"""The deliveries that the model accepts although it does not require them.
+
+A tolerance is granted for one message and one event, and is used up by one delivery. It quotes the sentence of the
+manual that tells users about it, and `test_tolerances.py` checks that the sentence is still there. The faults that
+have no such sentence are in `known.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import inf
+
+IDLE_S = 70.0
+"""A group that has been online for this long, with no delivery and no failure, has had all its repeats."""
+
+
+@dataclass(frozen=True)
+class Tolerance:
+    name: str
+    sentence: str = ""
+    page: str = "guarantees.md"
+    ends_when_idle: bool = True
+    """Otherwise it lasts as long as the message is stored."""
+
+
+UNCOMMITTED = Tolerance(
+    "uncommitted at a crash",
+    "after a crash, or a stop while the replica group has no leader for 3 s: those finished since the last commit",
+)
+UNCONFIRMED = Tolerance(
+    "unconfirmed pop outcome",
+    "if its consumer crashes, or cannot reach a leader for the invisible time, before the acknowledgement is committed",
+)
+RESET = Tolerance("in flight at a reset", "after a reset. A handler that is running at that moment may overlap")
+COMMITTED_OFFSET = Tolerance(
+    "behind the committed offset",
+    "in a clone or a restored backup, or when the group changes to pop, which all continue at the committed offset",
+)
+TIMED_OUT = Tolerance(
+    "attempt of a lost delivery",
+    "a popped message is not acknowledged in its invisible time | yes",
+    page="retries.md",
+)
+"""Not another delivery, but a higher attempt number of the next one."""
+SECOND_COPY = Tolerance(
+    "second copy", "A redrive sends a copy with the same id", page="retries.md", ends_when_idle=False
+)
+REMOVED = Tolerance(
+    "removed on its way",
+    "Messages are also deleted by [retention](retention.md), whether or not they were consumed",
+    ends_when_idle=False,
+)
+"""A message that was owed when it or its queue was purged, deleted or hidden may still arrive."""
+AT_THE_START = Tolerance(
+    "near the start",
+    "By default a new consumer group starts at the latest offset and skips existing messages",
+    ends_when_idle=False,
+)
+"""The model cannot tell on which side of a group's start a message lies."""
+
+TOLERANCES = (UNCOMMITTED, UNCONFIRMED, RESET, COMMITTED_OFFSET, TIMED_OUT, SECOND_COPY, REMOVED, AT_THE_START)
+
+
+@dataclass(frozen=True)
+class Allowance:
+    """The right to deliver one message once more."""
+
+    tolerance: Tolerance
+    until: float = inf
