@@ -15,12 +15,12 @@ from tests.spec.job_steps import JOB_STEPS
 from tests.spec.known import KNOWN, strict
 from tests.spec.planted import PLANTED
 from tests.spec.program import explore, replay, shrink
-from tests.spec.reached import REQUIRED
+from tests.spec.reached import REQUIRED, REQUIRED_OF_LITE
 from tests.spec.steps import LITE_STEPS, STEPS
 from tests.spec.tolerances import TOLERANCES
 
-CAMPAIGN_SEEDS = 20
-"""From this many programs on, a run with workers must reach every situation."""
+CAMPAIGN_SEEDS = 50
+"""From this many programs on, a run with workers or lite topics must reach all their situations."""
 
 
 def _one(options: argparse.Namespace, seed: int) -> tuple[str, Counter[str], Counter[str], float, float]:
@@ -70,10 +70,11 @@ def main() -> int:
                 differences += 1
                 print(report, flush=True)
     print(", ".join(f"{kind.__name__} {steps[kind.__name__]}" for kind in STEPS | LITE_STEPS | JOB_STEPS))
-    print(", ".join(f"{name} {reached[name]}" for name in REQUIRED))
+    print(", ".join(f"{name} {reached[name]}" for name in REQUIRED + REQUIRED_OF_LITE))
     print("tolerated:", ", ".join(f"{tolerance.name} {reached[tolerance.name]}" for tolerance in TOLERANCES))
     print("known differences:", ", ".join(f"{name} {reached[name]}" for name in KNOWN))
-    missed = [name for name in REQUIRED if options.workers and len(seeds) >= CAMPAIGN_SEEDS and not reached[name]]
+    required = (REQUIRED if options.workers else ()) + (REQUIRED_OF_LITE if options.lite else ())
+    missed = [name for name in required if len(seeds) >= CAMPAIGN_SEEDS and not reached[name]]
     if missed:
         print(f"never reached: {', '.join(missed)}")
     print(

@@ -6,10 +6,11 @@ from functools import partial
 
 import trio
 
+import trimq
 from tests.spec.members import INVISIBLE_S
 from tests.spec.model import GRPC, Subscription, Topic
-from tests.spec.stage import Stage
-from tests.spec.steps import Failover, Failure, Join, OnGroup, Sending, Step, encode, one_of, step
+from tests.spec.stage import Stage, encode
+from tests.spec.steps import Failover, Failure, Join, OnGroup, Sending, Step, one_of, step
 from tests.spec.workers import Worker
 
 JOB_STEPS: dict[type[Step], float] = {}
@@ -23,9 +24,10 @@ SLOW_S = INVISIBLE_S + 1.3
 class StartingWorker(Step):
     concurrency: int = one_of(8, 8, 1, 64)
     app: bool = one_of(False, True)
+    time_limit: bool = one_of(False, True, True)
 
     def worker(self) -> partial[Worker]:
-        return partial(Worker, concurrency=self.concurrency, app=self.app)
+        return partial(Worker, concurrency=self.concurrency, app=self.app, time_limit=self.time_limit)
 
 
 @step(16, JOB_STEPS)
@@ -148,3 +150,41 @@ class Outage(Failure):
         for node in nodes:
             await node.start()
         stage.model.reached["outages"] += 1
+
+
+@step(2, JOB_STEPS)
+class ReplicaGroupDown(Failure):
+    """The machines restart without broker-b. Until it returns, members must get what is sent to broker-a."""
+
+    def enabled(self, stage: Stage) -> bool:
+        has_both = stage.model.replica_groups == ["broker-a", "broker-b"]
+        return has_both and any(sub.online and stage.can_feed(sub) for sub in stage.model.subscriptions.values())
+
+    async def fail(self, stage: Stage) -> None:
+        await self._restart_with(stage, ["broker-a"])
+        for sub in stage.model.subscriptions.values():
+            if sub.online and stage.can_feed(sub):
+                await self._check_served(stage, sub)
+        await trio.sleep(INVISIBLE_S)
+        await self._restart_with(stage, ["broker-a", "broker-b"])
+
+    async def _restart_with(self, stage: Stage, groups: list[str]) -> None:
+        sim = stage.deployment.sim
+        for node in sim.nodes:
+            await node.kill()
+        sim.groups[:] = groups
+        for node in sim.nodes:
+            await node.start()
+        await stage.deployment.wait_ready(groups)
+
+    async def _check_served(self, stage: Stage, sub: Subscription) -> None:
+        topic = stage.model.topics[sub.source]
+        if topic.kind not in ("plain", "priority") or topic.only_on == "broker-b":
+            return
+        message = await stage.feed(sub, queue=trimq.Queue(topic.name, "broker-a", 0))
+
+        async def difference() -> str:
+            return "" if message.number in sub.handled else f"{sub.group} never got {message} while broker-b was down"
+
+        await stage.eventually("held up", difference, stage.patience(sub))
+        stage.model.reached["one replica group down"] += 1

@@ -24,10 +24,10 @@ def member_of(deployment: Deployment, model: Model, sub: Subscription, host: str
     return (GrpcMember if sub.mode in GRPC else LibraryMember)(deployment, model, sub, host)
 
 
-def raise_for(action: str) -> None:
+def raise_for(action: str, sub: Subscription) -> None:
     """Raise the exception with which a handler asks for this action. An acknowledgement needs none."""
     if action == "fail":
-        raise trimq.Retry("failed on purpose", after=RETRY)
+        raise trimq.Retry("failed on purpose", after=None if sub.retry_delays else RETRY)
     if action == "release":
         raise trimq.Suspend(after=RETRY)
     if action == "reject":
@@ -151,7 +151,7 @@ class LibraryMember(Member):
     async def _settle(self, message: trimq.Received, action: str) -> None:
         acknowledged = True
         async with message:
-            raise_for(action)
+            raise_for(action, self._sub)
             acknowledged = await message.ack()
         if not acknowledged:
             raise TrimqError("the acknowledgement came too late")

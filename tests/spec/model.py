@@ -42,6 +42,7 @@ COMMIT_S = 5.0
 """A push member commits this often."""
 BURIAL_S = 1.0
 """A gRPC member fails a message by hiding it for this long. Only then can the broker make it a dead letter."""
+LITE_EXPIRATION_S = 60
 
 LITE = ("lite", "grpc-lite")
 LITE_TOPICS = ("k1", "k2")
@@ -67,6 +68,8 @@ class Topic:
     name: str
     kind: str
     queues: int
+    only_on: str | None = None
+    """The only replica group in which it was created."""
     layout: int = 0
     """Incremented when order keys may move to other queues."""
     messages: list[Message] = field(default_factory=list)
@@ -74,6 +77,7 @@ class Topic:
     young: bool = True
     """Whether all its queues still start at offset 0."""
     deleted: bool = False
+    expires_lite_topics: bool = False
 
 
 @dataclass(eq=False)
@@ -87,6 +91,12 @@ class Message:
     """How consumers treat it: "ack", "fail once", "fail always", "reject" or "release once"."""
     takes: float = 0
     """How long a worker's handler runs."""
+    hangs: bool = False
+    """A worker that has a time limit fails it by exceeding that."""
+    kills: str | None = None
+    """The group whose workers it kills."""
+    stored_at: float = 0
+    lite_expired: bool = False
     tombstone: bool = False
     due: float = -inf
     visible_by: float = -inf
@@ -122,6 +132,8 @@ class Debt:
     seen: bool = False
     released: bool = False
     redriven: bool = False
+    not_before: float = -inf
+    """The end of the retry delay that the group's policy has set."""
     may_restart: bool = False
     """See "attempts-restart" in `known.py`."""
 
@@ -176,6 +188,10 @@ class Subscription:
     """The lite topics that its member subscribes to. Messages of the others stay owed until it subscribes to them."""
     arriving: set[int] = field(default_factory=set)
     """Messages that may have been in flight to the member when it unsubscribed."""
+    paused_after: float = inf
+    """While it is paused, the number of the last message that it may have fetched."""
+    retry_delays: tuple[float, ...] = ()
+    """The delays of its retry policy. Without one, handlers choose the delay."""
 
     @property
     def online(self) -> bool:
@@ -221,8 +237,8 @@ class Model:
 
     # Topics
 
-    def create_topic(self, name: str, kind: str, queues: int) -> None:
-        self.topics[name] = Topic(name, kind, queues, young=kind not in ("limited", "compacted"))
+    def create_topic(self, name: str, kind: str, queues: int, only_on: str | None = None) -> None:
+        self.topics[name] = Topic(name, kind, queues, only_on, young=kind not in ("limited", "compacted"))
 
     def delete_topic(self, name: str) -> None:
         topic = self.topics.pop(name)
@@ -261,6 +277,18 @@ class Model:
                 message.sequence = None
                 message.dropped = True
 
+    def expire_lite_topics(self, topic: Topic) -> None:
+        """Record that all lite topics of a parent have been idle for longer than their expiration."""
+        for message in topic.messages:
+            message.lite_expired = True
+            for sub in self._readers(topic):
+                debt = sub.owed.get(message.number)
+                if sub.mode in LITE and debt is not None:
+                    del sub.owed[message.number]
+                    self.reached["expired lite messages"] += 1
+                    if debt.redriven:  # its copy is in a retry topic
+                        sub.tolerate([message.number], REMOVED)
+
     # Sends
 
     def new_message(self, name: str, *, keeps_order: bool = True, **fields: object) -> Message:
@@ -291,6 +319,7 @@ class Model:
         """Record a message. Call this before sending it, because a delivery can arrive before the receipt."""
         self.log(f"{self.now():8.3f}     {message}")
         self.messages[message.number] = message
+        message.stored_at = self.now()
         message.topic.messages.append(message)
         for sub in self._readers(message.topic):
             self._offer(sub, message)
@@ -344,7 +373,7 @@ class Model:
                 debt.may_restart = True
         has_gaps = any(debt.released or debt.highest > debt.lowest for debt in sub.owed.values())
         if sub.mode in PUSH and (has_gaps or any(sub.tolerated.values())):
-            sub.tolerate(set(sub.handled), COMMITTED_OFFSET)
+            sub.tolerate(sub.handled, COMMITTED_OFFSET)
 
     def _owed_by_now(self, sub: Subscription) -> list[int]:
         return [number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1]
@@ -360,7 +389,7 @@ class Model:
             del self.subscriptions[group]
 
     def member_left(self, sub: Subscription, *, crashed: bool, polling: bool = True) -> None:
-        self._touch(sub)
+        self._rebalance(sub)
         if crashed:
             self._lose_outcomes(sub)
         for debt in sub.owed.values():
@@ -368,6 +397,37 @@ class Model:
                 debt.highest += 1  # it may be in the response to the poll that is cancelled
             if crashed or debt.seen:
                 debt.in_order &= sub.mode in ORDERED
+
+    def member_joined(self, sub: Subscription) -> None:
+        self._rebalance(sub)
+
+    def member_killed(self, sub: Subscription, poison: Message) -> None:
+        """Record that a message has killed a member. That uses no attempt of any other message."""
+        self._rebalance(sub)
+        self._lose_outcomes(sub)
+        sub.owed[poison.number].highest += 1
+
+    def _rebalance(self, sub: Subscription) -> None:
+        self._touch(sub)
+        if sub.mode == "ordered":  # the member waits, not the message
+            for debt in sub.owed.values():
+                debt.not_before = -inf
+
+    def pause(self, sub: Subscription) -> None:
+        """Record that the group must get no message that is sent from now on."""
+        sub.paused_after = self._numbers
+
+    def clone(self, source: Subscription, group: str) -> Subscription:
+        """Record a new group that has the offsets of one that is offline, but not its retries."""
+        clone = self.subscriptions[group] = Subscription(group, source.source, source.tag, source.start, source.mode)
+        clone.skipped = source.skipped
+        unread = {number: debt for number, debt in source.owed.items() if debt == Debt(debt.message)}
+        clone.owed = {number: Debt(debt.message) for number, debt in unread.items()}
+        for number, allowances in source.tolerated.items():
+            clone.tolerated[number] = list(allowances)
+        if len(unread) < len(source.owed) or any(source.tolerated.values()):
+            clone.tolerate({*source.handled, *source.owed} - unread.keys(), COMMITTED_OFFSET)
+        return clone
 
     def toggle_lite_topic(self, sub: Subscription, name: str) -> None:
         self._touch(sub)
@@ -413,7 +473,8 @@ class Model:
                 sub.tolerate([message.number] * (1 + message.copies), AT_THE_START)
 
     def _offer(self, sub: Subscription, message: Message) -> None:
-        if message.tombstone or sub.tag not in (None, message.tag) or (sub.mode in LITE and message.key is None):
+        is_in_no_lite_topic = sub.mode in LITE and (message.key is None or message.lite_expired)
+        if message.tombstone or sub.tag not in (None, message.tag) or is_in_no_lite_topic:
             sub.skipped += 1
             return
         sub.tolerate([message.number] * message.copies, SECOND_COPY)
@@ -442,6 +503,8 @@ class Model:
             raise Violation("content", f"{group} got {message} as {(topic, tag, text)}")
         if now < message.due - RACE_S:
             raise Violation("early", f"{group} got {message} {message.due - now:.1f} s before it was due")
+        if number > sub.paused_after:
+            raise Violation("paused", f"{group} got {message}, which was sent while the group was paused")
         if message.expires + RACE_S < sub.online_since:
             raise Violation("expired", f"{group} got {message}, which expired before the member joined")
         self._touch(sub)
@@ -466,6 +529,8 @@ class Model:
             self.reached["attempts-restart"] += 1
         elif attempt > debt.lowest:
             self.reached[TIMED_OUT.name] += 1
+        if debt is not None and -inf < debt.not_before <= now + RACE_S:
+            self.reached["retry delays"] += 1
         if debt is not None and sub.mode in ORDERED:
             self._check_order(sub, debt)
         self.reached["concurrent handlers"] += bool(sub.running)
@@ -480,6 +545,8 @@ class Model:
         lowest = 1 if debt.may_restart else debt.lowest
         if not lowest <= attempt <= min(debt.highest, MAX_ATTEMPTS):
             return Violation("attempts", f"{got} as attempt {attempt}, not {debt.lowest}")
+        if self.now() < debt.not_before - RACE_S:
+            return Violation("retry delay", f"{got} {debt.not_before - self.now():.1f} s before its retry was due")
         return None
 
     def _touch(self, sub: Subscription) -> None:
@@ -503,6 +570,15 @@ class Model:
             self._give_up(sub, [outcome])
         return action
 
+    def will_fail(self, run: Run) -> bool:
+        """Return whether `end` would return "fail" now."""
+        debt = run.debt
+        return debt is not None and run.sub.owed.get(run.message.number) is debt and self._fails(debt)
+
+    def _fails(self, debt: Debt) -> bool:
+        handling = debt.message.handling
+        return not debt.redriven and (handling == "fail always" or (handling == "fail once" and not debt.seen))
+
     def interrupt(self, run: Run) -> None:
         """Record that a handler has died with its process. The message is still owed."""
         run.sub.running.remove(run)
@@ -521,16 +597,19 @@ class Model:
 
     def _handle(self, sub: Subscription, debt: Debt, attempt: int) -> str:
         number, handling, first = debt.message.number, debt.message.handling, not debt.seen
+        fails = self._fails(debt)
         debt.seen, debt.lowest, debt.highest = True, attempt, attempt
-        debt.may_restart = False
+        debt.may_restart, debt.not_before = False, -inf
         debt.in_order &= sub.mode in ORDERED
         if debt.redriven:
             handling = "ack"
         if handling == "release once" and first:
             debt.released = True
             return "release"
-        if handling == "fail always" or (handling == "fail once" and first):
+        if fails:
             debt.lowest = debt.highest = attempt + 1
+            if sub.retry_delays and sub.mode not in GRPC and attempt < MAX_ATTEMPTS:
+                debt.not_before = self.now() + sub.retry_delays[attempt - 1]
             if attempt >= MAX_ATTEMPTS:
                 self.bury(sub, number)
                 if sub.mode in GRPC:
@@ -557,7 +636,10 @@ class Model:
         is_retry = debt.seen and not debt.released and sub.mode not in ORDERED
         if is_retry:  # only its time to live ends a retry
             return debt.message.expires > self.now() + RACE_S
-        return not self._optional(debt.message)
+        message = debt.message
+        if sub.mode in LITE and message.topic.expires_lite_topics:
+            return self.now() + RACE_S < message.stored_at + LITE_EXPIRATION_S and not self._optional(message)
+        return not self._optional(message)
 
     def lag(self, sub: Subscription) -> tuple[int, int]:
         """Return the lowest and the highest correct lag."""
@@ -603,6 +685,7 @@ class Model:
             sub.tolerate([number], SECOND_COPY)
         if to == "topic":
             message.copies += 1
+            message.lite_expired, message.stored_at = False, self.now()
             message.sequence, message.handling = None, "ack"
             if message not in message.topic.messages:  # it was purged
                 message.topic.messages.append(message)
@@ -642,8 +725,11 @@ class Model:
             for debt in debts:
                 debt.highest += 1
 
-    def _give_up(self, sub: Subscription, outcomes: Iterable[Outcome]) -> None:
-        """Record the outcomes that a failure may keep from the broker for longer than their leases."""
+    def _give_up(self, sub: Subscription, outcomes: list[Outcome]) -> None:
+        """Record the outcomes that a failure may keep from the broker until their member gives up."""
+        if is_known("dead-letter-reruns") and sub.mode in PUSH:
+            buried = [outcome.number for outcome in outcomes if outcome.number in sub.letters]
+            sub.tolerate(buried, Tolerance("dead-letter-reruns"))
         if is_known("outcome-given-up") and sub.mode not in PUSH and sub.mode not in GRPC:
             lost = [outcome.number for outcome in outcomes if sub.mode in ORDERED or outcome.action != "ack"]
             sub.tolerate(lost, Tolerance("outcome-given-up"))
@@ -654,7 +740,7 @@ class Model:
         since, (failed_at, recovered_at) = self.now() - delay, self._failure
         if recovered_at > since:
             since = min(since, failed_at - delay)
-        lost = {outcome.number: None for outcome in sub.outcomes if outcome.at > since}
+        lost = [outcome.number for outcome in sub.outcomes if outcome.at > since]
         sub.tolerate(lost, UNCOMMITTED if sub.mode in PUSH else UNCONFIRMED)
 
     def copied(self) -> None:
@@ -666,7 +752,7 @@ class Model:
         """Tolerate redelivery from the oldest message in flight, which the committed offset does not pass."""
         has_gaps = any(debt.seen or debt.highest > 1 or not debt.in_order for debt in sub.owed.values())
         if has_gaps or any(sub.tolerated.values()):
-            sub.tolerate({*sub.handled, *sub.owed}, COMMITTED_OFFSET)
+            sub.tolerate([*sub.handled, *sub.owed], COMMITTED_OFFSET)
         elif sub.mode in LITE and sub.owed:  # it may have finished later messages of other lite topics
             sub.tolerate(set(sub.handled), COMMITTED_OFFSET)
 

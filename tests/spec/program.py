@@ -15,6 +15,7 @@ from pathlib import Path
 
 import trio
 
+from tests.spec import group_steps, handler_steps  # noqa: F401  (they add their steps to the tables)
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.spec.job_steps import JOB_STEPS, StartWorker
 from tests.spec.model import LITE, Violation

@@ -22,8 +22,17 @@ REQUIRED = (
     "faults during sends",
     "master-slave",
     "leader balancing",
+    "one replica group down",
+    "time limits",
+    "killed workers",
+    "pauses",
+    "clones",
+    "retry delays",
+    "priorities",
 )
 """What a campaign of programs with workers must reach."""
+REQUIRED_OF_LITE = ("expired lite messages",)
+"""What a campaign of programs with lite topics must reach."""
 
 
 @contextmanager

@@ -12,7 +12,7 @@ import trimq
 from tests.spec.deployment import SECRET, Deployment, OpenBlock, Output, open_sender
 from tests.spec.members import Member, member_of
 from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, Message, Model, Subscription, Violation
-from tests.spec.workers import Worker
+from tests.spec.workers import PROCESS_S, Worker
 from trimq.errors import TrimqError
 
 TOPICS = ("orders", "eu_orders", "eu_refunds")
@@ -20,6 +20,20 @@ GROUPS = ("billing", "billing_eu", "billing_orders", "screens")
 """The first three collide when joined to a topic name with `_`. "screens" is the broadcast group."""
 PATIENCE_S = 70.0
 """Longer than a client's route refresh plus a rebalance, and longer than a crashed member's lock lasts."""
+RETRIES_S = 40.0
+"""The longest total of a message's retry delays, which is that of the default policy."""
+
+
+def encode(message: Message, **more: Any) -> trimq.Message:
+    return trimq.Message(
+        topic=message.topic.name,
+        body=b"" if message.tombstone else b"%d" % message.number,
+        tag=message.tag,
+        keys=[message.key] if message.key else [],
+        **{"lite_topic" if message.topic.kind == "lite" else "order_key": message.key},
+        properties={"text": message.text} if message.text else {},
+        **more,
+    )
 
 
 class Stage:
@@ -105,6 +119,23 @@ class Stage:
             raise Violation("command", f"trimq {' '.join(map(str, words))}: {output.stdout} {output.errors}")
         return output
 
+    # Messages for one group
+
+    def can_feed(self, sub: Subscription) -> bool:
+        """Return whether a message that is sent to the group's topic now is certain to be owed to it."""
+        topic = self.model.topics.get(sub.source)
+        if topic is None or topic.name in self.model.revoked or sub.unconfirmed:
+            return False
+        return topic.kind in ("plain", "logical", "priority") and sub.reads(topic)
+
+    async def feed(self, sub: Subscription, queue: trimq.Queue | None = None, **fields: Any) -> Message:
+        """Send a message that passes the group's filter."""
+        _, producer = await self.sender(fresh=True)
+        message = self.model.new_message(sub.source, tag=sub.tag or "red", **fields)
+        self.model.store(message)
+        await producer.send(encode(message), queue=queue)
+        return message
+
     # Consumers
 
     async def join(
@@ -114,6 +145,8 @@ class Stage:
         if self.fifo.get(group, None if mode in GRPC else False) != fifo:
             await self.run("admin", "updateSubGroup", "-g", group, "-r", MAX_ATTEMPTS - 1, "-o", fifo)
             self.fifo[group] = fifo
+            if known := self.model.subscriptions.get(group):
+                known.retry_delays = ()  # the command restores the default
         sub = self.model.join(group, source, tag, start, mode)
         host = f"10.0.3.{GROUPS.index(group) + 1}"
         member = self.members[group] = make(self.deployment, self.model, sub, host)
@@ -127,7 +160,25 @@ class Stage:
         worker = make(self.deployment, self.model, sub, f"10.0.4.{self._hosts}")
         self.colleagues.setdefault(sub.group, []).append(worker)
         self.model.reached["several members"] += 1
+        self.model.member_joined(sub)
         await self._nursery.start(worker.run)
+
+    def poisoned(self, sub: Subscription) -> list[Worker]:
+        """Return the workers that run a message which kills them."""
+        workers = [self.members[sub.group], *self.colleagues.get(sub.group, ())]
+        return [worker for worker in workers if worker.is_poisoned]
+
+    async def restart_worker(self, sub: Subscription, worker: Worker, *, killed_by: Message) -> None:
+        await worker.crash()
+        self.model.member_killed(sub, killed_by)
+        await trio.sleep(0.5)
+        successor = worker.successor()
+        if self.members[sub.group] is worker:
+            self.members[sub.group] = successor
+        else:
+            colleagues = self.colleagues[sub.group]
+            colleagues[colleagues.index(worker)] = successor
+        await self._nursery.start(successor.run)
 
     async def remove_oldest(self, group: str, *, crash: bool) -> None:
         """Stop or crash the oldest member of a group that has several."""
@@ -177,8 +228,17 @@ class Stage:
             missing = [debt for debt in self.model.pending(sub) if sub.wants(debt.message)]
             return f"{sub.group} never got {', '.join(str(debt.message) for debt in missing)}" if missing else ""
 
-        work_s = MAX_ATTEMPTS * sum(debt.message.takes for debt in sub.owed.values())
-        await self.eventually("lost", difference, PATIENCE_S + work_s)
+        await self.eventually("lost", difference, self.patience(sub))
+
+    def patience(self, sub: Subscription) -> float:
+        """Return how long the group may need for all that it is owed."""
+        seconds = PATIENCE_S
+        for debt in sub.owed.values():
+            message = debt.message
+            seconds += MAX_ATTEMPTS * (PROCESS_S if message.hangs else message.takes)
+            if message.hangs or (sub.retry_delays and message.handling.startswith("fail")):
+                seconds += RETRIES_S
+        return seconds
 
     async def letters_difference(self, sub: Subscription) -> str:
         async with self.deployment.connect() as mq, mq.admin.dead_letters(sub.group) as letters:

@@ -35,7 +35,7 @@ from tests.spec.model import (
     Topic,
     Violation,
 )
-from tests.spec.stage import GROUPS, TOPICS, Stage
+from tests.spec.stage import GROUPS, TOPICS, Stage, encode
 from trimq import outbox
 from trimq.errors import SendUnknown, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
@@ -125,7 +125,7 @@ class CreateTopic(Step):
 
     async def run(self, stage: Stage) -> None:
         groups = [self.only_on] if self.only_on else _open_groups(stage)
-        stage.model.create_topic(self.topic, self.kind, self.queues)
+        stage.model.create_topic(self.topic, self.kind, self.queues, self.only_on)
         if self.kind == "logical":
             placement = [word for group in groups for word in ("-g", group)]
             await stage.run("admin", "topic", "spread", "-t", self.topic, "-q", self.queues, *placement, "--yes")
@@ -278,18 +278,6 @@ class Sending(OnTopic):
         for message in () if reason else messages:
             model.withdraw(message)
         return None
-
-
-def encode(message: Message, **more: Any) -> trimq.Message:
-    return trimq.Message(
-        topic=message.topic.name,
-        body=b"" if message.tombstone else b"%d" % message.number,
-        tag=message.tag,
-        keys=[message.key] if message.key else [],
-        **{"lite_topic" if message.topic.kind == "lite" else "order_key": message.key},
-        properties={"text": message.text} if message.text else {},
-        **more,
-    )
 
 
 @step(16)

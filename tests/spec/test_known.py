@@ -3,6 +3,7 @@
 import pytest
 
 from tests.spec.deployment import Setup
+from tests.spec.group_steps import Pause
 from tests.spec.job_steps import Outage, SendSlow, StartWorker
 from tests.spec.known import KNOWN, strict
 from tests.spec.program import Program, replay
@@ -38,6 +39,11 @@ SHOWN = {
         "duplicate",
         program(ONE_QUEUE, StartWorker(mode="pop-ordered"), SendSlow(takes=0.3), Outage(seconds=30)),
     ),
+    "dead-letter-reruns": (
+        "duplicate",
+        program(ONE_QUEUE, StartWorker(mode="push"), SendSlow(takes=0.3, handling="reject"), Outage(seconds=30)),
+    ),
+    "pull-outlasts-pause": ("paused", program(ONE_QUEUE, Join(), Pause())),
 }
 
 
