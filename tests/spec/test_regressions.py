@@ -1,7 +1,7 @@
 """Regression tests: shrunk programs that exposed a difference from the model."""
 
 from tests.spec.deployment import Setup
-from tests.spec.job_steps import AddWorker, Outage, SendMany, SendSlow, StartWorker, TransferLeader
+from tests.spec.job_steps import AddWorker, Outage, ReplicaGroupDown, SendMany, SendSlow, StartWorker, TransferLeader
 from tests.spec.program import Program, check, replay
 from tests.spec.steps import (
     AddQueues,
@@ -178,3 +178,7 @@ def test_a_new_leader_accepts_a_repeated_outcome() -> None:
 def test_an_ordered_pop_worker_drops_its_batch_at_a_reset() -> None:
     slow = [SendSlow(key="k1", takes=2)] * 3
     check(CreateTopic(only_on="broker-a"), *slow, StartWorker(mode="pop-ordered"), Reset())
+
+
+def test_a_broadcast_member_keeps_its_place_in_a_replica_group_that_was_down() -> None:
+    check(CreateTopic(), Join(group="screens"), Send(), Send(), ReplicaGroupDown())

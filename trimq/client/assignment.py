@@ -115,6 +115,8 @@ class Assignment:
         """The readers of queues that are no longer assigned, and are released when their handlers have ended."""
         path = options.offsets_file
         self._local = LocalOffsets(Path(path), group, self.consumed, self._uid_of) if path is not None else None
+        self._left_at: dict[Queue, tuple[int, int]] = {}
+        """For a broadcast member, the offset and uid of each queue that has left its route, and may return."""
         self._locks = QueueLocks(self._api, group)
         self._rebalance_now = anyio.Event()
         self._scope = anyio.CancelScope()
@@ -183,6 +185,7 @@ class Assignment:
         """Remove a topic. Its queues are released in the next rebalance."""
         del self.topics[topic]
         self._joined_ms.pop(topic, None)
+        self._left_at = {queue: left for queue, left in self._left_at.items() if queue.topic != topic}
         self._instance.routes.unwant(topic)
 
     async def rejoin(self) -> None:
@@ -376,6 +379,9 @@ class Assignment:
         wanted = self.topics.get(queue.topic)
         if wanted is None:
             return False  # its topic was removed meanwhile
+        uid = self._local.uids.get(queue) if self._local is not None else None
+        if queue in self._left_at:
+            offset, uid = self._left_at.pop(queue)
         reader = self.readers[queue] = Reader(
             self._instance,
             self._api,
@@ -385,7 +391,7 @@ class Assignment:
             offset,
             self._sink,
             partial(self._holds.corrected, queue),
-            self._local.uids.get(queue) if self._local is not None else None,
+            uid,
             history=QueueHistory(taken.progress),
             check_hold=partial(self._holds.check, queue),
         )
@@ -454,6 +460,8 @@ class Assignment:
             if reader is None:
                 continue  # already released: a rebalance and a lost lock coincided
             consumed[queue], self._released[queue] = reader.process.commit_offset, reader.uid
+            if self._broadcast and reader.uid is not None and queue.topic in self.topics:
+                self._left_at[queue] = consumed[queue], reader.uid
             if self._ordered and not self._sink.is_settled(reader.lease):
                 log.warning(
                     "handler has not finished, its queue stays locked until the lock expires",
