@@ -24,6 +24,7 @@ import trimq
 import trimq.app
 import trimq.client.client
 import trimq.sim.cluster
+from broker.config import FlushDiskType
 from broker.env import Env
 from namesrv.config import NamesrvConfig
 from tests.store.helpers.tier import Objects
@@ -64,6 +65,8 @@ class Setup:
         }
         if self.accounts:
             config["first_account"] = config["inner_account"] = Credentials("root", SECRET)
+        if self.master_slave:  # otherwise a power loss takes acknowledged messages
+            config["flush_disk_type"] = FlushDiskType.SYNC_FLUSH
         if self.tiered:
             config |= {"tier": "/tier", "tier_local_bytes": 0}
         return SimSettings(

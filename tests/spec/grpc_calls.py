@@ -16,6 +16,8 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 from trimq.sim.cluster import NAMESRV_IP
 
+BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, ngh2.ConnectionStateError)
+
 
 class GrpcChannel:
     """One connection. Raises `Disconnected` when a call gets no response, `BrokerError` when it is refused."""
@@ -25,10 +27,13 @@ class GrpcChannel:
 
     async def call(self, name: str, request: Any, *, also_ok: int = Code.OK) -> list[Any]:
         http = self._http
-        stream = http.call(name, request.SerializeToString(), grpc_timeout="20S", **http.about)
-        with trio.move_on_after(21):
-            while stream not in http.trailers and await http.read():
-                pass
+        try:
+            stream = http.call(name, request.SerializeToString(), grpc_timeout="20S", **http.about)
+            with trio.move_on_after(21):
+                while stream not in http.trailers and await http.read():
+                    pass
+        except BROKEN as error:
+            raise Disconnected(str(error)) from None
         if http.trailers.get(stream, {}).get("grpc-status") != "0":
             raise Disconnected(f"{name} ended with {http.trailers.get(stream)}")
         responses = http.messages(stream, getattr(pb, f"{name}Response"))
@@ -51,7 +56,7 @@ class GrpcCaller:
                 yield GrpcChannel(Consumer(stream, self._client_id, self._user, SECRET))
             finally:
                 await stream.aclose()
-        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, ngh2.ConnectionStateError) as error:
+        except BROKEN as error:
             raise Disconnected(str(error)) from None
 
     async def route(self, topic: str, permission: int) -> list[pb.MessageQueue]:

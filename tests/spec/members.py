@@ -92,10 +92,11 @@ class Member:
                 return
             number = int(body)
             action = self._model.deliver(self._sub.group, number, attempt, topic, tag, text)
+            sent_at = trio.current_time()
             try:
                 await settle(action)
             except TrimqError as error:
-                self._model.outcome_lost(self._sub.group, number, str(error))
+                self._model.outcome_lost(self._sub.group, number, str(error), sent_at=sent_at)
 
 
 class LibraryMember(Member):

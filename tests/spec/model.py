@@ -621,10 +621,11 @@ class Model:
         del sub.owed[number]
         return "ack"
 
-    def outcome_lost(self, group: str, number: int, error: str) -> None:
+    def outcome_lost(self, group: str, number: int, error: str, *, sent_at: float) -> None:
         """Record that the cluster did not confirm an acknowledgement, a retry or a dead letter."""
         sub, message = self.subscriptions[group], self.messages[number]
-        if not (number in sub.tolerated or message.topic.deleted or self._optional(message)):
+        was_cut_off = sub.mode in GRPC and self._failure[1] > sent_at  # such a member does not repeat a request
+        if not (was_cut_off or number in sub.tolerated or message.topic.deleted or self._optional(message)):
             raise Violation("outcome", f"{group} could not settle {message}: {error}")
         sub.tolerate([number], UNCONFIRMED)
 
