@@ -16,6 +16,7 @@ KNOWN = {
     "outcome-given-up": "After an outage longer than its lease, a pop member reports only unordered acknowledgements.",
     "dead-letter-reruns": "A push member that cannot store a dead letter in time runs its handler again.",
     "pull-outlasts-pause": "A pull that is held when its group is paused still delivers messages.",
+    "cancelled-start": "A pop member that is cancelled while it reports a start uses an attempt that no handler had.",
 }
 _suspended: set[str] = set()
 

@@ -621,6 +621,12 @@ class Model:
         del sub.owed[number]
         return "ack"
 
+    def handed_over_late(self, sub: Subscription, number: int) -> None:
+        """Record that a member got a message after it was cancelled, so that no handler could start."""
+        if is_known("cancelled-start") and sub.mode not in PUSH and number in sub.owed:
+            sub.owed[number].highest += 1
+            self.reached["cancelled-start"] += 1
+
     def outcome_lost(self, group: str, number: int, error: str, *, sent_at: float) -> None:
         """Record that the cluster did not confirm an acknowledgement, a retry or a dead letter."""
         sub, message = self.subscriptions[group], self.messages[number]

@@ -15,6 +15,7 @@ from tests.spec.steps import (
     Leave,
     Redrive,
     Send,
+    SendBatch,
     Wait,
 )
 
@@ -44,6 +45,7 @@ SHOWN = {
         program(ONE_QUEUE, StartWorker(mode="push"), SendSlow(takes=0.3, handling="reject"), Outage(seconds=30)),
     ),
     "pull-outlasts-pause": ("paused", program(ONE_QUEUE, Join(), Pause())),
+    "cancelled-start": ("attempts", program(ONE_QUEUE, *[SendBatch()] * 12, POP, Leave())),
 }
 
 
