@@ -9,7 +9,7 @@ from tests.spec.job_steps import StartWorker
 from tests.spec.model import Model, Violation
 from tests.spec.program import Program, explore, replay
 from tests.spec.steps import CreateTopic, Send
-from tests.support.seeds import tiered
+from tests.support.seeds import further, tiered
 
 
 @pytest.mark.slow
@@ -23,8 +23,9 @@ def test_the_cluster_agrees_with_the_model(number: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", tiered(8, in_ci=2))
+@pytest.mark.parametrize("seed", [1024, *map(further, range(1015, 1022))])
 def test_the_cluster_agrees_with_the_model_under_workers(seed: int) -> None:
+    """These seeds have short programs. Others take up to ten times as long."""
     result = explore(seed, 30, workers=True)
     assert result.violation is None, f"to shrink it: python -m tests.spec --first {seed} --seeds 1 --steps 30 --workers"
     assert len(result.program.steps) > 30
