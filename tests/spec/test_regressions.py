@@ -181,4 +181,5 @@ def test_an_ordered_pop_worker_drops_its_batch_at_a_reset() -> None:
 
 
 def test_a_broadcast_member_keeps_its_place_in_a_replica_group_that_was_down() -> None:
-    check(CreateTopic(), Join(group="screens"), Send(), Send(), ReplicaGroupDown())
+    sends = [SendBatch(handling="fail always")] * 2
+    check(CreateTopic(), Join(group="screens"), *sends, ReplicaGroupDown())

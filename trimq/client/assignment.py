@@ -115,8 +115,8 @@ class Assignment:
         """The readers of queues that are no longer assigned, and are released when their handlers have ended."""
         path = options.offsets_file
         self._local = LocalOffsets(Path(path), group, self.consumed, self._uid_of) if path is not None else None
-        self._left_at: dict[Queue, tuple[int, int]] = {}
-        """For a broadcast member, the offset and uid of each queue that has left its route, and may return."""
+        self._left_at: dict[Queue, tuple[Taken, int]] = {}
+        """For a broadcast member, the progress and uid of each queue that has left its route, and may return."""
         self._locks = QueueLocks(self._api, group)
         self._rebalance_now = anyio.Event()
         self._scope = anyio.CancelScope()
@@ -369,6 +369,8 @@ class Assignment:
         return taken
 
     async def _acquire(self, queue: Queue, taken: Taken) -> bool:
+        uid = self._local.uids.get(queue) if self._local is not None else None
+        taken, uid = self._left_at.pop(queue, (taken, uid))
         try:
             offset = await self._first_offset(queue) if taken.offset is None else taken.offset
         except TrimqError as error:
@@ -379,9 +381,6 @@ class Assignment:
         wanted = self.topics.get(queue.topic)
         if wanted is None:
             return False  # its topic was removed meanwhile
-        uid = self._local.uids.get(queue) if self._local is not None else None
-        if queue in self._left_at:
-            offset, uid = self._left_at.pop(queue)
         reader = self.readers[queue] = Reader(
             self._instance,
             self._api,
@@ -461,7 +460,7 @@ class Assignment:
                 continue  # already released: a rebalance and a lost lock coincided
             consumed[queue], self._released[queue] = reader.process.commit_offset, reader.uid
             if self._broadcast and reader.uid is not None and queue.topic in self.topics:
-                self._left_at[queue] = consumed[queue], reader.uid
+                self._left_at[queue] = Taken(consumed[queue], reader.lease.progress()), reader.uid
             if self._ordered and not self._sink.is_settled(reader.lease):
                 log.warning(
                     "handler has not finished, its queue stays locked until the lock expires",
