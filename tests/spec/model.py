@@ -134,6 +134,7 @@ class Debt:
     redriven: bool = False
     not_before: float = -inf
     """The end of the retry delay that the group's policy has set."""
+    failed_in_place: bool = False
     may_restart: bool = False
     """See "attempts-restart" in `known.py`."""
 
@@ -368,9 +369,9 @@ class Model:
     def _change_mode(self, sub: Subscription, mode: str) -> None:
         if (sub.mode in PUSH) == (mode in PUSH):
             return
-        if sub.mode in ORDERED and is_known("attempts-restart"):
+        if is_known("attempts-restart"):
             for debt in sub.owed.values():
-                debt.may_restart = True
+                debt.may_restart = debt.failed_in_place
         has_gaps = any(debt.released or debt.highest > debt.lowest for debt in sub.owed.values())
         if sub.mode in PUSH and (has_gaps or any(sub.tolerated.values())):
             sub.tolerate(sub.handled, COMMITTED_OFFSET)
@@ -607,6 +608,7 @@ class Model:
             debt.released = True
             return "release"
         if fails:
+            debt.failed_in_place = sub.mode in ORDERED
             debt.lowest = debt.highest = attempt + 1
             if sub.retry_delays and sub.mode not in GRPC and attempt < MAX_ATTEMPTS:
                 debt.not_before = self.now() + sub.retry_delays[attempt - 1]

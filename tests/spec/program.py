@@ -90,7 +90,9 @@ def _draw(rng: random.Random, stage: Stage, length: int, lite: bool, workers: bo
         yield first if first.enabled(stage) else CreateTopic(queues=2)
         yield replace(StartWorker.draw(rng), source="orders", group="billing_orders")
     if lite:
-        yield from (CreateParent(queues=rng.choice((1, 2))), JoinLite(mode=rng.choice(LITE)))
+        parent = "eu_orders" if workers else "orders"
+        yield CreateParent(topic=parent, queues=rng.choice((1, 2)))
+        yield JoinLite(source=parent, mode=rng.choice(LITE))
     weights = [weight * rng.choice((1, 1, 2) if weight > 10 else (0, 1, 1, 3)) for weight in kinds.values()]
     while length:
         (kind,) = rng.choices(list(kinds), weights)
