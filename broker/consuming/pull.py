@@ -376,8 +376,19 @@ class PullProcessor(Component):
 
     def resume(self, pull: HeldPull, may_hold: bool) -> None:
         """Run `check` for a pull that has been waiting."""
-        if self._is_served(pull):
+        if not self._is_served(pull):
+            return
+        if pull.deadline and self._is_closed(pull):  # the next pull gets the refusal
+            self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.offset, remark="reading was turned off")
+        else:
             self.check(pull, may_hold and trio.current_time() < pull.deadline)
+
+    def _is_closed(self, pull: HeldPull) -> bool:
+        """Return whether an operator has turned off reading for the broker, the topic or the consumer group."""
+        group = self._state.groups.get(pull.group)
+        if group is not None and not settings_of(group.settings).consume_enable:
+            return True
+        return not self._config.permission & pull.queue.topic.perm & 4
 
     def _is_served(self, pull: HeldPull) -> bool:
         """Look up the queue again. If it has moved or was deleted, make the client retry and return False."""

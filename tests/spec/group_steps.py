@@ -7,8 +7,7 @@ from math import inf
 import trio
 
 from tests.spec.job_steps import JOB_STEPS
-from tests.spec.known import is_known
-from tests.spec.model import GRPC, LITE, LITE_EXPIRATION_S, PUSH, Subscription, Topic, Violation
+from tests.spec.model import GRPC, LITE, LITE_EXPIRATION_S, Subscription, Topic, Violation
 from tests.spec.stage import Stage
 from tests.spec.steps import LITE_STEPS, OnGroup, OnTopic, Restart, one_of, step
 
@@ -19,8 +18,6 @@ RETRY_POLICIES = {
 """By the delays that they set after the first and the second attempt. 11 s is longer than every default."""
 POLICY_LAG_S = 5
 """trimq's consumers apply a new retry policy within this time."""
-PULL_S = 15
-"""How long a broker holds a push member's pull."""
 
 
 @step(3, JOB_STEPS)
@@ -36,9 +33,6 @@ class Pause(OnGroup):
         sub = stage.model.subscriptions[self.group]
         await (await stage.operator()).admin.update_group(self.group, enabled=False)
         await stage.followers_current()
-        if sub.mode in PUSH and is_known("pull-outlasts-pause"):
-            stage.model.reached["pull-outlasts-pause"] += 1
-            await trio.sleep(PULL_S + 1)
         stage.model.pause(sub)
         await stage.feed(sub)
         if self.restart:

@@ -13,10 +13,6 @@ from contextlib import contextmanager
 KNOWN = {
     "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",
     "attempts-restart": "The attempts of an ordered member are forgotten when its group changes between push and pop.",
-    "outcome-given-up": "After an outage longer than its lease, a pop member reports only unordered acknowledgements.",
-    "dead-letter-reruns": "A push member that cannot store a dead letter in time runs its handler again.",
-    "pull-outlasts-pause": "A pull that is held when its group is paused still delivers messages.",
-    "cancelled-start": "A pop member that is cancelled while it reports a start uses an attempt that no handler had.",
 }
 _suspended: set[str] = set()
 

@@ -144,8 +144,6 @@ class LibraryMember(Member):
                     async def settle(action: str, message: trimq.Received = message) -> None:
                         await self._settle(message, action)
 
-                    if self._scope.cancel_called and message.body:
-                        self._model.handed_over_late(self._sub, int(message.body))
                     text = message.properties.get("text", "")
                     await self._handle(message.body, message.attempt, message.topic, message.tag, text, settle)
                     if self.quota <= 0:

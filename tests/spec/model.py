@@ -566,9 +566,7 @@ class Model:
         action = "ack"
         if run.debt is not None and sub.owed.get(number) is run.debt:
             action = self._handle(sub, run.debt, run.attempt)
-        sub.outcomes.append(outcome := Outcome(self.now(), number, action))
-        if self.disturbed:
-            self._give_up(sub, [outcome])
+        sub.outcomes.append(Outcome(self.now(), number, action))
         return action
 
     def will_fail(self, run: Run) -> bool:
@@ -622,12 +620,6 @@ class Model:
             return "reject"
         del sub.owed[number]
         return "ack"
-
-    def handed_over_late(self, sub: Subscription, number: int) -> None:
-        """Record that a member got a message after it was cancelled, so that no handler could start."""
-        if is_known("cancelled-start") and sub.mode not in PUSH and number in sub.owed:
-            sub.owed[number].highest += 1
-            self.reached["cancelled-start"] += 1
 
     def outcome_lost(self, group: str, number: int, error: str, *, sent_at: float) -> None:
         """Record that the cluster did not confirm an acknowledgement, a retry or a dead letter."""
@@ -725,7 +717,6 @@ class Model:
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
             if sub.online and disturbed:
-                self._give_up(sub, [outcome for outcome in sub.outcomes if outcome.at > self.now() - RACE_S])
                 self._lose_response(sub, sub.owed.values())
 
     def _lose_response(self, sub: Subscription, debts: Iterable[Debt]) -> None:
@@ -733,15 +724,6 @@ class Model:
         if sub.mode in GRPC:
             for debt in debts:
                 debt.highest += 1
-
-    def _give_up(self, sub: Subscription, outcomes: list[Outcome]) -> None:
-        """Record the outcomes that a failure may keep from the broker until their member gives up."""
-        if is_known("dead-letter-reruns") and sub.mode in PUSH:
-            buried = [outcome.number for outcome in outcomes if outcome.number in sub.letters]
-            sub.tolerate(buried, Tolerance("dead-letter-reruns"))
-        if is_known("outcome-given-up") and sub.mode not in PUSH and sub.mode not in GRPC:
-            lost = [outcome.number for outcome in outcomes if sub.mode in ORDERED or outcome.action != "ack"]
-            sub.tolerate(lost, Tolerance("outcome-given-up"))
 
     def _lose_outcomes(self, sub: Subscription) -> None:
         """Tolerate a repeat of the deliveries whose outcomes a member that crashes now has not stored."""

@@ -3,8 +3,6 @@
 import pytest
 
 from tests.spec.deployment import Setup
-from tests.spec.group_steps import Pause
-from tests.spec.job_steps import Outage, SendSlow, StartWorker
 from tests.spec.known import KNOWN, strict
 from tests.spec.program import Program, replay
 from tests.spec.steps import (
@@ -15,7 +13,6 @@ from tests.spec.steps import (
     Leave,
     Redrive,
     Send,
-    SendBatch,
     Wait,
 )
 
@@ -36,16 +33,6 @@ SHOWN = {
         "attempts",
         program(ONE_QUEUE, Join(mode="ordered"), Send(handling="fail once"), Leave(), POP),
     ),
-    "outcome-given-up": (
-        "duplicate",
-        program(ONE_QUEUE, StartWorker(mode="pop-ordered"), SendSlow(takes=0.3), Outage(seconds=30)),
-    ),
-    "dead-letter-reruns": (
-        "duplicate",
-        program(ONE_QUEUE, StartWorker(mode="push"), SendSlow(takes=0.3, handling="reject"), Outage(seconds=30)),
-    ),
-    "pull-outlasts-pause": ("paused", program(ONE_QUEUE, Join(), Pause())),
-    "cancelled-start": ("attempts", program(ONE_QUEUE, *[SendBatch()] * 12, POP, Leave())),
 }
 
 

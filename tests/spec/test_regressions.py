@@ -1,6 +1,7 @@
 """Regression tests: shrunk programs that exposed a difference from the model."""
 
 from tests.spec.deployment import Setup
+from tests.spec.group_steps import Pause
 from tests.spec.job_steps import AddWorker, Outage, ReplicaGroupDown, SendMany, SendSlow, StartWorker, TransferLeader
 from tests.spec.program import Program, check, replay
 from tests.spec.steps import (
@@ -183,3 +184,20 @@ def test_an_ordered_pop_worker_drops_its_batch_at_a_reset() -> None:
 def test_a_broadcast_member_keeps_its_place_in_a_replica_group_that_was_down() -> None:
     sends = [SendBatch(handling="fail always")] * 2
     check(CreateTopic(), Join(group="screens"), *sends, ReplicaGroupDown())
+
+
+def test_an_ordered_pop_worker_reports_its_outcome_after_an_outage_that_outlasts_the_lease():
+    check(CreateTopic(only_on="broker-a"), StartWorker(mode="pop-ordered"), SendSlow(takes=0.3), Outage(seconds=30))
+
+
+def test_a_push_worker_stores_its_dead_letter_after_an_outage_without_running_the_handler_again():
+    rejected = SendSlow(takes=0.3, handling="reject")
+    check(CreateTopic(only_on="broker-a"), StartWorker(mode="push"), rejected, Outage(seconds=30))
+
+
+def test_a_held_pull_gets_no_message_after_its_group_is_paused():
+    check(CreateTopic(only_on="broker-a"), Join(), Pause())
+
+
+def test_a_pop_member_that_is_cancelled_while_it_reports_a_start_uses_no_attempt():
+    check(CreateTopic(only_on="broker-a"), *[SendBatch()] * 12, Join(mode="pop"), Leave())

@@ -7,7 +7,7 @@ queue at a time. A failed message is sent back to the brokers, or redelivered lo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from math import inf
@@ -497,25 +497,45 @@ class HandlerQueue:
             await self._offer_later(lease, message, delay_s)
         else:
             level = 0 if after is None else delay_level(min(after, RETRY_MAX))
-            await self._hand_back(lease, message, self._retries.send_back(message, policy, level, cause))
+            try:
+                await self._retries.send_back(message, policy, level, cause)
+            except TrimqError as error:
+                await self._redeliver(lease, message, error)
+            else:
+                lease.finished(message)
 
     async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
-        await self._hand_back(lease, message, self._retries.dead_letter(message, cause))
+        """Store a dead letter. In an outage that is repeated in the background, so the handler does not run again."""
+
+        async def store() -> None:
+            try:
+                await self._retries.dead_letter(message, cause)
+            except TrimqError as error:
+                if not error.retriable:
+                    await self._redeliver(lease, message, error)
+                    return
+                log.warning("cannot store a dead letter, will retry", extra={"id": message.id, "error": error})
+                self._let_go(lease, message)
+                self._tasks.start_soon(store_later)
+            else:
+                lease.finished(message)
+
+        async def store_later() -> None:
+            await anyio.sleep(REDELIVER_S)
+            if not lease.is_over:
+                await store()
+
+        await store()
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await send_reply(self._instance, message, body, tag=tag, own=properties)
 
-    async def _hand_back(self, lease: QueueLease, message: Received, request: Awaitable[object]) -> None:
-        try:
-            await request
-        except TrimqError as error:
-            log.warning(
-                "cannot send message back to the broker, it will be redelivered locally",
-                extra={"id": message.id, "error": error},
-            )
-            await self._offer_later(lease, message, REDELIVER_S)
-        else:
-            lease.finished(message)
+    async def _redeliver(self, lease: QueueLease, message: Received, error: TrimqError) -> None:
+        log.warning(
+            "cannot send message back to the broker, it will be redelivered locally",
+            extra={"id": message.id, "error": error},
+        )
+        await self._offer_later(lease, message, REDELIVER_S)
 
     async def _offer_later(
         self, lease: QueueLease, message: Received, delay_s: float, *, attempt: int | None = None

@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import anyio
 import anyio.abc
+import anyio.lowlevel
 
 from trimq.client.acks import AckPipeline
 from trimq.client.admin_requests import AdminRequests
@@ -121,7 +122,13 @@ class PopConsumer:
     async def _reported(self, messages: list[Received]) -> list[Received]:
         """Report the starts that cannot wait, and return the messages that may be delivered."""
         outstanding, leases = self._outstanding, [owner_of(message) for message in messages]
-        await outstanding.report_starts(filter(outstanding.must_report_first, leases))
+        if due := [lease for lease in leases if outstanding.must_report_first(lease)]:
+            await outstanding.report_starts(due)
+            try:
+                await anyio.lowlevel.checkpoint_if_cancelled()
+            except anyio.get_cancelled_exc_class():
+                outstanding.take_back(messages)  # no handler will see them, so they must not use an attempt
+                raise
         deliverable = []
         for message, lease in zip(messages, leases, strict=True):
             if lease.is_open and not (lease.is_suspect and lease.awaits_start):
@@ -163,7 +170,7 @@ class PopConsumer:
             message = ready.popleft()
             if self._admit(message, owner_of(message)):
                 more.append(message)
-        return found + await self._reported(more)
+        return await self._reported(found + more) if more else found
 
     async def run(
         self,

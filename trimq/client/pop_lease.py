@@ -45,8 +45,8 @@ log = library_log(__name__)
 
 SETTLE_PAUSE_S: Final = 0.5
 """The pause before a failed acknowledgement, retry or dead letter is sent again."""
-LATE_ACK_S: Final = 300.0
-"""How long after its lease a background acknowledgement is repeated. A new leader still accepts it for a moment."""
+LATE_OUTCOME_S: Final = 300.0
+"""How long after its lease a message's outcome is repeated. A new leader still accepts it for a moment."""
 SHORT_LEASE_S: Final = 5.0
 """Below this invisible time, a start is reported before the application gets the message. Later may be too late."""
 
@@ -140,6 +140,12 @@ class Outstanding(Leases):
         self._withdrawn += [*self.offered.ready, *self.suspects.withdraw(inf), *self._held_back.values()]
         self.offered.ready.clear()
         self._held_back.clear()
+
+    def take_back(self, messages: Sequence[Received]) -> None:
+        """Withdraw messages that were on their way to the application."""
+        for message in messages:
+            self.unreported.pop(owner_of(message), None)
+        self._withdrawn += messages
 
     async def release_unseen(self) -> None:
         """Release the messages that are withdrawn, are stale, or have used half of their lease."""
@@ -318,10 +324,9 @@ class PopLease(Lease):
         return True
 
     async def wait_to_retry(self, message: Received, error: TrimqError) -> bool:
-        """Outlast an outage for as long as the lease does. After any other error, let the lease time out."""
+        """Outlast an outage, until `LATE_OUTCOME_S` after the lease. After any other error, let the lease time out."""
         self.is_open = False
-        until = self.expires if self._queued is None else self.expires + LATE_ACK_S
-        if error.retriable and self._all.loop.now() < until and not self._all.offered.closed:
+        if error.retriable and self._all.loop.now() < self.expires + LATE_OUTCOME_S and not self._all.offered.closed:
             await anyio.sleep(SETTLE_PAUSE_S)
             return True
         log.warning(
