@@ -17,11 +17,9 @@ import gc
 import json
 import os
 import random
-import shutil
 import signal
-import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -37,6 +35,7 @@ from trimq.remoting.client import RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork, SystemClock
 from trimq.testing import status
 from trimq.testing.drill import Fault
+from trimq.testing.drill.cluster import Inconclusive, open_cluster, wait_settled
 from trimq.testing.drill.load import (
     CONSUMERS,
     PRODUCERS,
@@ -50,17 +49,16 @@ from trimq.testing.drill.load import (
     warm_up,
     watch_offsets,
 )
+from trimq.testing.drill.report import plain_interrupt, print_report
 from trimq.testing.drill.validation import DrillResult, double_terms, percentiles, validate
 from trimq.testing.faulty_broker import InjectedFaults
-from trimq.testing.local_cluster import STATE_FILE, LocalCluster, node_names
-from trimq.testing.namespaces import NamespaceError, enter, open_namespaces
-from trimq.testing.status import wait_ready_blocking
+from trimq.testing.local_cluster import LocalCluster
+from trimq.testing.namespaces import NamespaceError
 
 __all__ = ["PATTERNS", "Injection", "inject", "repair"]
 
 
 QUEUES_PER_GROUP = 4
-_SETTLED_LAG_BYTES = 1024 * 1024
 _ROUND_DEADLINE_S = 120.0
 _QUIET_DEADLINE_S = 120.0
 _PROBER_NUMBER = 1000
@@ -75,11 +73,6 @@ _FLAP_S = 0.125
 _SLOW_SYNC_MS = 200
 _STALL_MS = 1500
 _CLOCK_JUMP_MS = 3_600_000
-_NODES = 3
-
-
-class _Invalid(Exception):
-    """The run is inconclusive. The message gives the reason."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -133,8 +126,8 @@ class Drill:
                         for number in range(self.rounds):
                             await self._round(remoting, number)
                             hit += 1
-                        await self._settled(remoting)
-                    except _Invalid as error:
+                        await wait_settled(remoting, self.cluster)
+                    except Inconclusive as error:
                         invalid = str(error)
                     stop.set()
                     load.cancel_scope.deadline = trio.current_time() + _QUIET_DEADLINE_S
@@ -171,7 +164,7 @@ class Drill:
 
     async def _round(self, remoting: RemotingClient, number: int) -> None:
         group = self.cluster.groups[number % len(self.cluster.groups)]
-        leader = await self._settled(remoting, group)
+        leader = await wait_settled(remoting, self.cluster, group)
         await trio.sleep(self.rng.uniform(0.1, 0.6))  # vary the time since the last repair
         prober = self.probers[group]
         await prober.sender.busy()  # inject the fault during a write
@@ -185,7 +178,7 @@ class Drill:
                     nursery.start_soon(self._promote, remoting, group, injection.nodes)
                 await prober.recovered.wait()
         if waiting.cancelled_caught or prober.recovered_at is None:
-            raise _Invalid(f"round {number + 1}: no progress in {group} within {_ROUND_DEADLINE_S:.0f} s")
+            raise Inconclusive(f"round {number + 1}: no progress in {group} within {_ROUND_DEADLINE_S:.0f} s")
         took_ms = (prober.recovered_at - injection.at) * 1000
         self.failovers_ms.append(took_ms)
         stall_ms = prober.longest_s * 1000
@@ -210,25 +203,6 @@ class Drill:
                     )
                     return
             await trio.sleep(0.1)
-
-    async def _settled(self, remoting: RemotingClient, group: str | None = None) -> str:
-        """Wait until every replica is healthy and within 1 MiB of its leader, then return the leader of `group`.
-
-        With master-slave replication, the masters of other groups on the failed node must recover without a promotion.
-        """
-        with trio.move_on_after(_ROUND_DEADLINE_S):
-            while True:
-                groups = await status.observe(remoting, self.cluster)
-                lags = [found.lag_bytes() for found in groups.values()]
-                whole = self.cluster.strategy == "raft" or all(
-                    len(found.in_sync) == len(self.cluster.nodes) for found in groups.values()
-                )
-                if whole and all(lag is not None and lag <= _SETTLED_LAG_BYTES for lag in lags):
-                    leader = groups[group or self.cluster.groups[0]].leader
-                    assert leader is not None
-                    return leader
-                await trio.sleep(0.05)
-        raise _Invalid(f"the replicas did not catch up within {_ROUND_DEADLINE_S:.0f} s")
 
     async def _drained(self, queues: list[Queue]) -> None:
         """Wait for the consumers to receive the acknowledged messages. A timeout here is not a violation."""
@@ -376,7 +350,7 @@ def run_drill(
     """
     kind = Fault(fault)
     try:
-        with _open_cluster(kind, directory, base_port) as cluster:
+        with plain_interrupt(), open_cluster(kind, directory, base_port) as cluster:
             drill = Drill(
                 cluster=cluster,
                 fault=kind,
@@ -394,10 +368,6 @@ def run_drill(
     except NamespaceError as error:
         click.echo(f"drill: {error}; use --fault partition to block the same links inside the brokers", err=True)
         return 2
-    except BaseExceptionGroup as group:
-        if group.split(KeyboardInterrupt)[1] is None:
-            raise KeyboardInterrupt from None  # report Ctrl-C without a nested traceback
-        raise
     if as_json:
         click.echo(json.dumps(result.as_json()))
     else:
@@ -405,41 +375,7 @@ def run_drill(
     return result.exit_status
 
 
-@contextmanager
-def _open_cluster(fault: Fault, directory: Path, base_port: int | None) -> Iterator[LocalCluster]:
-    """Yield a ready cluster for the drill, starting any stopped nodes. If none was running, stop it on exit."""
-    with ExitStack() as stack:
-        port = 0 if base_port is None else base_port
-        if fault is Fault.KERNEL_PARTITION:
-            directory /= "namespaces"
-            _delete_cluster(directory)  # before `enter`: older processes are unreachable from the new namespaces
-            enter()
-            namespaces = stack.enter_context(open_namespaces(node_names(_NODES)))
-            cluster = LocalCluster.create(directory, base_port=port, nodes=_NODES, namespaces=namespaces)
-        elif fault.is_injected:
-            directory /= "trouble"
-            _delete_cluster(directory)
-            cluster = LocalCluster.create(directory, base_port=port, faulty=True)
-        elif (directory / STATE_FILE).exists():
-            cluster = LocalCluster.load(directory)
-        else:
-            cluster = LocalCluster.create(directory, base_port=port)
-        if not any(cluster.running(name) for name in cluster.processes):
-            stack.callback(cluster.stop)
-        cluster.start()
-        wait_ready_blocking(cluster)
-        yield cluster
-
-
-def _delete_cluster(directory: Path) -> None:
-    """Stop and delete the cluster of an earlier drill, if there is one."""
-    if (directory / STATE_FILE).exists():
-        LocalCluster.load(directory).stop()
-        shutil.rmtree(directory)
-
-
 def _print_result(result: DrillResult) -> None:
-    from rich.console import Console
     from rich.table import Table
 
     table = Table(show_header=False)
@@ -453,11 +389,4 @@ def _print_result(result: DrillResult) -> None:
     for label, times in (("recovery time", result.failover_ms), ("longest stall", result.stall_ms)):
         table.add_row(label, " · ".join(f"{key} {value:.0f} ms" for key, value in times.items()) or "-")
     table.add_row("slowest send", f"{result.slowest_send_ms} ms")
-    console = Console(width=None if sys.stdout.isatty() else 120)
-    console.print(table)
-    for error in result.first_errors:
-        console.print(error, style="dim", markup=False)
-    for example in result.examples:
-        console.print(f"[red]{example}[/]")
-    words = {0: "[bold green]passed[/]: no messages lost, duplicated or reordered", 1: "[bold red]FAILED[/]"}
-    console.print(words.get(result.exit_status, f"[yellow]inconclusive[/]: {result.invalid}"))
+    print_report(table, result, passed="no messages lost, duplicated or reordered")
