@@ -6,6 +6,7 @@
 #   deploy/run3.sh kill NODE|leader [--group G]
 #   deploy/run3.sh stop NODE | start NODE | pause NODE | resume NODE
 #   deploy/run3.sh drill [--rounds 20] [--fault kill|pause|restart|partition|disk-full|...] [--json]
+#   deploy/run3.sh drill --jobs [--deployments 4] [--kills 4] [--outages 1] [--json]
 set -eu
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 python="$here/../.venv/bin/python"

@@ -1,8 +1,9 @@
 """The failover drill: put a running cluster under load, inject faults, and check that nothing was lost.
 
 `load` sends, consumes and reads back messages, and records what its clients observed. `runner` injects and repairs the
-faults. `validation` checks the recorded history. The faults are defined here, so that the command line can list them
-without importing the rest.
+faults. `validation` checks the recorded history. `cluster` and `report` also serve the job drill, in `jobs`.
+
+The faults are defined here, so that the command line can list them without importing the rest.
 """
 
 from __future__ import annotations

@@ -251,9 +251,9 @@ class Prober:
                 await trio.sleep_until(next_at)
 
 
-async def warm_up(client: Client, topic: str, groups: Sequence[str], queues: int) -> list[Queue]:
+async def warm_up(client: Client, topic: str, groups: Sequence[str], queues: int, *, lite: bool = False) -> list[Queue]:
     """Create the drill's topic in every replica group, and return its queues once all are in the route."""
-    await client.admin.create_topic(topic, queues=queues, groups=list(groups))
+    await client.admin.create_topic(topic, queues=queues, groups=list(groups), lite=lite)
     while True:
         route = await client.admin.route(topic)
         found = list(route.write_queues)
