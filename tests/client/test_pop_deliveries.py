@@ -256,3 +256,47 @@ async def test_an_ordered_message_does_not_start_at_the_end_of_its_lease(sim):
             with trio.move_on_after(40):
                 await jobs.run(handle, concurrency=8, extend=False)
     assert got == [(str(number), 1) for number in range(8)]
+
+
+async def run_until_shutdown(mq, mode, handle, started):
+    """Run a worker until its handler has started, and then cancel it as a deployment does."""
+    async with opening(mq, mode, invisible=5) as jobs, trio.open_nursery() as nursery:
+        nursery.start_soon(jobs.run, handle)
+        await started.receive()
+        jobs.stop()
+        await trio.sleep(0.01)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("mode", ["pop", "ordered", "lite"])
+@simulate(seeds=1, settings=ONE)
+async def test_a_job_that_is_cancelled_at_a_shutdown_uses_no_attempt(sim, mode):
+    (announce, started), attempts = trio.open_memory_channel(10), []
+
+    async def handle(message):
+        attempts.append(message.attempt)
+        await trio.sleep(4)  # long enough for its start to be known
+        announce.send_nowait(None)
+        await trio.sleep_forever()
+
+    async with sim.client() as mq:
+        await fill(mq, 1, **({"lite": True} if mode == "lite" else {}))
+        for _ in range(3):
+            await run_until_shutdown(mq, mode, handle, started)
+    assert attempts == [1, 1, 1]
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_an_ordered_job_that_fails_just_before_a_shutdown_uses_an_attempt(sim):
+    (announce, started), attempts = trio.open_memory_channel(10), []
+
+    async def handle(message):
+        attempts.append((message.offset, message.attempt))
+        announce.send_nowait(None)
+        raise trimq.Retry
+
+    async with sim.client() as mq:
+        await fill(mq, 20)
+        for _ in range(2):
+            await run_until_shutdown(mq, "ordered", handle, started)
+    assert attempts == [(0, 1), (0, 2)]

@@ -193,7 +193,11 @@ class PopConsumer:
         call, pipelines = as_handler(handler, concurrency), dict[str, AckPipeline]()
 
         async def handle(message: Received) -> None:
-            await call(message)
+            try:
+                await call(message)
+            except anyio.get_cancelled_exc_class():
+                self._outstanding.interrupted(message)
+                raise
             lease = owner_of(message)
             if lease.batch is None and not lease.is_suspect:
                 if lease.group not in pipelines:

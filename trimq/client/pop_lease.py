@@ -8,10 +8,11 @@ which case only a crash can cause one (`lease.py`).
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -76,6 +77,8 @@ class Outstanding(Leases):
         """The first messages of the batches that wait for a handler of the batch before."""
         self._withdrawn: list[Received] = []
         """Undelivered messages that are about to be released."""
+        self._interrupted: list[Received] = []
+        """The messages whose handlers were cancelled in `run`."""
 
     def queues(self) -> dict[MQ, ProcessQueueInfo]:
         """Return the status of each queue that has messages in handlers. Idle time counts as progress."""
@@ -142,7 +145,7 @@ class Outstanding(Leases):
         self._held_back.clear()
 
     def take_back(self, messages: Sequence[Received]) -> None:
-        """Withdraw messages that were on their way to the application."""
+        """Withdraw messages that the application was about to get, or could not finish."""
         for message in messages:
             self.unreported.pop(owner_of(message), None)
         self._withdrawn += messages
@@ -231,9 +234,18 @@ class Outstanding(Leases):
                 if lease.entered_at < before and lease.is_open:
                     give_up(message, limit_s, tasks)
 
+    def interrupted(self, message: Received) -> None:
+        """Note a cancelled handler. If the consumer is closing, that is no failure of the message."""
+        self._interrupted = [*self._still_leased(self._interrupted), message]
+
+    def _still_leased(self, messages: Iterable[Received]) -> list[Received]:
+        now = self.loop.now()
+        return [message for message in messages if owner_of(message).is_open and owner_of(message).expires > now]
+
     async def close(self) -> None:
-        """Release all messages that no handler has seen, and leave the others to time out as attempts."""
+        """Release the unseen messages and those that `run` has cancelled. The others time out as attempts."""
         self.withdraw()
+        self.take_back(self._still_leased(self._interrupted))
         with anyio.CancelScope(shield=True):  # both have their own time limit
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.release_unseen)
@@ -411,7 +423,7 @@ class PopLease(Lease):
             return
         self._settling()
         try:
-            await self.store_dead_letter(self._all.retries, message, cause)
+            await _despite_cancellation(partial(self.store_dead_letter, self._all.retries, message, cause))
         except BrokerError as error:
             if error.code == ResponseCode.NO_MESSAGE:
                 self._warn_late(message)
@@ -444,7 +456,7 @@ class PopLease(Lease):
         await send_reply(self._all.instance, message, body, tag=tag, own=properties)
 
     async def release(self, message: Received) -> None:
-        """Release a message that no handler has seen."""
+        """Release a message that no handler has seen or finished."""
         self._all.passed_over[message.topic, self.group] = None
         try:
             await self._return_successors(0, failed=False)
@@ -457,8 +469,12 @@ class PopLease(Lease):
     async def _return(self, wait_s: float, *, failed: bool) -> None:
         self._settling()
         wait_s = min(max(wait_s, 0.0), INVISIBLE_MAX_S)
-        await self._return_successors(wait_s, failed=failed)
-        await self.give_back(wait_s, failed=failed)
+
+        async def give_back_all() -> None:
+            await self._return_successors(wait_s, failed=failed)
+            await self.give_back(wait_s, failed=failed)
+
+        await _despite_cancellation(give_back_all)
         self._all.suspects.ended(self)
 
     async def _return_successors(self, wait_s: float, *, failed: bool) -> None:
@@ -468,6 +484,16 @@ class PopLease(Lease):
             await owner_of(last).give_back(wait_s, failed=failed)
             if self.batch and self.batch[-1] is last:
                 self.batch.pop()
+
+
+async def _despite_cancellation(report: Callable[[], Awaitable[None]]) -> None:
+    """Report a handler's outcome. If the caller is cancelled meanwhile, repeat that for up to `ACK_GRACE_S`."""
+    try:
+        await report()
+    except anyio.get_cancelled_exc_class():
+        with anyio.move_on_after(ACK_GRACE_S, shield=True), suppress(TrimqError):
+            await report()
+        raise
 
 
 def owner_of(message: Received) -> PopLease:
