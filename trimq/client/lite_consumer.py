@@ -43,10 +43,12 @@ GROUPS_AT_ONCE: Final = 32
 
 
 class _LitePopApi(PopApi):
-    def __init__(self, instance: Instance, group: str, client_id: str, names: set[str]) -> None:
+    def __init__(
+        self, instance: Instance, group: str, client_id: str, on_taken_over: Callable[[str, set[str]], None]
+    ) -> None:
         super().__init__(instance, group)
         self._client_id = client_id
-        self._names = names
+        self._on_taken_over = on_taken_over
 
     def _command(self, header: PopHeader) -> Command:
         lite = PopLiteHeader(
@@ -65,8 +67,13 @@ class _LitePopApi(PopApi):
 
     async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
         response = await super()._request(link, group, topic, header)
-        self._names.difference_update(response.ext.get(UNSUBSCRIBED, "").split(","))
+        if UNSUBSCRIBED in response.ext:
+            self._on_taken_over(group, _taken_over(response))
         return response
+
+
+def _taken_over(response: Command) -> set[str]:
+    return set(response.ext.get(UNSUBSCRIBED, "").split(","))
 
 
 class LiteConsumer(PopConsumer):
@@ -89,7 +96,7 @@ class LiteConsumer(PopConsumer):
         self._client_id = f"{instance.client_id}#{instance.rng.getrandbits(32):08x}"
         self._initial = initial
         self._names: set[str] = set()
-        self._api = _LitePopApi(instance, options.group, self._client_id, self._names)
+        self._api = _LitePopApi(instance, options.group, self._client_id, self._drop_taken_over)
         self._synced: dict[str, float] = {}
         """The time at which each replica group last received the whole subscription."""
         self._missed: dict[str, set[str]] = {}
@@ -158,32 +165,36 @@ class LiteConsumer(PopConsumer):
     def _warn_down(self, event: str, groups: list[str]) -> None:
         log.warning(event, extra={"group": self.group, "replica_groups": ",".join(groups)})
 
+    def _drop_taken_over(self, group: str, names: set[str]) -> None:
+        """Follow a replica group's report, except where it has missed this consumer's own takeover."""
+        self._names.difference_update(names - self._missed.get(group, set()))
+
     async def _sync(self, group: str) -> None:
         """Send the whole subscription to a replica group, and the takeovers that it has missed."""
         missed = self._missed.get(group, set())
-        others = [other for other in self._replica_groups() if other not in self._missed] if missed else []
-        if not all(await map_concurrently(self._drop_lost, others, most=GROUPS_AT_ONCE)):
-            await self._send("COMPLETE_ADD", sorted(self._names - missed), None, group)  # these wait for the next sync
-        else:
-            await self._send("COMPLETE_ADD", sorted(self._names), None, group)
-            if others:  # only they know whether a takeover still stands
-                if names := sorted(missed & self._names):
-                    await self._send("PARTIAL_ADD", names, None, group)
-                missed.clear()
+        others = [other for other in self._replica_groups() if other != group] if missed else []
+        confirmed = set[str]().union(*await map_concurrently(self._confirm, others, most=GROUPS_AT_ONCE))
+        await self._send("COMPLETE_ADD", sorted(self._names), None, group)
+        if names := missed & confirmed & self._names:
+            await self._send("PARTIAL_ADD", sorted(names), None, group)
+        missed.intersection_update(self._names - names)  # these wait for a later sync
         if not missed:
             self._missed.pop(group, None)
         self._synced[group] = anyio.current_time()
 
-    async def _drop_lost(self, group: str) -> bool:
-        """Drop the lite topics that other consumers have taken over in a replica group. Return False if that fails."""
+    async def _confirm(self, group: str) -> set[str]:
+        """Return the lite topics that a replica group knows to be this consumer's, and drop those that are not."""
+        missed = self._missed.get(group, set())
+        if missed:
+            self._synced.pop(group, None)  # the request leaves these out
         while True:
+            names = self._names - missed
             try:
-                response = await self._request_change("COMPLETE_ADD", sorted(self._names), None, group)
+                response = await self._request_change("COMPLETE_ADD", sorted(names), None, group)
             except TrimqError:
-                return False
-            lost = self._names.intersection(response.ext.get(UNSUBSCRIBED, "").split(","))
-            if not lost:
-                return response.code in (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
+                return set()
+            if not (lost := names.intersection(_taken_over(response))):
+                return names if response.code == ResponseCode.SUCCESS else set()
             self._names.difference_update(lost)
 
     async def _spread(self, send: Callable[[str], Awaitable[Command]]) -> tuple[list[str], list[str]]:

@@ -14,9 +14,12 @@ SETTINGS = SimSettings(nodes=1, groups=2, broker={"admin_allow": (CLIENT_IP,)})
 
 async def restart_with(sim, *groups):
     """Restart the only machine, and its name server, with these replica groups."""
-    await sim.nodes[0].kill()
+    node = sim.nodes[0]
+    await node.kill()
+    sim.groups[:] = "broker-a", "broker-b"
+    node.config = {group: node.config(group) for group in sim.groups}.get  # a group keeps its port
     sim.groups[:] = groups
-    await sim.nodes[0].start()
+    await node.start()
     assert await sim.until(lambda: all(map(sim.leader, groups)), 60)
     await trio.sleep(2)
 
@@ -86,9 +89,31 @@ async def test_a_takeover_is_not_sent_later_while_no_replica_group_can_confirm_i
         await restart_with(sim, "broker-b")
         (message,) = await later.receive(wait=90)
         await message.ack()
+        await mq.send("chats", "new", lite_topic=name)
         assert await earlier.receive(wait=40) == []
-        assert await later.receive(wait=5) == []
+        await restart_with(sim, "broker-a", "broker-b")
+        assert await earlier.receive(wait=70) == []
+        assert [message.body for message in await later.receive(wait=40)] == [b"new"]
         assert (earlier.lite_topics, later.lite_topics) == (set(), {name})
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_takeovers_that_different_replica_groups_have_missed_reach_both(sim):
+    await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
+    await restart_with(sim, "broker-a", "broker-b")
+    async with (
+        sim.client() as mq,
+        mq.lite("chats", group="web", lite_topics=["a", "b"]),  # it holds on, and never polls
+        mq.lite("chats", group="web") as chats,
+    ):
+        for name, group in (("a", "broker-a"), ("b", "broker-b")):
+            await restart_with(sim, group)
+            await trio.sleep(35)  # until the route is refreshed
+            await chats.subscribe(name)
+        await restart_with(sim, "broker-a", "broker-b")
+        await trio.sleep(35)
+        got = [message.lite_topic for _ in "ab" for message in await chats.receive(max=1, wait=20)]
+        assert sorted(got) == sorted(chats.lite_topics) == ["a", "b"]
 
 
 @simulate(seeds=1, settings=SETTINGS)
