@@ -195,6 +195,8 @@ class HeldPull(HeldRequest):
     max_bytes: int
     is_trimq: bool = False
     """Whether the client is trimq's, which may get large responses from disk too."""
+    inspect: bool = False
+    """Whether it may read a topic that is closed to consumers."""
     uid: int | None = None
     """The queue's identity, if the client has requested it."""
 

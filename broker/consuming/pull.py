@@ -217,6 +217,7 @@ class PullProcessor(Component):
             max_count=count,
             max_bytes=size,
             is_trimq=is_trimq,
+            inspect=bool(header.inspect),
             uid=uid,
             deadline=now + self._hold_s(header) if header.sys_flag & PullFlag.SUSPEND else 0.0,
         )
@@ -388,7 +389,7 @@ class PullProcessor(Component):
         group = self._state.groups.get(pull.group)
         if group is not None and not settings_of(group.settings).consume_enable:
             return True
-        return not self._config.permission & pull.queue.topic.perm & 4
+        return not self._config.permission & 4 or not (pull.queue.topic.perm & 4 or pull.inspect)
 
     def _is_served(self, pull: HeldPull) -> bool:
         """Look up the queue again. If it has moved or was deleted, make the client retry and return False."""

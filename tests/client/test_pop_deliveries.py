@@ -300,3 +300,18 @@ async def test_an_ordered_job_that_fails_just_before_a_shutdown_uses_an_attempt(
         for _ in range(2):
             await run_until_shutdown(mq, "ordered", handle, started)
     assert attempts == [(0, 1), (0, 2)]
+
+
+@pytest.mark.parametrize("most", [1, 32])
+@simulate(seeds=1, settings=SimSettings(broker=ADMIN))
+async def test_a_receive_that_waits_less_than_the_report_of_a_start_gets_the_backlog_in_order(sim, most):
+    got = []
+    async with sim.client() as mq:
+        await fill(mq, 5)
+        async with opening(mq, "pop", invisible=3) as jobs:
+            for _ in range(200):
+                for job in await jobs.receive(max=most, wait=0.001):
+                    got.append((job.offset, job.attempt))
+                    await job.ack()
+                await trio.sleep(0.01)
+    assert got == [(offset, 1) for offset in range(5)]

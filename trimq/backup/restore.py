@@ -345,7 +345,10 @@ async def _prepare(
             await compare()
     except TrimqError:
         for name, broker in closed.items():
-            await restrict(mq, name, broker)
+            try:
+                await restrict(mq, name, broker)
+            except TrimqError as error:
+                log.warning("cannot close the topics of %s again, check their permissions: %s", name, error)
         raise
 
 

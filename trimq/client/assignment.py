@@ -459,7 +459,7 @@ class Assignment:
             if reader is None:
                 continue  # already released: a rebalance and a lost lock coincided
             consumed[queue], self._released[queue] = reader.process.commit_offset, reader.uid
-            if self._broadcast and reader.uid is not None and queue.topic in self.topics:
+            if self._broadcast and reader.uid and queue.topic in self.topics:
                 self._left_at[queue] = Taken(consumed[queue], reader.lease.progress()), reader.uid
             if self._ordered and not self._sink.is_settled(reader.lease):
                 log.warning(

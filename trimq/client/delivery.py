@@ -505,7 +505,7 @@ class HandlerQueue:
                 lease.finished(message)
 
     async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
-        """Store a dead letter. In an outage that is repeated in the background, so the handler does not run again."""
+        """Store a dead letter. In an outage that is repeated in the background, while the queue is assigned."""
 
         async def store() -> None:
             try:

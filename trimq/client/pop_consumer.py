@@ -127,7 +127,7 @@ class PopConsumer:
             try:
                 await anyio.lowlevel.checkpoint_if_cancelled()
             except anyio.get_cancelled_exc_class():
-                outstanding.take_back(messages)  # no handler will see them, so they must not use an attempt
+                outstanding.put_back(messages)
                 raise
         deliverable = []
         for message, lease in zip(messages, leases, strict=True):

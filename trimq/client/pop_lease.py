@@ -68,7 +68,7 @@ class Outstanding(Leases):
         """The time at which a handler last finished, with any outcome."""
         self.unreported: dict[PopLease, None] = {}
         """The messages that the application has, and whose start the broker does not know of."""
-        self.suspects: Suspects[Received] = Suspects(self._offer_suspect)
+        self.suspects: Suspects[Received] = Suspects(self._offer_first)
         self._extending = 0
         """The number of tasks that extend the leases of messages in handlers."""
         self._batches: dict[tuple[str, str, int], deque[Received]] = {}
@@ -77,7 +77,7 @@ class Outstanding(Leases):
         """The first messages of the batches that wait for a handler of the batch before."""
         self._withdrawn: list[Received] = []
         """Undelivered messages that are about to be released."""
-        self._interrupted: list[Received] = []
+        self._interrupted: dict[PopLease, Received] = {}
         """The messages whose handlers were cancelled in `run`."""
 
     def queues(self) -> dict[MQ, ProcessQueueInfo]:
@@ -105,7 +105,7 @@ class Outstanding(Leases):
         else:
             self.offered.offer([message])
 
-    def _offer_suspect(self, message: Received) -> None:
+    def _offer_first(self, message: Received) -> None:
         if not self.offered.offer_first(message):
             self._withdrawn.append(message)
 
@@ -144,11 +144,11 @@ class Outstanding(Leases):
         self.offered.ready.clear()
         self._held_back.clear()
 
-    def take_back(self, messages: Sequence[Received]) -> None:
-        """Withdraw messages that the application was about to get, or could not finish."""
-        for message in messages:
+    def put_back(self, messages: Sequence[Received]) -> None:
+        """Offer messages again whose caller was cancelled before it got them."""
+        for message in reversed(messages):
             self.unreported.pop(owner_of(message), None)
-        self._withdrawn += messages
+            self._offer_first(message)
 
     async def release_unseen(self) -> None:
         """Release the messages that are withdrawn, are stale, or have used half of their lease."""
@@ -219,7 +219,7 @@ class Outstanding(Leases):
                 now = self.loop.now()
                 if (running := self.suspects.running) is not None and running.expires <= now:
                     self.suspects.ended(running)
-                self.unreported = {lease: None for lease in self.unreported if lease.is_open and lease.expires > now}
+                self._forget_ended(now)
                 slow = [lease for lease in self.unreported if lease.arrived <= now - self.invisible_s / 3]
                 if due := [lease for lease in slow if not self.is_extended(lease) and not lease.is_changing]:
                     tasks.start_soon(self.report_starts, due)
@@ -236,16 +236,21 @@ class Outstanding(Leases):
 
     def interrupted(self, message: Received) -> None:
         """Note a cancelled handler. If the consumer is closing, that is no failure of the message."""
-        self._interrupted = [*self._still_leased(self._interrupted), message]
+        self._interrupted[owner_of(message)] = message
 
-    def _still_leased(self, messages: Iterable[Received]) -> list[Received]:
-        now = self.loop.now()
-        return [message for message in messages if owner_of(message).is_open and owner_of(message).expires > now]
+    def _forget_ended(self, now: float) -> None:
+        self.unreported = {lease: None for lease in self.unreported if lease.is_open and lease.expires > now}
+        self._interrupted = {
+            lease: message for lease, message in self._interrupted.items() if lease.is_open and lease.expires > now
+        }
 
     async def close(self) -> None:
         """Release the unseen messages and those that `run` has cancelled. The others time out as attempts."""
         self.withdraw()
-        self.take_back(self._still_leased(self._interrupted))
+        for lease, message in self._interrupted.items():
+            if lease.is_open:
+                self.unreported.pop(lease, None)
+                self._withdrawn.append(message)
         with anyio.CancelScope(shield=True):  # both have their own time limit
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.release_unseen)
@@ -404,26 +409,32 @@ class PopLease(Lease):
             )
 
     async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
+        await _despite_cancellation(partial(self._fail, message, after, cause))
+
+    async def suspend(self, message: Received, after: timedelta) -> None:
+        if not self.done:
+            await _despite_cancellation(partial(self._return, after.total_seconds(), failed=False))
+
+    async def dead_letter(self, message: Received, cause: Failure) -> None:
+        await _despite_cancellation(partial(self._dead_letter, message, cause))
+
+    async def _fail(self, message: Received, after: timedelta | None, cause: Failure) -> None:
         if self.done:
             return
         policy = await self._all.retries.policy(message)
         if policy.is_last(message.attempt):
-            await self.dead_letter(message, after_last_attempt(message, cause))
+            await self._dead_letter(message, after_last_attempt(message, cause))
         elif after is None:
             await self._return(policy.delay_after(message.attempt) or 0, failed=True)
         else:
             await self._return(after.total_seconds(), failed=True)
 
-    async def suspend(self, message: Received, after: timedelta) -> None:
-        if not self.done:
-            await self._return(after.total_seconds(), failed=False)
-
-    async def dead_letter(self, message: Received, cause: Failure) -> None:
+    async def _dead_letter(self, message: Received, cause: Failure) -> None:
         if self.done:
             return
         self._settling()
         try:
-            await _despite_cancellation(partial(self.store_dead_letter, self._all.retries, message, cause))
+            await self.store_dead_letter(self._all.retries, message, cause)
         except BrokerError as error:
             if error.code == ResponseCode.NO_MESSAGE:
                 self._warn_late(message)
@@ -469,12 +480,8 @@ class PopLease(Lease):
     async def _return(self, wait_s: float, *, failed: bool) -> None:
         self._settling()
         wait_s = min(max(wait_s, 0.0), INVISIBLE_MAX_S)
-
-        async def give_back_all() -> None:
-            await self._return_successors(wait_s, failed=failed)
-            await self.give_back(wait_s, failed=failed)
-
-        await _despite_cancellation(give_back_all)
+        await self._return_successors(wait_s, failed=failed)
+        await self.give_back(wait_s, failed=failed)
         self._all.suspects.ended(self)
 
     async def _return_successors(self, wait_s: float, *, failed: bool) -> None:
