@@ -20,7 +20,6 @@ from msgspec import structs
 from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
 from broker.filter.selection import FilterCache, FilterError
 from broker.metadata import retry_topics
-from broker.metadata.holds import finished_ranges
 from broker.metadata.row_kinds import REDRIVEN
 from broker.metadata.subscriptions import Subscription
 from trimq.message import names, properties
@@ -224,7 +223,7 @@ class Backlog:
         if wanted is None and (marks := self._redriven(group, queue)):
             unread = _unmarked(marks, delivered, end)
         else:
-            finished = self._finished(group, queue, delivered)
+            finished = [(max(low, delivered), high) for low, high in cursor.pushed.finished if high > delivered]
             gaps = [await self._count(group, queue, wanted, gap, budget) for gap in _gaps(delivered, end, finished)]
             unread = FilterCount(
                 sum(gap.messages for gap in gaps), next((gap.first for gap in gaps if gap.messages), end)
@@ -240,13 +239,6 @@ class Backlog:
             len(unfinished) - len(ready),
             min(ready, default=-1),
         )
-
-    def _finished(self, group: GroupInfo, queue: Queue, first: int) -> Iterable[tuple[int, int]]:
-        """Return the ranges from `first` on that push members have finished. A pop would deliver them again."""
-        subscription = self._state.tables.subscriptions.get(group.gid, queue.topic.name)
-        if subscription is not None and subscription.mode != "pull":
-            return ()
-        return finished_ranges(self._state.rows, group.gid, queue.key, first)
 
     async def _count(
         self, group: GroupInfo, queue: Queue, wanted: RecordFilter | None, span: tuple[int, int], budget: ScanBudget

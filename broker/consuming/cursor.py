@@ -24,12 +24,14 @@ from msgspec.structs import replace
 from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
 from broker.hooks import Component, on_term_begin, on_term_end
 from broker.metadata import legacy
+from broker.metadata.holds import HOLDS
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import LEVEL_7, LeasePut, OffsetsPut, Op, PopCopied, PopDone, queue_of, tid_of
 from broker.metadata.pop import CopiedDeliveries, Place
 from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
 from broker.topics.chained import ChainedQueue
+from trimq.wire.body.holds import NO_PROGRESS, QueueProgress, includes
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
@@ -329,6 +331,31 @@ class Cursor:
             return self.committed
         return max(self.committed or 0, min(leases.batch(), default=leases.next))
 
+    @property
+    def pushed(self) -> QueueProgress:
+        """What the group's push consumers have stored with its offset. A pop continues with that too."""
+        hold = self._tables.rows.get(HOLDS, (self.gid, self.key))
+        return NO_PROGRESS if hold is None else hold.progress_at(self.committed)
+
+    def failures(self, offsets: Sequence[int]) -> dict[int, int]:
+        """Return the attempts that have failed in place, under pop or push, for those messages that have any."""
+        leases, pushed = self._leases, dict(self.pushed.attempts)
+        counts = {offset: pushed[offset] - 1 for offset in offsets if pushed.get(offset, 1) > 1} if pushed else {}
+        for offset in offsets if offsets and offsets[0] < leases.next else ():
+            if (lease := leases.lease(offset)) is not None and lease.failures > counts.get(offset, 0):
+                counts[offset] = lease.failures
+        return counts
+
+    def with_popped_attempts(self, progress: QueueProgress) -> QueueProgress:
+        """Return the progress for a push consumer that continues with the first message of an ordered pop."""
+        head = self.first_ordered
+        if head is None or (lease := self.lease(head)) is None:
+            return progress
+        attempt, attempts = lease.failures + (lease.state is LeaseState.FAILED) + 1, dict(progress.attempts)
+        if attempt <= attempts.get(head, 1):
+            return progress
+        return replace(progress, attempts=tuple(sorted({**attempts, head: attempt}.items())))
+
     def earliest_pop_ms(self, offsets: Iterable[int]) -> int:
         """Return the earliest pop time that tells a new delivery of these messages from all earlier ones."""
         leases = self._leases
@@ -349,6 +376,14 @@ class Cursor:
             self._all.pulled.pop((self.gid, self.key), None)
         self._lease(change, [LeasePut(self.gid, tid_of(self.key), queue_of(self.key), following, lease, offsets)])
 
+    def take_unread(self, change: Change, offsets: Sequence[int], lease: Lease, following: int) -> None:
+        """Like `take`, but the messages keep the attempts that a push consumer has used."""
+        if failures := self.failures(offsets):
+            leases = {offset: replace(lease, failures=failures.get(offset, 0)) for offset in offsets}
+            self._lease(change, LeasePut.grouped(self.gid, self.key, following, leases))
+        else:
+            self.take(change, offsets, lease, following)
+
     def take_again(
         self, change: Change, offsets: Sequence[int], lease: Lease, following: int, dropped: Sequence[int]
     ) -> None:
@@ -356,12 +391,14 @@ class Cursor:
 
         The `dropped` ones are finished instead. Unread messages may follow, as in `take`.
         """
-        unread, again = self.next, dict[int, Lease]()
+        unread, again, failures = self.next, dict[int, Lease](), self.failures(offsets)
         for offset in offsets:
             if (known := self.lease(offset)) is not None:
                 again[offset] = replace(
-                    lease, failures=known.failures, suspect=known.suspect, lite_topic=known.lite_topic
+                    lease, failures=failures.get(offset, 0), suspect=known.suspect, lite_topic=known.lite_topic
                 )
+            elif offset in failures:
+                again[offset] = replace(lease, failures=failures[offset])
         self._change(change, {at: _ready(known) for at, known in self.blocking().items() if at not in again})
         puts = LeasePut.grouped(self.gid, self.key, 0, again)
         if following > unread:
@@ -390,9 +427,10 @@ class Cursor:
     def adopt(self, change: Change, first: int, end: int) -> None:
         """Have the unread messages of a retry queue with these bounds moved to the retry topic that the group reads."""
         start = self.first_unread(first)
-        offsets = range(start, min(end, start + ADOPT_MAX - self.unfinished))
-        if offsets:
-            self.take(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), offsets.stop)
+        if unread := range(start, min(end, start + ADOPT_MAX - self.unfinished)):
+            finished = self.pushed.finished
+            offsets = [offset for offset in unread if not includes(finished, offset)]
+            self.take(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), unread.stop)
 
     def skip(self, change: Change, following: int) -> None:
         """Move past the unread messages below `following`."""

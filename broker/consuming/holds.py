@@ -206,9 +206,10 @@ class QueueHolds(Component):
             return decision.result
         self._cursors.hand_to_pullers(self._admission.view.tables.groups.by_id[gid], key)
         cursor = self._cursors.at(gid, key)
+        result = replace(decision.result, progress=cursor.with_popped_attempts(decision.result.progress))
         if cursor.pull_start() != cursor.committed:
-            return replace(decision.result, offset=None)  # the group continues after the messages that it has popped
-        return decision.result
+            return replace(result, offset=None)  # the group continues after the messages that it has popped
+        return result
 
     def _note_wish(
         self, body: HoldRequest, change: HoldChange, place: tuple[int, int], decision: Decision

@@ -11,10 +11,10 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from broker.metadata.rows import Part, RowKind, Rows, packed
-from trimq.wire.body.holds import NO_PROGRESS, QueueProgress, Ranges
+from broker.metadata.rows import Part, RowKind, packed
+from trimq.wire.body.holds import NO_PROGRESS, QueueProgress
 
-__all__ = ["HOLDS", "Hold", "finished_ranges"]
+__all__ = ["HOLDS", "Hold"]
 
 
 class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -42,11 +42,3 @@ class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 HOLDS: Final = RowKind[tuple[int, int], Hold]("hold", (Part.GROUP_OFFSETS, Part.QUEUE), packed(Hold))
-
-
-def finished_ranges(rows: Rows, gid: int, key: int, committed: int) -> Ranges:
-    """Return the offsets from `committed` on that a group's push consumers have finished or filtered out."""
-    hold = rows.get(HOLDS, (gid, key))
-    if hold is None:
-        return ()
-    return tuple((max(first, committed), end) for first, end in hold.progress_at(committed).finished if end > committed)

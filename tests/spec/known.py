@@ -12,7 +12,6 @@ from contextlib import contextmanager
 
 KNOWN = {
     "stranded-letter": "A dead letter that is redriven after its topic was deleted stays in a pop group's lag.",
-    "attempts-restart": "The attempts of an ordered member are forgotten when its group changes between push and pop.",
 }
 _suspended: set[str] = set()
 

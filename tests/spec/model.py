@@ -134,9 +134,6 @@ class Debt:
     redriven: bool = False
     not_before: float = -inf
     """The end of the retry delay that the group's policy has set."""
-    failed_in_place: bool = False
-    may_restart: bool = False
-    """See "attempts-restart" in `known.py`."""
 
 
 @dataclass(eq=False)
@@ -361,20 +358,9 @@ class Model:
             sub.forgive(sub.owed, AT_THE_START)
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(self._owed_by_now(sub), AT_THE_START)
-        self._change_mode(sub, mode)
         self._touch(sub)
         sub.mode, sub.online_since, sub.unconfirmed = mode, self.now(), False
         return sub
-
-    def _change_mode(self, sub: Subscription, mode: str) -> None:
-        if (sub.mode in PUSH) == (mode in PUSH):
-            return
-        if is_known("attempts-restart"):
-            for debt in sub.owed.values():
-                debt.may_restart = debt.failed_in_place
-        has_gaps = any(debt.released or debt.highest > debt.lowest for debt in sub.owed.values())
-        if sub.mode in PUSH and (has_gaps or any(sub.tolerated.values())):
-            sub.tolerate(sub.handled, COMMITTED_OFFSET)
 
     def _owed_by_now(self, sub: Subscription) -> list[int]:
         return [number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1]
@@ -526,8 +512,6 @@ class Model:
             if allowance is None:
                 raise violation
             self.reached[allowance.tolerance.name] += 1  # the copy that ends last uses the allowance up
-        elif attempt < debt.lowest:
-            self.reached["attempts-restart"] += 1
         elif attempt > debt.lowest:
             self.reached[TIMED_OUT.name] += 1
         if debt is not None and -inf < debt.not_before <= now + RACE_S:
@@ -543,8 +527,7 @@ class Model:
         got = f"{sub.group} got {debt.message}"
         if any(other.debt is debt for other in sub.running):
             return Violation("concurrent", f"{got} while a handler has it")
-        lowest = 1 if debt.may_restart else debt.lowest
-        if not lowest <= attempt <= min(debt.highest, MAX_ATTEMPTS):
+        if not debt.lowest <= attempt <= min(debt.highest, MAX_ATTEMPTS):
             return Violation("attempts", f"{got} as attempt {attempt}, not {debt.lowest}")
         if self.now() < debt.not_before - RACE_S:
             return Violation("retry delay", f"{got} {debt.not_before - self.now():.1f} s before its retry was due")
@@ -598,7 +581,7 @@ class Model:
         number, handling, first = debt.message.number, debt.message.handling, not debt.seen
         fails = self._fails(debt)
         debt.seen, debt.lowest, debt.highest = True, attempt, attempt
-        debt.may_restart, debt.not_before = False, -inf
+        debt.not_before = -inf
         debt.in_order &= sub.mode in ORDERED
         if debt.redriven:
             handling = "ack"
@@ -606,7 +589,6 @@ class Model:
             debt.released = True
             return "release"
         if fails:
-            debt.failed_in_place = sub.mode in ORDERED
             debt.lowest = debt.highest = attempt + 1
             if sub.retry_delays and sub.mode not in GRPC and attempt < MAX_ATTEMPTS:
                 debt.not_before = self.now() + sub.retry_delays[attempt - 1]

@@ -10,7 +10,6 @@ from tests.spec.steps import (
     CreateTopic,
     DeleteTopic,
     Join,
-    Leave,
     Redrive,
     Send,
     Wait,
@@ -28,10 +27,6 @@ SHOWN = {
     "stranded-letter": (
         "lag",
         program(CreateTopic(), POP, Send(handling="reject"), Wait(), DeleteTopic(), Redrive(), CheckLag()),
-    ),
-    "attempts-restart": (
-        "attempts",
-        program(ONE_QUEUE, Join(mode="ordered"), Send(handling="fail once"), Leave(), POP),
     ),
 }
 

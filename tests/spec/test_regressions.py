@@ -1,5 +1,7 @@
 """Regression tests: shrunk programs that exposed a difference from the model."""
 
+import pytest
+
 from tests.spec.deployment import Setup
 from tests.spec.group_steps import Pause
 from tests.spec.job_steps import AddWorker, Outage, ReplicaGroupDown, SendMany, SendSlow, StartWorker, TransferLeader
@@ -201,3 +203,14 @@ def test_a_held_pull_gets_no_message_after_its_group_is_paused():
 
 def test_a_pop_member_that_is_cancelled_while_it_reports_a_start_uses_no_attempt():
     check(CreateTopic(only_on="broker-a"), *[SendBatch()] * 12, Join(mode="pop"), Leave())
+
+
+@pytest.mark.parametrize(("before", "after"), [("ordered", "pop"), ("pop-ordered", "push"), ("ordered", "grpc-fifo")])
+def test_a_group_that_changes_its_mode_keeps_the_attempts_that_failed_in_place(before, after):
+    failing = Send(handling="fail always")
+    check(CreateTopic(only_on="broker-a"), Join(mode=before), failing, Leave(), Join(mode=after, keep_mode=False))
+
+
+def test_a_group_that_changes_to_pop_repeats_nothing_behind_a_released_message():
+    sends = Send(handling="release once", key="k1"), Send(key="k1")
+    check(CreateTopic(only_on="broker-a"), Join(), *sends, Leave(), Join(mode="pop", keep_mode=False), CheckLag())

@@ -34,7 +34,7 @@ UNCONFIRMED = Tolerance(
 RESET = Tolerance("in flight at a reset", "after a reset. A handler that is running at that moment may overlap")
 COMMITTED_OFFSET = Tolerance(
     "behind the committed offset",
-    "in a clone or a restored backup, or when the group changes to pop, which all continue at the committed offset",
+    "in a clone or a restored backup, which continue at the committed offset",
 )
 TIMED_OUT = Tolerance(
     "attempt of a lost delivery",

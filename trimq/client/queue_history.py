@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import replace
-from operator import itemgetter
 
 from trimq.client.model import Received
-from trimq.wire.body.holds import NO_PROGRESS, PAIRS_MAX, QueueProgress, Ranges
+from trimq.wire.body.holds import NO_PROGRESS, PAIRS_MAX, QueueProgress, Ranges, includes
 
 __all__ = ["QueueHistory"]
 
@@ -35,11 +33,7 @@ class QueueHistory:
         """Return the messages that no earlier owner has finished, each with the number of its next attempt."""
         if not self.inherited and not self.attempts:
             return messages
-        return [self._with_attempt(message) for message in messages if not self._is_inherited(message.offset)]
-
-    def _is_inherited(self, offset: int) -> bool:
-        after = bisect_right(self.inherited, offset, key=itemgetter(0))
-        return after > 0 and offset < self.inherited[after - 1][1]
+        return [self._with_attempt(message) for message in messages if not includes(self.inherited, message.offset)]
 
     def _with_attempt(self, message: Received) -> Received:
         attempt = self.attempts.get(message.offset, 0)

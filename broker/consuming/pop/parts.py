@@ -39,8 +39,8 @@ class Part:
     """Whether unread messages may follow the returned ones in this part."""
     obsolete: Sequence[int] = ()
     refusal: Refused | None = None
-    expired: bool = False
-    """Whether messages were skipped because their time to live had expired."""
+    skipped: bool = False
+    """Whether messages were skipped for good, because they have expired or a push consumer has finished them."""
     expanded: int = 0
     """The decompressed size of the records. Measured only for a pop with `expanded_max`."""
     incomplete: bool = False
@@ -90,7 +90,7 @@ class Part:
             dropped = sorted({*examined}.difference(self.offsets))
             self.cursor.take_again(change, self.offsets, lease, self.following, dropped)
         else:
-            self.cursor.take(change, self.offsets, lease, self.next)
+            self.cursor.take_unread(change, self.offsets, lease, self.next)
         self.cursor.finish(change, self.obsolete)
 
     @property

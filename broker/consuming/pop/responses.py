@@ -48,7 +48,7 @@ class PopResponses:
     def found(self, wait: PopWait, parts: Sequence[Part], rest: int, now: int) -> bytes:
         """Return the response to a pop that found messages. Call this before the parts are leased."""
         earlier = [(part, part.earlier()) for part in parts]
-        counts = [_counts(part, leases) for part, leases in earlier if leases or wait.ordered]
+        counts = [row for row in map(_counts, parts) if row[2] or wait.ordered]
         revive = ORDER_REVIVE_QUEUE if wait.ordered else 0
         ext = PopResponse(
             pop_time=now,
@@ -58,7 +58,7 @@ class PopResponses:
             large_pops=wait.large,
             start_offset_info=format_starts((part.flag, queue_of(part.key), part.start) for part in parts),
             msg_offset_info=format_offsets((part.flag, queue_of(part.key), part.offsets) for part in parts),
-            order_count_info=format_counts(counts) if wait.ordered or any(row[2] for row in counts) else "",
+            order_count_info=format_counts(counts),
             awaits_starts=wait.reports_starts,
             returned=_listed(earlier, lambda lease: lease.pop_ms > 0),
             suspects=_listed(earlier, lambda lease: lease.suspect),
@@ -142,8 +142,8 @@ def _listed(earlier: Sequence[tuple[Part, Mapping[int, Lease]]], is_wanted: Call
     return format_offsets(row for row in rows if row[2])
 
 
-def _counts(part: Part, earlier: Mapping[int, Lease]) -> tuple[int, int, dict[int, int], int]:
+def _counts(part: Part) -> tuple[int, int, dict[int, int], int]:
     """Return a queue's row of `orderCountInfo`: the attempts that failed while its messages stayed in place."""
-    counts = {offset: lease.failures for offset, lease in earlier.items() if lease.failures}
+    counts = part.cursor.failures(part.offsets)
     least = min(counts.values()) if len(counts) == len(part.offsets) else 0
     return part.flag, queue_of(part.key), counts, least

@@ -40,6 +40,7 @@ from broker.topics.resolver import Queues
 from trimq.message.names import retry_topic
 from trimq.message.pop import ANY_QUEUE, NORMAL, RETRY
 from trimq.message.record import iter_records
+from trimq.wire.body.holds import includes
 from trimq.wire.headers.pop import COUNT_MAX, INIT_MIN
 
 __all__ = ["PopSelector"]
@@ -296,16 +297,19 @@ class PopSelector(Component):
         except Refused as refusal:
             part.refusal = refusal
             return True
-        part.expired = self._counters.expired_messages > expired
+        part.skipped = self._counters.expired_messages > expired
         if found is not None:
             self.fill(wait, part, found, used)
         return found is not None
 
     def fill(self, wait: PopWait, part: Part, found: Found, used: int = 0) -> None:
         """Add the found records to a part. `used` is the decompressed size of the preceding parts."""
-        part.next = found.next_offset
+        part.next, finished = found.next_offset, part.cursor.pushed.finished
         for raw in found.parts:
             for head in iter_records(raw):
+                if finished and includes(finished, head.queue_offset):
+                    part.skipped = True
+                    continue
                 if part.returned and not part.wants(head.queue_offset):
                     continue
                 record = bytes(raw[head.at : head.at + head.size])
@@ -325,7 +329,7 @@ class PopSelector(Component):
         A group's first pop logs its start in every queue, even an empty one, so that the next pop does not skip
         messages sent in between. Ranges that a filter skips are logged only once they are large.
         """
-        if part.expired or part.obsolete or part.cursor.committed is None:
+        if part.skipped or part.obsolete or part.cursor.committed is None:
             return True
         if part.next == part.start or part.returned:
             return part.next > part.start

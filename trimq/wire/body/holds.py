@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from operator import itemgetter
 from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta
@@ -22,6 +24,7 @@ __all__ = [
     "HoldResult",
     "QueueProgress",
     "Ranges",
+    "includes",
 ]
 
 CHANGES_MAX: Final = 128
@@ -33,6 +36,11 @@ _Natural: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 62)]
 _Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=255)]
 Ranges: TypeAlias = tuple[tuple[_Natural, _Natural], ...]
 """Ascending, disjoint ranges of offsets, each as `(first, end)`."""
+
+
+def includes(ranges: Ranges, offset: int) -> bool:
+    after = bisect_right(ranges, offset, key=itemgetter(0))
+    return after > 0 and offset < ranges[after - 1][1]
 
 
 class QueueProgress(Body, frozen=True, kw_only=True, omit_defaults=True):
