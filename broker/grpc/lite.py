@@ -21,7 +21,6 @@ from trimq.grpc.lite import change_request
 from trimq.grpc.relay import relayed
 from trimq.grpc.route import route_request
 from trimq.grpc.status import Code, Refusal
-from trimq.message.pop import Handle
 from trimq.wire.body.lite import LiteSubscription
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -110,13 +109,11 @@ class LiteCalls:
         relay = RelayLiteHeader(relay_code=command.code, relay_to=owner, consumer_group=group)
         return Command(code=RequestCode.RELAY_LITE_REQUEST, ext=command.ext | relay.to_ext())
 
-    def send_back(self, exchange: Exchange, back: SendBackHeader, receipt: str) -> Command:
+    def send_back(self, exchange: Exchange, back: SendBackHeader, owner: str) -> Command:
         """Return a send-back for the replica group that has the message, since its position is valid only there."""
         command = Command(code=RequestCode.CONSUMER_SEND_MSG_BACK, ext=back.to_ext())
-        if topic := bound_topic(self._state.groups.get(back.group)):
-            owner = Handle.parse(receipt).broker
-            if owner != self._config.broker_name:
-                return relayed(exchange, command, topic, owner)
+        if owner != self._config.broker_name and (topic := bound_topic(self._state.groups.get(back.group))):
+            return relayed(exchange, command, topic, owner)
         return command
 
     def _replica_groups(self, topic: str) -> Generator[Commands, Commands, list[str]]:

@@ -54,7 +54,7 @@ from trimq.wire.body.pop import QueryAssignmentRequest, QueryAssignmentResponse
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pop import PopHeader
-from trimq.wire.headers.send import SendBackHeader
+from trimq.wire.headers.send import SendBackHeader, SendBackResponse
 from trimq.wire.pop import Popped, ack_request, hidden, hide_request, read_popped
 
 __all__ = ["SHARE_S", "Assigning", "Receiving"]
@@ -307,7 +307,10 @@ class Receiving:
     def give_up(
         self, exchange: Exchange, request: pb.ForwardMessageToDeadLetterQueueRequest, reason: str = LAST_ATTEMPT_FAILED
     ) -> Steps:
-        """Move the message to the dead-letter topic, then acknowledge it."""
+        """Make a dead letter of the message, and end its delivery.
+
+        Apache's clients repeat this call until it succeeds, so the letter is stored even if the delivery has ended.
+        """
         group, topic = request.group.name, request.topic.name
         position = request.receipt_handle.rpartition(" ")[2]
         if not position.isdecimal() or len(position) > 18:
@@ -323,8 +326,14 @@ class Receiving:
             attempt=max(request.delivery_attempt, request.max_delivery_attempts),
             reason=reason,
         )
-        (response,) = yield [self._lite.send_back(exchange, back, request.receipt_handle)]
-        if response.code == ResponseCode.SUCCESS:
+        handle = self._renewal.current(request.receipt_handle, during_renewal=True)
+        with_lease = structs.replace(back, handle=str(handle), handle_topic=real_topic(topic, group, handle.retry))
+        (response,) = yield [self._lite.send_back(exchange, with_lease, handle.broker)]
+        if response.code == ResponseCode.NO_MESSAGE:
+            (response,) = yield [self._lite.send_back(exchange, back, handle.broker)]
+        if SendBackResponse.from_ext(response.ext).acknowledged:
+            self._renewal.settled(request.receipt_handle)
+        elif response.code == ResponseCode.SUCCESS:  # the lease is in another replica group, or the leader is older
             entries = [pb.AckMessageEntry(message_id=request.message_id, receipt_handle=request.receipt_handle)]
             yield from self.ack(
                 exchange, pb.AckMessageRequest(group=request.group, topic=request.topic, entries=entries)
