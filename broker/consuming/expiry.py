@@ -26,10 +26,9 @@ from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.retry_topics import is_retry, retry_destination, subscribed_topic
 from broker.replication.base import NotLeading, Overloaded
 from broker.store.errors import StoreError
-from broker.topics.copies import dead_letter, origin_topic, retry_of
+from broker.topics.copies import dead_letter, note_first_pop, origin_topic, retry_of
 from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, transition
 from trimq.message import names, properties
-from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.message.retry import DELAY_MAX_S, Failure
 
@@ -59,7 +58,6 @@ SLICE: Final = 512
 """The number of timers to start or handle before yielding to other tasks."""
 RETAINED_MS: Final = 2 * DELAY_MAX_S * 1000
 """How long after its pop a message keeps the log from being deleted, so that it can still be copied."""
-_FIRST_POP_TIME: Final = FIRST_POP_TIME.encode()
 _EVENTS: Final[Mapping[LeaseState, DeliveryEvent]] = {
     LeaseState.STARTED: DeliveryEvent.TIMED_OUT,
     LeaseState.FAILED: DeliveryEvent.FAILED,
@@ -279,8 +277,7 @@ class LeaseExpiry(Component):
         else:
             topic = source if is_retry(subscribed) else retry_destination(tables, group.name, subscribed, source)
             message = retry_of(record, topic, origin, state, self._clock.wall_ms())
-        if pop_ms and properties.get(record.properties, _FIRST_POP_TIME) is None:
-            message.properties = properties.annotated(message.properties, {_FIRST_POP_TIME: b"%d" % pop_ms})
+        note_first_pop(message, pop_ms)
         return message
 
     @retains_log

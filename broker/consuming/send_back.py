@@ -33,7 +33,7 @@ from broker.server.routes import Needs, route
 from broker.server.statistics import Statistics
 from broker.store.errors import StoreError, TierError
 from broker.store.message_store import MessageStore
-from broker.topics.copies import dead_letter, origin_topic, retry_of
+from broker.topics.copies import dead_letter, note_first_pop, origin_topic, retry_of
 from broker.topics.delivery import Dead, DeliveryEvent, Redeliver, consumer_policy, transition
 from broker.topics.resolver import Queues
 from trimq.env import Clock
@@ -161,6 +161,8 @@ class SendBackProcessor(Component):
         if cursor.ack(change, handle.pop_ms, [handle.offset], ordered=handle.ordered):
             raise no_longer_valid(handle)
         letters = [dead_letter()] if change else []
+        for letter in letters:
+            note_first_pop(letter, handle.pop_ms)
         response = request.later(request.success(SendBackResponse(acknowledged=True).to_ext()))
         self._admission.put_batch(letters, response, ops=self._cursors.ops_of(change))
         self._cursors.written(change)

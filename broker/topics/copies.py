@@ -13,14 +13,16 @@ from broker.metadata.retry_topics import subscribed_topic
 from broker.topics.delivery import Dead, Redeliver
 from trimq.message import names, properties
 from trimq.message.ids import offset_message_id
+from trimq.message.pop import FIRST_POP_TIME
 from trimq.message.record import Record
 from trimq.message.sysflag import HOST_MASK
 
-__all__ = ["copy_of", "dead_letter", "origin_topic", "retry_of"]
+__all__ = ["copy_of", "dead_letter", "note_first_pop", "origin_topic", "retry_of"]
 
 _ATTEMPTS_MAX: Final = (1 << 31) - 2
 """The highest attempt count. A record holds it in 32 bits, and gRPC reports a delivery attempt that is one higher."""
 _FIRST_FAILURE: Final = properties.FIRST_FAILURE.encode()
+_FIRST_POP_TIME: Final = FIRST_POP_TIME.encode()
 
 
 def copy_of(record: Record) -> PutMessage:
@@ -88,3 +90,9 @@ def dead_letter(record: Record, group: str, origin: bytes, state: Dead, now_ms: 
         raw = properties.without(raw, *properties.STAMPS, b"WAIT")
     message.properties = properties.annotated(raw, notes)
     return message
+
+
+def note_first_pop(copy: PutMessage, pop_ms: int) -> None:
+    """Record in the copy of a popped message when it was first popped. `pop_ms` is 0 if it never was."""
+    if pop_ms and properties.get(copy.properties, _FIRST_POP_TIME) is None:
+        copy.properties = properties.annotated(copy.properties, {_FIRST_POP_TIME: b"%d" % pop_ms})

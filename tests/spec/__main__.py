@@ -12,7 +12,6 @@ from contextlib import nullcontext
 from functools import partial
 
 from tests.spec.job_steps import JOB_STEPS
-from tests.spec.known import KNOWN, strict
 from tests.spec.planted import PLANTED
 from tests.spec.program import explore, replay, shrink
 from tests.spec.reached import REQUIRED, REQUIRED_OF_LITE
@@ -49,7 +48,6 @@ def main() -> int:
     parser.add_argument("--plant", choices=sorted(PLANTED), help="run with this bug planted")
     parser.add_argument("--lite", action="store_true", help="programs with lite topics")
     parser.add_argument("--workers", action="store_true", help="programs with workers, bulk sends and outages")
-    parser.add_argument("--strict", nargs="*", choices=KNOWN, help="report these known differences, or all")
     parser.add_argument("--no-shrink", action="store_true", help="report a difference without a minimal program")
     parser.add_argument("--verbose", action="store_true", help="print steps, deliveries and warnings")
     options = parser.parse_args()
@@ -58,10 +56,7 @@ def main() -> int:
     seeds, run = range(options.first, options.first + options.seeds), partial(_one, options)
     differences, steps, cpu_s, simulated_s = 0, Counter[str](), 0.0, 0.0
     reached = Counter[str]()
-    with (
-        strict(() if options.strict is None else options.strict or KNOWN),
-        multiprocessing.get_context("fork").Pool(options.jobs) if options.jobs > 1 else nullcontext() as pool,
-    ):
+    with multiprocessing.get_context("fork").Pool(options.jobs) if options.jobs > 1 else nullcontext() as pool:
         for report, counts, situations, cpu, simulated in pool.imap_unordered(run, seeds) if pool else map(run, seeds):
             steps += counts
             reached += situations
@@ -72,7 +67,6 @@ def main() -> int:
     print(", ".join(f"{kind.__name__} {steps[kind.__name__]}" for kind in STEPS | LITE_STEPS | JOB_STEPS))
     print(", ".join(f"{name} {reached[name]}" for name in REQUIRED + REQUIRED_OF_LITE))
     print("tolerated:", ", ".join(f"{tolerance.name} {reached[tolerance.name]}" for tolerance in TOLERANCES))
-    print("known differences:", ", ".join(f"{name} {reached[name]}" for name in KNOWN))
     required = (REQUIRED if options.workers else ()) + (REQUIRED_OF_LITE if options.lite else ())
     missed = [name for name in required if len(seeds) >= CAMPAIGN_SEEDS and not reached[name]]
     if missed:

@@ -4,8 +4,7 @@ It uses plain dictionaries and lists, and imports nothing from trimq. Steps repo
 their deliveries. A method raises `Violation` when a report contradicts the model.
 
 A subscription is *owed* a message (a `Debt`) until it is acknowledged, dead-lettered, expired or deleted. It
-*tolerates* a delivery where trimq guarantees only at-least-once (`tolerances.py`). Nothing else may be delivered,
-except under an entry of `known.py`.
+*tolerates* a delivery where trimq guarantees only at-least-once (`tolerances.py`). Nothing else may be delivered.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from math import inf
 
-from tests.spec.known import is_known
 from tests.spec.tolerances import (
     AT_THE_START,
     COMMITTED_OFFSET,
@@ -178,8 +176,6 @@ class Subscription:
     running: list[Run] = field(default_factory=list)
     skipped: int = 0
     """Messages that are not owed, but count as lag until a member has read past them."""
-    stranded: int = 0
-    """Dead letters redriven after their topic was deleted. They count as lag, and only a push member receives them."""
     unconfirmed: bool = False
     """Its topic was recreated and no member has read the new one, so the cluster may have no start offset for it."""
     lite_topics: set[str] = field(default_factory=lambda: set(LITE_TOPICS))
@@ -627,9 +623,9 @@ class Model:
     def lag(self, sub: Subscription) -> tuple[int, int]:
         """Return the lowest and the highest correct lag."""
         if sub.online and len(sub.lite_topics) < len(LITE_TOPICS):  # tolerated messages may be pending too
-            return 0, len(sub.owed) + 2 * len(sub.tolerated) + sub.stranded
+            return 0, len(sub.owed) + 2 * len(sub.tolerated)
         if sub.online:
-            return 0, len(self.pending(sub)) + sub.stranded
+            return 0, len(self.pending(sub))
         certain = [d for d in self.pending(sub) if self._visible(d.message) and not self.may_be_dead(d)]
         return 0 if sub.unconfirmed else len(certain), len(sub.owed) + 2 * len(sub.tolerated) + sub.skipped
 
@@ -678,11 +674,13 @@ class Model:
                     reader.forgive([number], REMOVED)
         elif message.topic.deleted:
             sub.tolerate([number], REMOVED)
-            if is_known("stranded-letter"):
-                sub.stranded += 1
-                self.reached["stranded-letter"] += 1
         else:
             sub.owed[number] = Debt(message, 1, 1, in_order=False, redriven=True)
+
+    def redrive_refused(self, sub: Subscription, message: Message) -> None:
+        """Undo `redrive` for a message of a deleted topic."""
+        sub.letters.append(message.number)
+        sub.tolerated[message.number].pop()
 
     # Failures and copies
 

@@ -645,8 +645,12 @@ class Redrive(OnGroup):
 
         async with stage.deployment.connect() as mq, mq.admin.dead_letters(self.group) as letters:
             async for result in letters.redrive(to=self.to, edit=announce):
-                if not result.ok and not model.messages[int(result.letter.body)].topic.deleted:
-                    raise Violation("redrive", f"message {result.letter.body.decode()}: {result.error}")
+                if result.ok:
+                    continue
+                message = model.messages[int(result.letter.body)]
+                if not message.topic.deleted:
+                    raise Violation("redrive", f"{message}: {result.error}")
+                model.redrive_refused(sub, message)
 
 
 @step(1)

@@ -20,6 +20,7 @@ from tests.spec.steps import (
     MoveQueue,
     Purge,
     RecreateTopic,
+    Redrive,
     RemoveQueue,
     Reset,
     Restart,
@@ -214,3 +215,14 @@ def test_a_group_that_changes_its_mode_keeps_the_attempts_that_failed_in_place(b
 def test_a_group_that_changes_to_pop_repeats_nothing_behind_a_released_message():
     sends = Send(handling="release once", key="k1"), Send(key="k1")
     check(CreateTopic(only_on="broker-a"), Join(), *sends, Leave(), Join(mode="pop", keep_mode=False), CheckLag())
+
+
+@pytest.mark.parametrize("mode", ["push", "pop", "grpc"])
+def test_a_redrive_after_the_deletion_of_the_topic_leaves_no_lag(mode):
+    check(CreateTopic(), Join(mode=mode), Send(handling="reject"), Wait(), DeleteTopic(), Redrive(), CheckLag())
+
+
+def test_a_dead_letter_is_redriven_to_a_replica_group_in_which_its_group_pops():
+    rejected = [Send(handling="reject", key=key) for key in ("k1", "k2")]
+    again = DeleteTopic(), CreateTopic(only_on="broker-a")
+    check(CreateTopic(), Join(mode="pop"), *rejected, Wait(), *again, Redrive(), CheckLag())

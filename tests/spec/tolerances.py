@@ -1,8 +1,7 @@
 """The deliveries that the model accepts although it does not require them.
 
 A tolerance is granted for one message and one event, and is used up by one delivery. It quotes the sentence of the
-manual that tells users about it, and `test_tolerances.py` checks that the sentence is still there. The faults that
-have no such sentence are in `known.py`.
+manual that tells users about it, and `test_tolerances.py` checks that the sentence is still there.
 """
 
 from __future__ import annotations

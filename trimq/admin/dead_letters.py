@@ -30,6 +30,7 @@ from msgspec import to_builtins
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import put_group, redrive_group
 from trimq.admin.messages import read_page
+from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, in_parallel, optional
 from trimq.admin.topics import QueueRange, queue_offsets, queue_ranges, topic_table
 from trimq.client.connection import Instance
@@ -42,7 +43,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.retries import get_policy
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.logs import library_log
-from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic, retry_topic
+from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
 from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
@@ -462,9 +463,10 @@ class DeadLetters:
             sorted({letter.queue.group for letter, _ in letters} - self._prepared) if everything or mark else ()
         ):
             await self._create_redrive_group(name)
-        prepared = [self._outgoing(*each, to) for each in letters]
-        sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, BadRequest)))
-        receipts = [each if isinstance(each, BadRequest) else next(sent) for each in prepared]
+        retry_queues = RetryQueues(self._instance, self._session, self.group) if to == "group" else None
+        prepared = [await self._outgoing(*each, retry_queues) for each in letters]
+        sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, TrimqError)))
+        receipts = [each if isinstance(each, TrimqError) else next(sent) for each in prepared]
         reached: dict[Queue, int] = {}
         out_of_order: dict[Queue, list[int]] = {}
         results: list[Redriven] = []
@@ -485,9 +487,10 @@ class DeadLetters:
                 log.warning("the broker cannot mark individual dead letters as redriven", extra={"group": queue.group})
         return results
 
-    def _outgoing(
-        self, letter: DeadLetterMessage, sent: DeadLetterMessage, to: str
-    ) -> tuple[Message, str, Queue | None] | BadRequest:
+    async def _outgoing(
+        self, letter: DeadLetterMessage, sent: DeadLetterMessage, retry_queues: RetryQueues | None
+    ) -> tuple[Message, str, Queue | None] | TrimqError:
+        """Return what to send for a letter: to one of `retry_queues`, or without them to its topic."""
         properties = {
             name: value for name, value in sent.properties.items() if name.encode(errors="replace") not in BROKER_OWNED
         }
@@ -495,8 +498,12 @@ class DeadLetters:
         _put(properties, "KEYS", " ".join(sent.keys))
         topic, queue = letter.topic, None
         has_origin = letter.topic != self._topic
-        if to == "group":
-            topic, queue = retry_topic(self.group), Queue(retry_topic(self.group), letter.queue.group, 0)
+        if retry_queues is not None:
+            try:
+                queue = await retry_queues.choose(letter.topic, letter.queue.group, letter.properties)
+            except TrimqError as error:
+                return error
+            topic = queue.topic
             _put(properties, "RETRY_TOPIC", letter.topic if has_origin else None)
         elif not has_origin:
             advice = "redrive it to its group, or resend it with trimq send"
