@@ -82,10 +82,10 @@ REDRIVEN: Final = RowKind[tuple[int, int], Sequence[int]](
 )
 """The ascending offsets of the dead letters that were redriven individually. Some may be below the committed offset."""
 
-LITE_SUBSCRIPTIONS: Final = RowKind[tuple[int, str, str], bool](
-    "lite subscription", (Part.GROUP, Part.TEXT, Part.TEXT), FLAG
+LITE_SUBSCRIPTIONS: Final = RowKind[tuple[int, str, str], int](
+    "lite subscription", (Part.GROUP, Part.TEXT, Part.TEXT), NUMBER
 )
-"""The subscriptions to lite topics, by consumer group, lite topic and client id."""
+"""By consumer group, lite topic and client id, the log time of a takeover, or 1 for any other subscription."""
 LITE_FAILURES: Final = RowKind[tuple[int, int, int], int](
     "lite failures", (Part.GROUP, Part.QUEUE, Part.NUMBER), NUMBER
 )

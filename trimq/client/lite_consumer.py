@@ -1,20 +1,22 @@
 """The lite consumer: a pop consumer for a changing set of channels within one topic.
 
 Every replica group of the parent topic receives the whole subscription, which is resent every 30 s while the consumer
-polls. That set takes no lite topic over, so a group that was down for a takeover gets it then too, unless a later
-takeover has replaced it.
+polls. That set takes no lite topic over, so a group that was down for a takeover gets it then too, with its age. The
+broker ignores it if another consumer's takeover is more recent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 from functools import partial
+from math import ceil
 from typing import Final
 
 import anyio
 import anyio.abc
+from msgspec.structs import replace
 
 from trimq.client.connection import Instance, Link, refusal
 from trimq.client.model import Filter, Position, Start, to_ms
@@ -68,12 +70,8 @@ class _LitePopApi(PopApi):
     async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
         response = await super()._request(link, group, topic, header)
         if UNSUBSCRIBED in response.ext:
-            self._on_taken_over(group, _taken_over(response))
+            self._on_taken_over(group, set(response.ext[UNSUBSCRIBED].split(",")))
         return response
-
-
-def _taken_over(response: Command) -> set[str]:
-    return set(response.ext.get(UNSUBSCRIBED, "").split(","))
 
 
 class LiteConsumer(PopConsumer):
@@ -99,8 +97,8 @@ class LiteConsumer(PopConsumer):
         self._api = _LitePopApi(instance, options.group, self._client_id, self._drop_taken_over)
         self._synced: dict[str, float] = {}
         """The time at which each replica group last received the whole subscription."""
-        self._missed: dict[str, set[str]] = {}
-        """The takeovers that each replica group has missed while it was down."""
+        self._missed: dict[str, dict[str, float]] = {}
+        """For each replica group, the lite topics and times of the takeovers that it has missed while it was down."""
         self._changing = anyio.Lock()
 
     @property
@@ -137,7 +135,7 @@ class LiteConsumer(PopConsumer):
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
         async with self._changing:
             try:
-                reached, down = await self._spread(partial(self._request_change, action, names, option))
+                reached, down = await self._spread(self._request(action, names, option))
                 if down and option is not None:  # later, the seek would skip or repeat other messages
                     raise group_is_down(*down)
             except BaseException:
@@ -147,57 +145,41 @@ class LiteConsumer(PopConsumer):
             self._note_change(action, names, reached, down)
 
     def _note_change(self, action: LiteAction, names: list[str], reached: list[str], down: list[str]) -> None:
+        for group, missed in self._missed.items():
+            for name in names if action == "PARTIAL_REMOVE" or group in reached else ():
+                missed.pop(name, None)
         if action == "PARTIAL_REMOVE":
             self._names.difference_update(names)
-            for missed in self._missed.values():
-                missed.difference_update(names)
             if down:
                 self._warn_down("unsubscribed, but a replica group is down and does not rewind the lite topics", down)
             return
         self._names.update(names)
-        for group in self._missed.keys() & reached:
-            self._missed[group].difference_update(names)
         if new := [group for group in down if group not in self._missed]:
             self._warn_down("a replica group is down: it gets takeovers when it returns, and may not rewind them", new)
         for group in down:
-            self._missed.setdefault(group, set()).update(names)
+            self._missed.setdefault(group, {}).update(dict.fromkeys(names, anyio.current_time()))
 
     def _warn_down(self, event: str, groups: list[str]) -> None:
         log.warning(event, extra={"group": self.group, "replica_groups": ",".join(groups)})
 
     def _drop_taken_over(self, group: str, names: set[str]) -> None:
         """Follow a replica group's report, except where it has missed this consumer's own takeover."""
-        self._names.difference_update(names - self._missed.get(group, set()))
+        self._names.difference_update(names.difference(self._missed.get(group, ())))
 
     async def _sync(self, group: str) -> None:
         """Send the whole subscription to a replica group, and the takeovers that it has missed."""
-        missed = self._missed.get(group, set())
-        others = [other for other in self._replica_groups() if other != group] if missed else []
-        confirmed = set[str]().union(*await map_concurrently(self._confirm, others, most=GROUPS_AT_ONCE))
-        await self._send("COMPLETE_ADD", sorted(self._names), None, group)
-        if names := missed & confirmed & self._names:
-            await self._send("PARTIAL_ADD", sorted(names), None, group)
-        missed.intersection_update(self._names - names)  # these wait for a later sync
-        if not missed:
-            self._missed.pop(group, None)
+        await self._send([self._request("COMPLETE_ADD", sorted(self._names))], group)
+        takeovers = [
+            replace(self._request("PARTIAL_ADD", [name]), ageMs=ceil((anyio.current_time() - taken_at) * 1000))
+            for name, taken_at in self._missed.get(group, {}).items()
+            if name in self._names
+        ]
+        if takeovers:
+            await self._send(takeovers, group)
+        self._missed.pop(group, None)
         self._synced[group] = anyio.current_time()
 
-    async def _confirm(self, group: str) -> set[str]:
-        """Return the lite topics that a replica group knows to be this consumer's, and drop those that are not."""
-        missed = self._missed.get(group, set())
-        if missed:
-            self._synced.pop(group, None)  # the request leaves these out
-        while True:
-            names = self._names - missed
-            try:
-                response = await self._request_change("COMPLETE_ADD", sorted(names), None, group)
-            except TrimqError:
-                return set()
-            if not (lost := names.intersection(_taken_over(response))):
-                return names if response.code == ResponseCode.SUCCESS else set()
-            self._names.difference_update(lost)
-
-    async def _spread(self, send: Callable[[str], Awaitable[Command]]) -> tuple[list[str], list[str]]:
+    async def _spread(self, change: LiteSubscription) -> tuple[list[str], list[str]]:
         """Send a change to the parent's replica groups. Return those that applied it, and those that miss it.
 
         The cached route may be outdated, and no route lists a group that is down. So the brokers name the groups that
@@ -207,7 +189,7 @@ class LiteConsumer(PopConsumer):
 
         async def visit(group: str) -> None:
             if group not in responses:
-                response = responses[group] = await send(group)
+                response = responses[group] = await self._call([change], group)
                 if response.code not in (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST):
                     raise refusal(response, group)
 
@@ -234,15 +216,8 @@ class LiteConsumer(PopConsumer):
     def _replica_groups(self) -> list[str]:
         return readable_groups(self._instance.routes.known(self._parent))
 
-    async def _send(self, action: LiteAction, names: list[str], option: OffsetOption | None, group: str) -> None:
-        response = await self._request_change(action, names, option, group)
-        if response.code != ResponseCode.SUCCESS:
-            raise refusal(response, group)
-
-    async def _request_change(
-        self, action: LiteAction, names: list[str], option: OffsetOption | None, group: str
-    ) -> Command:
-        change = LiteSubscription(
+    def _request(self, action: LiteAction, names: list[str], option: OffsetOption | None = None) -> LiteSubscription:
+        return LiteSubscription(
             action=action,
             clientId=self._client_id,
             group=self.group,
@@ -250,8 +225,15 @@ class LiteConsumer(PopConsumer):
             liteTopicSet=names,
             offsetOption=option or UNSET,
         )
-        body = LiteSubscriptionRequest(subscriptionSet=[change]).to_json()
+
+    async def _call(self, changes: list[LiteSubscription], group: str) -> Command:
+        body = LiteSubscriptionRequest(subscriptionSet=changes).to_json()
         return await self._instance.call(group, Command(code=RequestCode.LITE_SUBSCRIPTION_CTL, body=body))
+
+    async def _send(self, changes: list[LiteSubscription], group: str) -> None:
+        response = await self._call(changes, group)
+        if response.code != ResponseCode.SUCCESS:
+            raise refusal(response, group)
 
     async def _discover(self) -> None:
         self._instance.routes.want(self._parent)
@@ -274,7 +256,7 @@ class LiteConsumer(PopConsumer):
             suppress(TrimqError),
         ):  # on failure, it expires on the brokers
             await map_concurrently(
-                partial(self._send, "COMPLETE_REMOVE", [], None), self._replica_groups(), most=GROUPS_AT_ONCE
+                partial(self._send, [self._request("COMPLETE_REMOVE", [])]), self._replica_groups(), most=GROUPS_AT_ONCE
             )
 
 

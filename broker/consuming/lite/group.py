@@ -196,11 +196,8 @@ class LiteGroup:
 
     # --- subscriptions
 
-    async def change(self, change: LiteSubscription) -> list[str]:
-        """Change a client's subscriptions. Seek first, so that nothing is delivered from the old position.
-
-        For a complete set, return its lite topics that other clients have taken over.
-        """
+    async def change(self, change: LiteSubscription) -> None:
+        """Change a client's subscriptions. Seek first, so that nothing is delivered from the old position."""
         settings, names = self.backlog.settings, set(change.liteTopicSet)
         member = self.members.seen(change.clientId)
         if change.action == "COMPLETE_REMOVE":
@@ -218,18 +215,27 @@ class LiteGroup:
             self._subscribe(member, names - member.names - member.evicted.keys())
         else:
             self._check_quota(len(member.names) + len(names - member.names), settings)
-            if change.offsetOption:
-                await self._seek(names, change.offsetOption)
-            elif settings.exclusive and settings.rewind_on_takeover:
-                await self._seek([name for name in names - member.names if self.members.of(name)], EARLIEST)
-            for name in sorted(names) if settings.exclusive else ():
-                for other in self.members.of(name):
-                    if other is not member:
-                        self._unsubscribe(other, [name])
-                        other.evicted[name] = None
-            self._subscribe(self.members.seen(change.clientId), names)
+            await self._add(change, names - member.names, settings)
         self.wake_pops()
-        return sorted(names - member.names) if change.action == "COMPLETE_ADD" else []
+
+    async def _add(self, change: LiteSubscription, new: set[str], settings: LiteSettings) -> None:
+        """Add subscriptions. In an exclusive group that is a takeover, and of two takeovers the later one stands."""
+        names, taken_ms = set(change.liteTopicSet), 0
+        if settings.exclusive:
+            taken_ms = max(1, self._admission.log_time() - (change.ageMs or 0))
+        if settings.exclusive and change.ageMs:
+            names = {name for name in names if not self.members.was_taken_after(name, taken_ms)}
+        if change.offsetOption:
+            await self._seek(names, change.offsetOption)
+        elif settings.exclusive and settings.rewind_on_takeover:
+            await self._seek([name for name in names & new if self.members.of(name)], EARLIEST)
+        member = self.members.seen(change.clientId)
+        for name in sorted(names) if settings.exclusive else ():
+            for other in self.members.of(name):
+                if other is not member:
+                    self._unsubscribe(other, [name])
+                    other.evicted[name] = None
+        self._subscribe(member, names, taken_ms)
 
     @staticmethod
     def _check_quota(count: int, settings: LiteSettings) -> None:
@@ -240,9 +246,9 @@ class LiteGroup:
                 f"the group's {QUOTA}",
             )
 
-    def _subscribe(self, member: Member, names: Collection[str]) -> None:
+    def _subscribe(self, member: Member, names: Collection[str], taken_ms: int = 0) -> None:
         try:
-            self.members.change(member, names, subscribed=True)
+            self.members.change(member, names, subscribed=True, taken_ms=taken_ms)
         finally:
             self._sync_ready(member, names)
 

@@ -77,6 +77,12 @@ class LiteMembers:
         """Return the subscribers of a lite topic."""
         return list(self._by_name.get(name, ()))
 
+    def was_taken_after(self, name: str, time_ms: int) -> bool:
+        """Return whether a lite topic has a subscriber that took it over after this time."""
+        rows = self._admission.view.tables.rows
+        keys = [(self._gid, name, member.client_id) for member in self.of(name)]
+        return any((rows.get(LITE_SUBSCRIPTIONS, key) or 0) > time_ms for key in keys)
+
     def on_ready(self, subqueue: Subqueue, ready: bool) -> None:
         for member in self._by_name.get(subqueue.name, ()):
             if ready:
@@ -84,17 +90,19 @@ class LiteMembers:
             else:
                 member.ready.pop(subqueue, None)
 
-    def change(self, member: Member, names: Collection[str], *, subscribed: bool) -> None:
-        changed = sorted({name for name in names if (name in member.names) != subscribed})
+    def change(self, member: Member, names: Collection[str], *, subscribed: bool, taken_ms: int = 0) -> None:
+        """Subscribe or unsubscribe. `taken_ms` is the time of a takeover, which is stored even for a subscriber."""
+        changed = sorted({name for name in names if taken_ms or (name in member.names) != subscribed})
         for at in range(0, len(changed), OPS_MAX):
             part = changed[at : at + OPS_MAX]
             keys = [(self._gid, name, member.client_id) for name in part]
             if subscribed:
-                self._admission.put_ops([LITE_SUBSCRIPTIONS.put(key, True) for key in keys])
+                self._admission.put_ops([LITE_SUBSCRIPTIONS.put(key, taken_ms or 1) for key in keys])
             else:
                 self._admission.put_ops([LITE_SUBSCRIPTIONS.delete(key) for key in keys])
             for name in part:
-                self._note(member, name, subscribed=subscribed)
+                if (name in member.names) != subscribed:
+                    self._note(member, name, subscribed=subscribed)
 
     def _note(self, member: Member, name: str, *, subscribed: bool) -> None:
         if subscribed:

@@ -21,7 +21,6 @@ from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import LiteGroup
 from broker.consuming.lite.reach import reach_fields
-from broker.consuming.lite.selector import EVICTED_MAX
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
 from broker.consuming.pop.server import PopServer, hold_deadline
 from broker.consuming.pop.subscription import PopWait
@@ -48,7 +47,7 @@ from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.lite import UNSUBSCRIBED, PopLiteHeader, RelayLiteHeader
+from trimq.wire.headers.lite import PopLiteHeader, RelayLiteHeader
 from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteProcessor"]
@@ -242,17 +241,13 @@ class LiteProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
         for change in changes:
             _validate(change)
-        lost: list[str] = []
         for change in changes:
             if change.action != "COMPLETE_REMOVE":
-                lost += await (await self._bind(change.group, change.topic, change.clientId)).change(change)
+                await (await self._bind(change.group, change.topic, change.clientId)).change(change)
             elif lite.bound_topic(self._admission.view.group(change.group)):
                 await (await self.group(change.group)).change(change)
         await self._admission.settle()
-        fields = reach_fields(self._state.tables, changes)
-        if lost:
-            fields[UNSUBSCRIBED] = ",".join(lost[:EVICTED_MAX])
-        return request.success(fields)
+        return request.success(reach_fields(self._state.tables, changes))
 
     @route(RequestCode.RELAY_LITE_REQUEST, pool="relay", needs=Needs.NOTHING, right=ACK)
     async def relay(self, request: Request) -> bytes:
@@ -277,6 +272,8 @@ def _validate(change: LiteSubscription) -> None:
                 check_lite_topic(name)
     except BadName as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+    if (change.ageMs or 0) < 0:
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"ageMs must not be negative, got {change.ageMs}")
     option = change.offsetOption
     if option and (option.value < 0 or (option.type == "POLICY" and option.value > 2)):
         raise Refused(ResponseCode.INVALID_PARAMETER, f"offsetOption {option.type} {option.value} is out of range")

@@ -61,7 +61,7 @@ async def test_a_replica_group_that_was_missing_gets_a_takeover_when_it_returns(
 
 
 @simulate(seeds=1, settings=SETTINGS)
-async def test_a_takeover_that_was_replaced_during_the_outage_is_not_sent_later(sim):
+async def test_a_takeover_that_was_replaced_during_the_outage_has_no_effect_later(sim):
     name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
     async with (
         sim.client() as mq,
@@ -78,7 +78,7 @@ async def test_a_takeover_that_was_replaced_during_the_outage_is_not_sent_later(
 
 
 @simulate(seeds=1, settings=SETTINGS)
-async def test_a_takeover_is_not_sent_later_while_no_replica_group_can_confirm_it(sim, caplog):
+async def test_the_later_takeover_stands_in_a_replica_group_that_returns_alone(sim, caplog):
     name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
     async with (
         sim.client() as mq,
@@ -95,6 +95,21 @@ async def test_a_takeover_is_not_sent_later_while_no_replica_group_can_confirm_i
         assert await earlier.receive(wait=70) == []
         assert [message.body for message in await later.receive(wait=40)] == [b"new"]
         assert (earlier.lite_topics, later.lite_topics) == (set(), {name})
+
+
+@simulate(seeds=1, settings=SETTINGS)
+async def test_the_later_takeover_stands_after_opposite_outages(sim):
+    name = await lose_a_replica_group(sim, {SUBSCRIPTION_MODEL: "Exclusive"})
+    async with sim.client() as mq, mq.lite("chats", group="web", lite_topics=name) as earlier:
+        await restart_with(sim, "broker-b")
+        async with sim.client() as other, other.lite("chats", group="web", lite_topics=name) as later:
+            (message,) = await later.receive(wait=40)
+            await message.ack()
+            await restart_with(sim, "broker-a", "broker-b")
+            assert await earlier.receive(wait=70) == []
+            await other.send("chats", "new", lite_topic=name)
+            assert [message.body for message in await later.receive(wait=40)] == [b"new"]
+            assert (earlier.lite_topics, later.lite_topics) == (set(), {name})
 
 
 @simulate(seeds=1, settings=SETTINGS)
