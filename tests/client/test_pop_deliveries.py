@@ -315,3 +315,25 @@ async def test_a_receive_that_waits_less_than_the_report_of_a_start_gets_the_bac
                     await job.ack()
                 await trio.sleep(0.01)
     assert got == [(offset, 1) for offset in range(5)]
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_message_that_a_reset_has_ended_is_not_kept_for_the_next_caller(sim):
+    async with sim.client() as mq:
+        await fill(mq, 3)
+        async with opening(mq, "ordered", invisible=4) as jobs:
+            async with trio.open_nursery() as callers:  # three callers fetch a batch of three
+                first, got = trio.open_memory_channel(1)
+
+                async def take():
+                    first.send_nowait(await anext(jobs))
+                    callers.cancel_scope.cancel()
+
+                for _ in range(3):
+                    callers.start_soon(take)
+            await got.receive_nowait().ack()
+            await mq.admin.reset("g", "jobs", to=Start.FIRST)
+            with trio.move_on_after(0.00005) as cancelled:  # while the start of the second is reported
+                await anext(jobs)
+            assert cancelled.cancelled_caught
+            assert (await anext(jobs)).text == "0"

@@ -26,7 +26,7 @@ from trimq.client.options import DEFAULT_PROCESS_S, PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
-from trimq.client.time_limit import TimeLimit, give_up, grace_s
+from trimq.client.time_limit import TimeLimit, grace_s
 from trimq.client.timing import EventLoop
 from trimq.client.unawaited import as_handler
 from trimq.errors import BadRequest, TrimqError
@@ -556,15 +556,13 @@ class HandlerQueue:
         self._tasks.start_soon(later)
         await anyio.lowlevel.checkpoint()
 
-    async def watch_handlers(self) -> None:
-        """Give up the blocks that exceed the time limit outside `run`, where nothing can cancel them."""
-        limit_s = self._options.handler_timeout_s
-        while True:
-            await anyio.sleep(min(limit_s / 4, 60.0))
-            before = anyio.current_time() - limit_s - grace_s(limit_s)
-            for (lease, offset), (message, since) in self.in_process.held.items():
-                if since < before and not lease.process.dropped and not lease.process.is_finished(offset):
-                    give_up(message, limit_s, self._tasks)
+    def blocks(self) -> list[tuple[Received, float]]:
+        """Return the messages whose blocks are running and have no outcome yet, with their start times."""
+        return [
+            running
+            for (lease, offset), running in self.in_process.held.items()
+            if not lease.process.dropped and not lease.process.is_finished(offset)
+        ]
 
 
 def _lease_of(message: Received) -> QueueLease:

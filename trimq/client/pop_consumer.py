@@ -31,6 +31,7 @@ from trimq.client.pop_api import PopApi
 from trimq.client.pop_lease import Outstanding, PopLease, owner_of
 from trimq.client.push_consumer import describe
 from trimq.client.requests import BrokerApi
+from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import open_background
 from trimq.client.unawaited import as_handler
 from trimq.client.wildcards import Match, Wildcards
@@ -473,7 +474,7 @@ async def open_pop_consumer(
                 await consumer._join()
                 tasks.start_soon(consumer._outstanding.watch)
                 if options.process_s is not None:
-                    tasks.start_soon(consumer._outstanding.watch_handlers, options.process_s, tasks)
+                    tasks.start_soon(watch_blocks, consumer._outstanding.blocks, options.process_s, tasks)
                 if options.patterns:
                     wildcards = Wildcards(instance, options, consumer._take_matches)
                     await wildcards.begin()

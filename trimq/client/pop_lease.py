@@ -29,7 +29,6 @@ from trimq.client.pop_api import PopApi
 from trimq.client.prefetch import Prefetch
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
-from trimq.client.time_limit import give_up, grace_s
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
@@ -128,7 +127,9 @@ class Outstanding(Leases):
 
     def is_current(self, lease: PopLease) -> bool:
         """Return whether a message that has waited for a handler may still be delivered."""
-        return lease.expires > self.loop.now() and (lease.batch is None or self._batches[lease.queue] is lease.batch)
+        if not lease.is_open or lease.expires <= self.loop.now():
+            return False
+        return lease.batch is None or self._batches[lease.queue] is lease.batch
 
     def left(self, lease: PopLease) -> None:
         """Note that a message is no longer in a handler, and that its outcome is not on its way."""
@@ -225,14 +226,9 @@ class Outstanding(Leases):
                     tasks.start_soon(self.report_starts, due)
                 await self.release_unseen()
 
-    async def watch_handlers(self, limit_s: float, tasks: anyio.abc.TaskGroup) -> None:
-        """Give up the blocks that exceed the time limit outside `run`, where nothing can cancel them."""
-        while True:
-            await anyio.sleep(min(limit_s / 4, 60.0))
-            before = self.loop.now() - limit_s - grace_s(limit_s)
-            for lease, message in self.in_process.held.items():
-                if lease.entered_at < before and lease.is_open:
-                    give_up(message, limit_s, tasks)
+    def blocks(self) -> list[tuple[Received, float]]:
+        """Return the messages whose blocks are running and have no outcome yet, with their start times."""
+        return [(message, lease.entered_at) for lease, message in self.in_process.held.items() if lease.is_open]
 
     def interrupted(self, message: Received) -> None:
         """Note a cancelled handler. If the consumer is closing, that is no failure of the message."""

@@ -24,6 +24,7 @@ from trimq.client.model import EVERYTHING, Filter, Queue, Rebalance, Received, S
 from trimq.client.options import ConsumerOptions, PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.requests import filter_kind
+from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import EventLoop, open_background
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest
@@ -376,7 +377,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                 else:
                     await tasks.start(assignment.run)
                 if not options.ordered and not options.broadcast and options.limits.process_s != inf:
-                    tasks.start_soon(consumer._delivery.watch_handlers)
+                    tasks.start_soon(watch_blocks, consumer._delivery.blocks, options.handler_timeout_s, tasks)
                 yield consumer
                 consumer._delivery.warn_unacknowledged()
                 consumer.stop()

@@ -9,7 +9,7 @@ instead of for `default_timeout`. One task watches all handlers, and cancels tho
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from math import inf
 from types import TracebackType
@@ -23,7 +23,7 @@ from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
 
-__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s"]
+__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s", "watch_blocks"]
 
 log = library_log(__name__)
 
@@ -60,6 +60,19 @@ def give_up(message: Received, limit_s: float, tasks: anyio.abc.TaskGroup) -> No
         extra={"topic": message.topic, "id": message.id, "limit_s": limit_s, "grace_s": grace_s(limit_s)},
     )
     tasks.start_soon(fail)
+
+
+async def watch_blocks(
+    blocks: Callable[[], Iterable[tuple[Received, float]]], limit_s: float, tasks: anyio.abc.TaskGroup
+) -> None:
+    """Give up the blocks that exceed the limit outside `run`, where nothing can cancel them. Runs until cancelled."""
+    now = EventLoop().now
+    while True:
+        await anyio.sleep(min(limit_s / 4, 60.0))
+        before = now() - limit_s - grace_s(limit_s)
+        for message, since in blocks():
+            if since < before:
+                give_up(message, limit_s, tasks)
 
 
 class _Timer:
