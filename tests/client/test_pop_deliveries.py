@@ -331,6 +331,7 @@ async def test_a_message_that_a_reset_has_ended_is_not_kept_for_the_next_caller(
 
                 for _ in range(3):
                     callers.start_soon(take)
+            await trio.sleep(0.3)
             await got.receive_nowait().ack()
             await mq.admin.reset("g", "jobs", to=Start.FIRST)
             with trio.move_on_after(0.00005) as cancelled:  # while the start of the second is reported

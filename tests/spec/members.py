@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -12,12 +14,15 @@ import trimq
 from tests.spec.deployment import Deployment
 from tests.spec.grpc_calls import GrpcCaller, GrpcChannel
 from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, ORDERED, PUSH, Model, Subscription
-from trimq.errors import TrimqError
+from trimq.errors import BrokerError, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 
 INVISIBLE_S = 4
 RETRY = timedelta(seconds=1)
+OUTAGE_S = 120
+"""Longer than any failure lasts."""
+HEARTBEAT_S = 10
 
 
 def member_of(deployment: Deployment, model: Model, sub: Subscription, host: str) -> Member:
@@ -45,7 +50,8 @@ class Member:
         self._deployment, self._model, self._sub, self._host = deployment, model, sub, host
         self._network = deployment.sim.net.boot(host)
         self._scope = trio.CancelScope()
-        self._handling = trio.Lock()
+        self._handling = defaultdict[str, trio.Lock](trio.Lock)
+        """Held from a delivery until its outcome is confirmed. A gRPC member has one for each replica group."""
         self._ended = trio.Event()
         self._crashed = False
 
@@ -58,15 +64,22 @@ class Member:
         self._ended.set()
 
     async def leave(self) -> None:
-        async with self._handling:
+        async with self._between_messages():
             self._scope.cancel()
         await self._ended.wait()
 
     async def crash(self) -> None:
-        async with self._handling:
+        async with self._between_messages():
             self._crashed = True
             self._deployment.sim.net.kill(self._host, dark=False)
             self._scope.cancel()
+
+    @asynccontextmanager
+    async def _between_messages(self) -> AsyncIterator[None]:
+        async with AsyncExitStack() as locks:
+            for lock in list(self._handling.values()):
+                await locks.enter_async_context(lock)
+            yield
 
     async def commit(self) -> None:
         """Commit the member's offsets."""
@@ -81,10 +94,12 @@ class Member:
     async def _consume(self, task_status: trio.TaskStatus[None]) -> None:
         raise NotImplementedError
 
-    async def _handle(self, body: bytes, attempt: int, topic: str, tag: str | None, text: str, settle: Any) -> None:
+    async def _handle(
+        self, body: bytes, attempt: int, topic: str, tag: str | None, text: str, settle: Any, source: str = ""
+    ) -> None:
         if self.hangs:
             await trio.sleep_forever()
-        async with self._handling:
+        async with self._handling[source]:
             self.quota -= 1
             if not body:  # a tombstone
                 with suppress(TrimqError):
@@ -92,11 +107,10 @@ class Member:
                 return
             number = int(body)
             action = self._model.deliver(self._sub.group, number, attempt, topic, tag, text)
-            sent_at = trio.current_time()
             try:
                 await settle(action)
             except TrimqError as error:
-                self._model.outcome_lost(self._sub.group, number, str(error), sent_at=sent_at)
+                self._model.outcome_refused(self._sub.group, number, str(error))
 
 
 class LibraryMember(Member):
@@ -194,6 +208,7 @@ class GrpcMember(Member):
     async def _consume(self, task_status: trio.TaskStatus[None]) -> None:
         client = self._caller()
         polled: set[str] = set()
+        known: dict[str, pb.MessageQueue] = {}
 
         async def poll(queue: pb.MessageQueue) -> None:
             with suppress(TrimqError):
@@ -204,12 +219,25 @@ class GrpcMember(Member):
                         await self._receive(channel, queue)
             polled.remove(queue.broker.name)
 
+        async def stay_registered(name: str) -> None:
+            heartbeat = pb.HeartbeatRequest(group=pb.Resource(name=self._sub.group), client_type=pb.SIMPLE_CONSUMER)
+            while True:
+                with suppress(TrimqError):
+                    async with client.channel(known[name]) as channel:
+                        while True:
+                            await channel.call("Heartbeat", heartbeat)
+                            await trio.sleep(HEARTBEAT_S)
+                await trio.sleep(2)
+
         task_status.started()
         with self._scope:
             async with trio.open_nursery() as nursery:
                 while True:
                     with suppress(TrimqError):
                         for queue in await client.route(self._sub.source, pb.READ):
+                            if queue.broker.name not in known:
+                                nursery.start_soon(stay_registered, queue.broker.name)
+                            known[queue.broker.name] = queue
                             if queue.broker.name not in polled:
                                 polled.add(queue.broker.name)
                                 nursery.start_soon(poll, queue)
@@ -226,10 +254,34 @@ class GrpcMember(Member):
         for message in [each.message for each in responses if each.HasField("message")]:
 
             async def settle(action: str, message: pb.Message = message) -> None:
-                await self._settle(channel, message, action)
+                await self._settle_patiently(channel, queue, message, action)
 
             system, text = message.system_properties, message.user_properties.get("text", "")
-            await self._handle(message.body, system.delivery_attempt, message.topic.name, system.tag, text, settle)
+            await self._handle(
+                message.body, system.delivery_attempt, message.topic.name, system.tag, text, settle, queue.broker.name
+            )
+
+    async def _settle_patiently(
+        self, channel: GrpcChannel, queue: pb.MessageQueue, message: pb.Message, action: str
+    ) -> None:
+        """Repeat an outcome until a broker accepts or refuses it, as Apache's push consumers do."""
+        client, deadline, is_repeat = self._caller(), trio.current_time() + OUTAGE_S, False
+        while True:
+            try:
+                if is_repeat:
+                    route = await client.route(self._sub.source, pb.READ)
+                    queue = next((found for found in route if found.broker.name == queue.broker.name), queue)
+                async with client.channel(queue) if is_repeat else nullcontext(channel) as current:
+                    return await self._settle(current, message, action)
+            except TrimqError as error:
+                if isinstance(error, BrokerError) and error.code == Code.INVALID_RECEIPT_HANDLE:
+                    if is_repeat and action in ("fail", "release"):  # the first request has ended the delivery
+                        return None
+                    raise
+                if trio.current_time() > deadline or not (self._model.disturbed or is_repeat):
+                    raise
+            is_repeat = True
+            await trio.sleep(0.2)
 
     async def _settle(self, channel: GrpcChannel, message: pb.Message, action: str) -> None:
         system = message.system_properties

@@ -93,7 +93,9 @@ class Message:
     """A worker that has a time limit fails it by exceeding that."""
     kills: str | None = None
     """The group whose workers it kills."""
+    sent_at: float = 0
     stored_at: float = 0
+    """The same, or the time of its last redrive to its topic."""
     lite_expired: bool = False
     tombstone: bool = False
     due: float = -inf
@@ -143,6 +145,8 @@ class Run:
     debt: Debt | None
     """None if the delivery is only tolerated."""
     attempt: int
+    allowance: Allowance | None
+    """The allowance that it has used up."""
 
 
 @dataclass(frozen=True)
@@ -169,11 +173,16 @@ class Subscription:
     letters: list[int] = field(default_factory=list)
     """Dead letters that were not redriven."""
     handled: list[int] = field(default_factory=list)
+    finished_at: dict[int, float] = field(default_factory=dict)
+    """When the last handler of each message has returned."""
     outcomes: list[Outcome] = field(default_factory=list)
     """What the handlers of the current members have returned."""
     burials: dict[int, float] = field(default_factory=dict)
     """The times at which the messages that a gRPC member has failed in their last attempts become dead letters."""
     running: list[Run] = field(default_factory=list)
+    crashes: int = 0
+    lost_attempts: int = 0
+    """How many attempts may have been used, by all its messages together, without a report from a handler."""
     skipped: int = 0
     """Messages that are not owed, but count as lag until a member has read past them."""
     unconfirmed: bool = False
@@ -313,7 +322,7 @@ class Model:
         """Record a message. Call this before sending it, because a delivery can arrive before the receipt."""
         self.log(f"{self.now():8.3f}     {message}")
         self.messages[message.number] = message
-        message.stored_at = self.now()
+        message.sent_at = message.stored_at = self.now()
         message.topic.messages.append(message)
         for sub in self._readers(message.topic):
             self._offer(sub, message)
@@ -375,11 +384,21 @@ class Model:
         self._rebalance(sub)
         if crashed:
             self._lose_outcomes(sub)
+            sub.crashes += 1
+        if sub.mode in GRPC:  # a message may be in the response to each poll that is cancelled
+            lost = [debt for debt in sub.owed.values() if crashed or polling or debt.seen or debt.message.due > -inf]
+            self._lose_attempts(sub, lost, len(self.replica_groups))
+        elif crashed and (sub.mode not in PUSH or sub.crashes > 2):  # the one message whose start it has reported
+            self._lose_attempts(sub, sub.owed.values(), 1)
         for debt in sub.owed.values():
-            if crashed or (sub.mode in GRPC and (polling or debt.seen or debt.message.due > -inf)):
-                debt.highest += 1  # it may be in the response to the poll that is cancelled
             if crashed or debt.seen:
                 debt.in_order &= sub.mode in ORDERED
+
+    def _lose_attempts(self, sub: Subscription, debts: Iterable[Debt], most: int) -> None:
+        """Record that up to `most` of these messages may have used an attempt."""
+        for debt in (lost := list(debts)):
+            debt.highest += 1
+        sub.lost_attempts += min(most, len(lost))
 
     def member_joined(self, sub: Subscription) -> None:
         self._rebalance(sub)
@@ -388,7 +407,8 @@ class Model:
         """Record that a message has killed a member. That uses no attempt of any other message."""
         self._rebalance(sub)
         self._lose_outcomes(sub)
-        sub.owed[poison.number].highest += 1
+        sub.crashes += 1
+        self._lose_attempts(sub, [sub.owed[poison.number]], 1)
 
     def _rebalance(self, sub: Subscription) -> None:
         self._touch(sub)
@@ -409,7 +429,7 @@ class Model:
         for number, allowances in source.tolerated.items():
             clone.tolerated[number] = list(allowances)
         if len(unread) < len(source.owed) or any(source.tolerated.values()):
-            clone.tolerate({*source.handled, *source.owed} - unread.keys(), COMMITTED_OFFSET)
+            clone.tolerate({*self._finished_late(source), *source.owed} - unread.keys(), COMMITTED_OFFSET)
         return clone
 
     def toggle_lite_topic(self, sub: Subscription, name: str) -> None:
@@ -420,6 +440,7 @@ class Model:
     def seek(self, sub: Subscription, name: str, to: str) -> None:
         """Move the group to one end of a lite topic."""
         self._touch(sub)
+        self._end_last_attempts(sub, [number for number in sub.burials if self.messages[number].key == name])
         for message in self.topics[sub.source].messages:
             if message.key == name:
                 if not self._visible(message) or (message.number in sub.owed and sub.wants(message)):
@@ -438,13 +459,22 @@ class Model:
         """Move the group to one end of the topic. Retries that are waiting may still arrive."""
         sub, topic = self.subscriptions[group], self.topics[name]
         self._touch(sub)
-        sub.tolerate([number for number, due in sub.burials.items() if due > self.now() - RACE_S], RESET)
+        self._end_last_attempts(sub, sub.burials)
         for number, debt in list(sub.owed.items()):
             if debt.message.topic is topic:
                 del sub.owed[number]
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
                     sub.tolerate([number], RESET)
         self._start(sub, topic, to)
+
+    def _end_last_attempts(self, sub: Subscription, numbers: Iterable[int]) -> None:
+        """Record that a reset has ended the leases in `burials`, so these messages do not become dead letters."""
+        for number in list(numbers) if sub.mode in ORDERED else ():  # the others are in a retry topic
+            due = sub.burials.pop(number)
+            if due > self.now() + RACE_S and number in sub.letters:
+                sub.letters.remove(number)
+            elif due > self.now() - RACE_S:
+                sub.tolerate([number], RESET)
 
     def _start(self, sub: Subscription, topic: Topic, start: str) -> None:
         for message in topic.messages:
@@ -510,12 +540,14 @@ class Model:
             self.reached[allowance.tolerance.name] += 1  # the copy that ends last uses the allowance up
         elif attempt > debt.lowest:
             self.reached[TIMED_OUT.name] += 1
+            sub.lost_attempts -= attempt - debt.lowest
+            debt.lowest = attempt
         if debt is not None and -inf < debt.not_before <= now + RACE_S:
             self.reached["retry delays"] += 1
         if debt is not None and sub.mode in ORDERED:
             self._check_order(sub, debt)
         self.reached["concurrent handlers"] += bool(sub.running)
-        sub.running.append(run := Run(sub, message, debt, attempt))
+        sub.running.append(run := Run(sub, message, debt, attempt, allowance if debt is None else None))
         return run
 
     def _irregularity(self, sub: Subscription, debt: Debt, attempt: int) -> Violation | None:
@@ -523,7 +555,7 @@ class Model:
         got = f"{sub.group} got {debt.message}"
         if any(other.debt is debt for other in sub.running):
             return Violation("concurrent", f"{got} while a handler has it")
-        if not debt.lowest <= attempt <= min(debt.highest, MAX_ATTEMPTS):
+        if not debt.lowest <= attempt <= min(debt.highest, debt.lowest + sub.lost_attempts, MAX_ATTEMPTS):
             return Violation("attempts", f"{got} as attempt {attempt}, not {debt.lowest}")
         if self.now() < debt.not_before - RACE_S:
             return Violation("retry delay", f"{got} {debt.not_before - self.now():.1f} s before its retry was due")
@@ -545,6 +577,7 @@ class Model:
         action = "ack"
         if run.debt is not None and sub.owed.get(number) is run.debt:
             action = self._handle(sub, run.debt, run.attempt)
+        sub.finished_at[number] = self.now()
         sub.outcomes.append(Outcome(self.now(), number, action))
         return action
 
@@ -558,10 +591,10 @@ class Model:
         return not debt.redriven and (handling == "fail always" or (handling == "fail once" and not debt.seen))
 
     def interrupt(self, run: Run) -> None:
-        """Record that a handler has died with its process. The message is still owed."""
+        """Record that a handler has died with its process. The message is still owed, or still tolerated."""
         run.sub.running.remove(run)
-        if run.debt is None or run.sub.owed.get(run.message.number) is not run.debt:
-            run.sub.tolerate([run.message.number], UNCOMMITTED if run.sub.mode in PUSH else UNCONFIRMED)
+        if run.allowance is not None:
+            run.sub.tolerated.setdefault(run.message.number, []).append(run.allowance)
 
     def _check_order(self, sub: Subscription, debt: Debt) -> None:
         message = debt.message
@@ -599,13 +632,11 @@ class Model:
         del sub.owed[number]
         return "ack"
 
-    def outcome_lost(self, group: str, number: int, error: str, *, sent_at: float) -> None:
-        """Record that the cluster did not confirm an acknowledgement, a retry or a dead letter."""
+    def outcome_refused(self, group: str, number: int, error: str) -> None:
+        """Check the refusal of an outcome. The delivery must have ended by a reset, a deletion or an earlier crash."""
         sub, message = self.subscriptions[group], self.messages[number]
-        was_cut_off = sub.mode in GRPC and self._failure[1] > sent_at  # such a member does not repeat a request
-        if not (was_cut_off or number in sub.tolerated or message.topic.deleted or self._optional(message)):
+        if not (number in sub.tolerated or message.topic.deleted or self._optional(message)):
             raise Violation("outcome", f"{group} could not settle {message}: {error}")
-        sub.tolerate([number], UNCONFIRMED)
 
     def pending(self, sub: Subscription) -> list[Debt]:
         """Return the debts that the cluster must still deliver."""
@@ -645,7 +676,11 @@ class Model:
         for number, topic in found:
             if number not in self.messages or topic != self.messages[number].topic.name:
                 return f"{sub.group} has message {number} of {topic} as a dead letter"
-            if number in sub.owed and have[number] > sub.letters.count(number) and self.may_be_dead(sub.owed[number]):
+            debt = sub.owed.get(number)
+            if debt is not None and have[number] > sub.letters.count(number) and self.may_be_dead(debt):
+                sub.lost_attempts -= MAX_ATTEMPTS + 1 - debt.lowest
+                if sub.lost_attempts < 0:
+                    return f"{sub.group} has {debt.message} as a dead letter, but too few deliveries were lost for that"
                 self.bury(sub, number)
         want = Counter(sub.letters)
         for number in sorted(have | want):
@@ -702,8 +737,7 @@ class Model:
     def _lose_response(self, sub: Subscription, debts: Iterable[Debt]) -> None:
         """A lost response times out as an attempt of a gRPC member, but not of one that uses trimq's client."""
         if sub.mode in GRPC:
-            for debt in debts:
-                debt.highest += 1
+            self._lose_attempts(sub, debts, len(sub.owed))
 
     def _lose_outcomes(self, sub: Subscription) -> None:
         """Tolerate a repeat of the deliveries whose outcomes a member that crashes now has not stored."""
@@ -723,9 +757,15 @@ class Model:
         """Tolerate redelivery from the oldest message in flight, which the committed offset does not pass."""
         has_gaps = any(debt.seen or debt.highest > 1 or not debt.in_order for debt in sub.owed.values())
         if has_gaps or any(sub.tolerated.values()):
-            sub.tolerate([*sub.handled, *sub.owed], COMMITTED_OFFSET)
+            sub.tolerate([*self._finished_late(sub), *sub.owed], COMMITTED_OFFSET)
         elif sub.mode in LITE and sub.owed:  # it may have finished later messages of other lite topics
-            sub.tolerate(set(sub.handled), COMMITTED_OFFSET)
+            sub.tolerate(set(self._finished_late(sub)), COMMITTED_OFFSET)
+
+    def _finished_late(self, sub: Subscription) -> list[int]:
+        """Return the deliveries that may lie above the committed offset: an unfinished message was sent before."""
+        unfinished = [*sub.owed, *(number for number, unused in sub.tolerated.items() if unused)]
+        since = min((self.messages[number].sent_at for number in unfinished), default=inf)
+        return [number for number in sub.handled if sub.finished_at.get(number, inf) >= since]
 
     # Contents
 

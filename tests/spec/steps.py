@@ -555,10 +555,6 @@ class SeekLiteTopic(ToggleLiteTopic):
 
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
-        await stage.rejoin(sub)
-        await stage.settle(sub)
-        await trio.sleep(0.1)
-        await stage.members[self.group].wait_for_burials()
         stage.model.seek(sub, self.name, self.to)
         await stage.members[self.group].change(self.name, True, self.to)
 

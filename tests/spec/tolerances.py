@@ -46,13 +46,13 @@ SECOND_COPY = Tolerance(
 )
 REMOVED = Tolerance(
     "removed on its way",
-    "Messages are also deleted by [retention](retention.md), whether or not they were consumed",
+    "A message that was already fetched, or that waits for a retry, may still be delivered after it is deleted",
     ends_when_idle=False,
 )
 """A message that was owed when it or its queue was purged, deleted or hidden may still arrive."""
 AT_THE_START = Tolerance(
     "near the start",
-    "By default a new consumer group starts at the latest offset and skips existing messages",
+    "A message that becomes available while the group starts may be on either side",
     ends_when_idle=False,
 )
 """The model cannot tell on which side of a group's start a message lies."""
