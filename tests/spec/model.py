@@ -131,6 +131,8 @@ class Debt:
     in_order: bool = True
     seen: bool = False
     released: bool = False
+    is_retry: bool = False
+    """Whether it has failed under an unordered member, so that it does not wait in its queue."""
     redriven: bool = False
     not_before: float = -inf
     """The end of the retry delay that the group's policy has set."""
@@ -618,6 +620,7 @@ class Model:
             debt.released = True
             return "release"
         if fails:
+            debt.is_retry |= sub.mode not in ORDERED
             debt.lowest = debt.highest = attempt + 1
             if sub.retry_delays and sub.mode not in GRPC and attempt < MAX_ATTEMPTS:
                 debt.not_before = self.now() + sub.retry_delays[attempt - 1]
@@ -643,8 +646,7 @@ class Model:
         return [debt for debt in sub.owed.values() if self._is_required(sub, debt)]
 
     def _is_required(self, sub: Subscription, debt: Debt) -> bool:
-        is_retry = debt.seen and not debt.released and sub.mode not in ORDERED
-        if is_retry:  # only its time to live ends a retry
+        if debt.is_retry:  # only its time to live ends a retry
             return debt.message.expires > self.now() + RACE_S
         message = debt.message
         if sub.mode in LITE and message.topic.expires_lite_topics:
