@@ -226,3 +226,14 @@ def test_a_dead_letter_is_redriven_to_a_replica_group_in_which_its_group_pops():
     rejected = [Send(handling="reject", key=key) for key in ("k1", "k2")]
     again = DeleteTopic(), CreateTopic(only_on="broker-a")
     check(CreateTopic(), Join(mode="pop"), *rejected, Wait(), *again, Redrive(), CheckLag())
+
+
+def test_an_ordered_worker_stores_its_dead_letter_after_an_outage_that_outlasts_its_lock():
+    check(
+        CreateTopic(only_on="broker-a"), StartWorker(mode="ordered"), Send(handling="fail always"), Outage(seconds=60)
+    )
+
+
+def test_a_broadcast_worker_stores_its_dead_letter_in_a_replica_group_that_had_left_the_route():
+    rejected = [SendSlow(takes=0.3, handling="reject", key=key) for key in ("k1", "k2")]
+    check(CreateTopic(), StartWorker(group="screens"), *rejected, ReplicaGroupDown())

@@ -290,8 +290,7 @@ class Assignment:
 
     async def _rebalance_locked(self) -> bool:
         topics = {topic: topic != self.retry_topic for topic in self.topics}
-        active = frozenset(queue for queue, reader in self.readers.items() if reader not in self._draining)
-        change = await self._shares.change(topics, active)
+        change = await self._shares.change(topics, self._active())
         released = await self._hand_over(change.lost)
         await self._give_back(keep=frozenset(change.gained))
         free = tuple(queue for queue in change.gained if queue not in self.readers and queue not in self._released)
@@ -305,6 +304,9 @@ class Assignment:
             self._notify(frozenset(taken), frozenset(released))
         return change.complete and len(taken) == len(change.gained)
 
+    def _active(self) -> frozenset[Queue]:
+        return frozenset(queue for queue, reader in self.readers.items() if reader not in self._draining)
+
     async def _hand_over(self, queues: Iterable[Queue]) -> tuple[Queue, ...]:
         """Release queues and return them, except those that wait for their handlers in the background."""
         idle: list[Queue] = []
@@ -312,9 +314,9 @@ class Assignment:
             reader = self.readers.get(queue)
             if reader is None or reader in self._draining:
                 continue
-            if self._holds.is_held(queue):
+            if self._broadcast or self._holds.is_held(queue) or reader.lease.unstored:
                 self._sink.retire(reader)
-                if self._sink.is_busy(queue):
+                if self._sink.is_busy(queue) or reader.lease.unstored:
                     self._draining.add(reader)
                     self._tasks.start_soon(self._drain, reader)
                     self._holds.flush_soon()  # a member without holds starts at the committed offset now
@@ -325,7 +327,7 @@ class Assignment:
         return tuple(idle)
 
     async def _drain(self, reader: Reader) -> None:
-        await self._sink.drain(reader.queue)
+        await self._sink.drain(reader.lease)
         await self._revoke(reader)
 
     def hold_lost(self, queue: Queue) -> None:
@@ -493,9 +495,8 @@ class Assignment:
             queues = frozenset(self.readers)
             await self._locks.take(queues)
             pause = LOCK_RENEW_S if all(self._locks.is_fresh(queue) for queue in queues) else INCOMPLETE_S
-            lost = frozenset(queue for queue in queues if queue in self.readers and not self._locks.trusted(queue))
-            if lost:
+            if lost := sorted(queue for queue in queues & self._active() if not self._locks.trusted(queue)):
                 log.warning("queue locks lost", extra={"group": self._group, "queues": len(lost)})
-                await self._release(tuple(sorted(lost)))
-                self._notify(frozenset(), lost)
+                if released := await self._hand_over(lost):
+                    self._notify(frozenset(), frozenset(released))
                 self.rebalance_soon()

@@ -7,7 +7,8 @@ queue at a time. A failed message is sent back to the brokers, or redelivered lo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from math import inf
@@ -441,15 +442,16 @@ class HandlerQueue:
         """Return whether the application may be processing a message of this queue."""
         return self._in_flight(queue) or any(lease.reader.queue == queue for lease, _ in self._loose)
 
-    async def drain(self, queue: Queue) -> None:
-        """Wait until the application has finished with the messages of a queue that delivers no more.
+    async def drain(self, lease: QueueLease) -> None:
+        """Wait until the application has finished with a queue that delivers no more, and its dead letters are stored.
 
         A message outside a block is waited for only briefly, because the application may never settle it.
         """
+        queue = lease.reader.queue
         with anyio.move_on_after(self._patience_s):
             with anyio.move_on_after(CLOSE_GRACE_S):
                 await self._wait_until(lambda: not self.is_busy(queue))
-            await self._wait_until(lambda: not self._in_flight(queue))
+            await self._wait_until(lambda: not self._in_flight(queue) and not lease.unstored)
 
     async def wait_idle(self) -> None:
         """Like `drain`, for all queues. Messages outside blocks count until the application asks for more."""
@@ -505,27 +507,41 @@ class HandlerQueue:
                 lease.finished(message)
 
     async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
-        """Store a dead letter. In an outage that is repeated in the background, while the queue is assigned."""
+        """Store a dead letter. In an outage that is repeated in the background, and the queue is kept for it."""
 
-        async def store() -> None:
+        async def store() -> bool:
+            """Return False if it must be repeated."""
             try:
                 await self._retries.dead_letter(message, cause)
             except TrimqError as error:
-                if not error.retriable:
-                    await self._redeliver(lease, message, error)
-                    return
-                log.warning("cannot store a dead letter, will retry", extra={"id": message.id, "error": error})
-                self._let_go(lease, message)
-                self._tasks.start_soon(store_later)
+                if error.retriable:
+                    log.warning("cannot store a dead letter, will retry", extra={"id": message.id, "error": error})
+                    return False
+                await self._redeliver(lease, message, error)
             else:
                 lease.finished(message)
+            return True
 
-        async def store_later() -> None:
-            await anyio.sleep(REDELIVER_S)
-            if not lease.is_over:
-                await store()
+        async def keep_storing(task_status: anyio.abc.TaskStatus[None]) -> None:
+            with self._storing(lease):
+                task_status.started()
+                self._let_go(lease, message)
+                await anyio.sleep(REDELIVER_S)
+                while not lease.process.dropped and not await store():  # noqa: ASYNC110
+                    await anyio.sleep(REDELIVER_S)
 
-        await store()
+        with self._storing(lease):
+            if not await store():
+                await self._tasks.start(keep_storing)
+
+    @contextmanager
+    def _storing(self, lease: QueueLease) -> Iterator[None]:
+        lease.unstored += 1
+        try:
+            yield
+        finally:
+            lease.unstored -= 1
+            self._wake_waiters()
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await send_reply(self._instance, message, body, tag=tag, own=properties)
