@@ -53,6 +53,8 @@ __all__ = [
 RESPONSE_TIMEOUT_S = 5.0
 ELECTION_S = 2.0
 """The time that a request waits for a replica group to elect a leader."""
+TRANSFER_S = 0.3
+"""Longer than a replica group has no leader when it balances its leaders."""
 POLL_S = 0.2
 IN_PARALLEL_MAX = 64
 
@@ -183,11 +185,21 @@ class Session:
             raise
 
     async def _at_address(self, addr: str, command: Command, ok: Iterable[int]) -> Command:
-        send = partial(self._invoke, addr)
+        send = partial(self._outlast_transfer, addr)
         response = await (all_pages(send, command) if starts_paging(command) else send(command))
         if response.code not in ok:
             raise broker_error(response, addr)
         return response
+
+    async def _outlast_transfer(self, addr: str, command: Command) -> Command:
+        """Repeat a request that a replica refuses because it has just stepped down. It then forwards the request."""
+        deadline = anyio.current_time() + TRANSFER_S
+        while True:
+            response = await self._invoke(addr, command)
+            is_not_leader = response.code == ResponseCode.SERVICE_NOT_AVAILABLE and "leaderTerm" in response.ext
+            if not is_not_leader or anyio.current_time() >= deadline:
+                return response
+            await anyio.sleep(POLL_S)
 
     async def _invoke(self, addr: str, command: Command) -> Command:
         try:
