@@ -164,11 +164,9 @@ class LibraryMember(Member):
                         await trio.sleep_forever()
 
     async def _settle(self, message: trimq.Received, action: str) -> None:
-        acknowledged = True
         async with message:
             raise_for(action, self._sub)
-            acknowledged = await message.ack()
-        if not acknowledged:
+        if action == "ack" and not await message.ack():  # a repeat, which tells the result
             raise TrimqError("the acknowledgement came too late")
 
 

@@ -328,8 +328,6 @@ class Model:
         message.topic.messages.append(message)
         for sub in self._readers(message.topic):
             self._offer(sub, message)
-        for sub in self.subscriptions.values():  # its parent was recreated as another kind while a member ran
-            sub.skipped += sub.source == message.topic.name and not sub.reads(message.topic)
 
     def confirm(self, message: Message) -> None:
         """Record that the send succeeded."""
@@ -655,6 +653,8 @@ class Model:
 
     def lag(self, sub: Subscription) -> tuple[int, int]:
         """Return the lowest and the highest correct lag."""
+        if sub.source in self.topics and not sub.reads(self.topics[sub.source]):  # its lite consumers are refused
+            return 0, len(self.topics[sub.source].messages) + 2 * len(sub.tolerated)
         if sub.online and len(sub.lite_topics) < len(LITE_TOPICS):  # tolerated messages may be pending too
             return 0, len(sub.owed) + 2 * len(sub.tolerated)
         if sub.online:

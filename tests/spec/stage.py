@@ -163,10 +163,12 @@ class Stage:
         self.model.member_joined(sub)
         await self._nursery.start(worker.run)
 
+    def all_members(self, sub: Subscription) -> list[Member]:
+        return [self.members[sub.group], *self.colleagues.get(sub.group, ())] if sub.online else []
+
     def poisoned(self, sub: Subscription) -> list[Worker]:
         """Return the workers that run a message which kills them."""
-        workers = [self.members[sub.group], *self.colleagues.get(sub.group, ())]
-        return [worker for worker in workers if worker.is_poisoned]
+        return [worker for worker in self.all_members(sub) if worker.is_poisoned]
 
     async def restart_worker(self, sub: Subscription, worker: Worker, *, killed_by: Message) -> None:
         await worker.crash()

@@ -542,8 +542,8 @@ class ToggleLiteTopic(OnGroup):
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
         stage.model.toggle_lite_topic(sub, self.name)
-        if sub.online:
-            await stage.members[self.group].change(self.name, self.name in sub.lite_topics)
+        for member in stage.all_members(sub):
+            await member.change(self.name, self.name in sub.lite_topics)
 
 
 @step(4, LITE_STEPS)
@@ -556,7 +556,10 @@ class SeekLiteTopic(ToggleLiteTopic):
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
         stage.model.seek(sub, self.name, self.to)
-        await stage.members[self.group].change(self.name, True, self.to)
+        first, *others = stage.all_members(sub)
+        await first.change(self.name, True, self.to)
+        for member in others:
+            await member.change(self.name, True)
 
 
 @step(4)
@@ -879,9 +882,8 @@ class CheckLag(OnGroup):
         sub, admin = stage.model.subscriptions[self.group], (await stage.operator()).admin
 
         async def difference() -> str:
-            if sub.online:
-                for member in (stage.members[self.group], *stage.colleagues.get(self.group, ())):
-                    await member.commit()
+            for member in stage.all_members(sub):
+                await member.commit()
             lag = (await admin.lag(self.group)).messages
             lowest, highest = stage.model.lag(sub)
             return "" if lowest <= lag <= highest else f"{self.group} has a lag of {lag}, not {lowest} to {highest}"
