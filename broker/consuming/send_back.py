@@ -176,6 +176,8 @@ class SendBackProcessor(Component):
             ResponseCode.SYSTEM_ERROR,
             f"no message at position {position}: it expired or belongs to another replica group",
         )
+        if position >= self._replicator.visible():
+            await self._admission.settle()  # a new leader has yet to learn that its log is committed
         if not 0 <= position < self._replicator.visible():
             raise missing
         try:
