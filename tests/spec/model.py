@@ -193,6 +193,8 @@ class Subscription:
     """The lite topics that its member subscribes to. Messages of the others stay owed until it subscribes to them."""
     arriving: set[int] = field(default_factory=set)
     """Messages that may have been in flight to the member when it unsubscribed."""
+    resetting_until: float = -inf
+    """Until then, a delivery may be from before a reset or a seek."""
     paused_after: float = inf
     """While it is paused, the number of the last message that it may have fetched."""
     retry_delays: tuple[float, ...] = ()
@@ -440,6 +442,7 @@ class Model:
     def seek(self, sub: Subscription, name: str, to: str) -> None:
         """Move the group to one end of a lite topic."""
         self._touch(sub)
+        sub.resetting_until = inf
         self._end_last_attempts(sub, [number for number in sub.burials if self.messages[number].key == name])
         for message in self.topics[sub.source].messages:
             if message.key == name:
@@ -459,6 +462,7 @@ class Model:
         """Move the group to one end of the topic. Retries that are waiting may still arrive."""
         sub, topic = self.subscriptions[group], self.topics[name]
         self._touch(sub)
+        sub.resetting_until = inf
         self._end_last_attempts(sub, sub.burials)
         for number, debt in list(sub.owed.items()):
             if debt.message.topic is topic:
@@ -466,6 +470,10 @@ class Model:
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
                     sub.tolerate([number], RESET)
         self._start(sub, topic, to)
+
+    def reset_confirmed(self, sub: Subscription) -> None:
+        """Record that a reset or a seek has returned."""
+        sub.resetting_until = self.now() + RACE_S
 
     def _end_last_attempts(self, sub: Subscription, numbers: Iterable[int]) -> None:
         """Record that a reset has ended the leases in `burials`, so these messages do not become dead letters."""
@@ -529,6 +537,8 @@ class Model:
             raise Violation("duplicate" if number in sub.handled else "not owed", f"{group} got {message}")
         if not sub.wants(message) and number not in sub.arriving:
             raise Violation("not subscribed", f"{group} got {message} of the lite topic {message.key}")
+        if debt is not None and allowance is not None and now < sub.resetting_until and self._overtaken(sub, debt):
+            debt = None  # it continues the order from before the reset
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         if debt is None:
@@ -544,8 +554,8 @@ class Model:
             debt.lowest = attempt
         if debt is not None and -inf < debt.not_before <= now + RACE_S:
             self.reached["retry delays"] += 1
-        if debt is not None and sub.mode in ORDERED:
-            self._check_order(sub, debt)
+        if debt is not None and (earlier := self._overtaken(sub, debt)):
+            raise Violation("order", f"{group} got {message} before message {earlier.number} of the same key")
         self.reached["concurrent handlers"] += bool(sub.running)
         sub.running.append(run := Run(sub, message, debt, attempt, allowance if debt is None else None))
         return run
@@ -596,15 +606,17 @@ class Model:
         if run.allowance is not None:
             run.sub.tolerated.setdefault(run.message.number, []).append(run.allowance)
 
-    def _check_order(self, sub: Subscription, debt: Debt) -> None:
+    def _overtaken(self, sub: Subscription, debt: Debt) -> Message | None:
+        """Return a message that must be delivered before this one."""
         message = debt.message
-        if message.sequence is None or not debt.in_order:
-            return
+        if sub.mode not in ORDERED or message.sequence is None or not debt.in_order:
+            return None
         for earlier in self.pending(sub):
             other = earlier.message
             same_key = other.topic is message.topic and other.sequence == message.sequence
             if same_key and other.number < message.number and earlier.in_order and not self.may_be_dead(earlier):
-                raise Violation("order", f"{sub.group} got {message} before message {other.number} of the same key")
+                return other
+        return None
 
     def _handle(self, sub: Subscription, debt: Debt, attempt: int) -> str:
         number, handling, first = debt.message.number, debt.message.handling, not debt.seen
@@ -754,6 +766,8 @@ class Model:
         """Record that the cluster was replaced by a copy, which has the offsets but no in-flight state."""
         for sub in self.subscriptions.values():
             self._resume_at_offsets(sub)
+        for message in self.messages.values():  # they have new store times, by which lite topics expire
+            message.lite_expired = False
 
     def _resume_at_offsets(self, sub: Subscription) -> None:
         """Tolerate redelivery from the oldest message in flight, which the committed offset does not pass."""
