@@ -76,6 +76,7 @@ def _take(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFact
         hold,
         client=request.clientId,
         token=request.token,
+        is_abandoned=False,
         serial=change.serial,
         offset=facts.committed or 0,
         progress=progress,
@@ -94,7 +95,7 @@ def _after_crash(progress: QueueProgress, end: int) -> QueueProgress:
 
 
 def _store(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFacts) -> Decision:
-    hold = replace(hold, client=request.clientId, token=request.token, serial=change.serial)
+    hold = replace(hold, client=request.clientId, token=request.token, is_abandoned=False, serial=change.serial)
     result = HoldResult(mq=change.mq, status="held", resets=hold.resets)
     if change.action == "release":
         hold, result = replace(hold, client=""), replace(result, status="released")

@@ -22,7 +22,7 @@ from broker.metadata.ops import LEVEL_7, OffsetsPut, Op, key_of, queue_of, tid_o
 from broker.replication.base import TooFewInSync
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
-from trimq.wire.body.holds import PAIRS_MAX, HoldChange, HoldRequest, HoldResponse, HoldResult
+from trimq.wire.body.holds import CHANGES_MAX, PAIRS_MAX, HoldChange, HoldRequest, HoldResponse, HoldResult
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode
 
@@ -126,6 +126,9 @@ class QueueHolds(Component):
             raise _unsupported(str(error)) from None
 
     async def _change(self, body: HoldRequest, peer: str) -> list[HoldResult]:
+        if not body.changes:
+            await self._abandon_earlier(body)
+            return []
         gid = self._admission.ensure_group(body.consumerGroup).gid
         members = frozenset(self._members.consumer_ids(body.consumerGroup))
         self._forget_old_wishes()
@@ -150,6 +153,20 @@ class QueueHolds(Component):
         self._notify(body.consumerGroup, waiting)
         return results
 
+    async def _abandon_earlier(self, body: HoldRequest) -> None:
+        """Let other members take the queues that earlier processes with this client id have left unreleased."""
+        view = self._admission.view
+        group = view.group(body.consumerGroup)
+        holds = {} if group is None else view.tables.rows.of_group(HOLDS, group.gid)
+        ops: list[Op] = [
+            HOLDS.put(place, replace(hold, is_abandoned=True))
+            for place, hold in holds.items()
+            if hold.client == body.clientId and hold.token != body.token and not hold.is_abandoned
+        ]
+        for at in range(0, len(ops), CHANGES_MAX):
+            self._admission.put_ops(ops[at : at + CHANGES_MAX])
+        await self._admission.settle()
+
     def _locate(self, change: HoldChange) -> int | HoldResult:
         """Return the key of the change's queue, or the result if it is not here."""
         topic, number = self._admission.view.topic(change.mq.topic.encode()), change.mq.queueId
@@ -172,7 +189,7 @@ class QueueHolds(Component):
             committed=self._admission.committed(gid, key),
             end=view.tables.topics.by_id[tid_of(key)].end(queue_of(key), view.next_offset) or 0,
             fenced=self._admission.moved_to(body.consumerGroup, key) is not None,
-            holder_is_alive=hold is not None and hold.client in members and not is_silent,
+            holder_is_alive=hold is not None and hold.client in members and not (is_silent or hold.is_abandoned),
             may_lower=self._commits.pulled_last(body.consumerGroup, change.mq.topic, change.mq.queueId, peer),
         )
 

@@ -219,7 +219,7 @@ class LogicalRoutes:
                     here.append(change)
                 else:
                     away.setdefault((change.mq.topic, owner), []).append(change)
-        results = await self._holds.change(structs.replace(body, changes=here), request)
+        results = await self._holds.change(structs.replace(body, changes=here), request) if here else []
         for (name, owner), changes in away.items():
             part = structs.replace(request.command, body=structs.replace(body, changes=changes).to_json())
             with suppress(Refused):

@@ -22,6 +22,8 @@ class Hold(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The holder's client id, or "" after a release."""
     token: str = ""
     """The token of the last holder."""
+    is_abandoned: bool = False
+    """Whether a later process has the holder's client id, so that this id's membership says nothing about it."""
     serial: int = 0
     """The serial of its last change."""
     resets: int = 0

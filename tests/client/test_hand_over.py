@@ -319,3 +319,17 @@ async def test_lag_counts_what_a_pop_repeats_after_push_members(sim):
             await (await anext(jobs)).ack()
         await trio.sleep(3)
         assert (await mq.admin.lag("g")).messages == 47
+
+
+@one_node
+async def test_a_restart_with_the_same_client_id_frees_the_queues_of_the_crashed_process(sim: Simulation) -> None:
+    workers = Workers(sim, jobs := Jobs())
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=1)
+        await (await workers.start(2)).kill()
+        async with trio.open_nursery() as nursery:  # the queue now falls to a member that finds the holder's id alive
+            nursery.start_soon(workers.start, 1)
+            nursery.start_soon(workers.start, 2)
+        await mq.send("t", "job")
+        assert await sim.until(lambda: jobs.finished == once(["job"]), 5)
+        await workers.stop()

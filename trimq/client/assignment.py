@@ -228,6 +228,7 @@ class Assignment:
                     if self._local is not None:
                         tasks.start_soon(self._local.run)
                     elif not self._broadcast:
+                        tasks.start_soon(self._holds.announce)
                         tasks.start_soon(self._holds.run)
                     if self._ordered:
                         tasks.start_soon(self._keep_locks)

@@ -11,6 +11,7 @@ feature level 7, and while a master is down. The consumer acquires the hold as s
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple
@@ -118,6 +119,19 @@ class Holds:
         return int(release.uid) if release is not None and release.uid else None
 
     # Taking
+
+    async def announce(self) -> None:
+        """Tell the replica groups that any earlier process with this client id has ended. It may have crashed."""
+
+        async def tell(group: str) -> None:
+            while True:
+                with suppress(TrimqError):
+                    await self._request(group, {})
+                    return
+                await anyio.sleep(COMMIT_EVERY_S)
+
+        with anyio.move_on_after(RELEASE_S):
+            await map_concurrently(tell, [view.name for view in self._instance.routes.groups], most=PARALLEL)
 
     async def take(self, queues: Collection[Queue]) -> dict[Queue, Taken]:
         """Take queues, and return those that may be read now."""

@@ -90,6 +90,7 @@ class HoldRequest(Body, frozen=True, kw_only=True):
     token: _Name
     """Tells the consumer from an earlier process with the same client id."""
     changes: Annotated[list[HoldChange], Meta(max_length=CHANGES_MAX)]
+    """Without any, the request announces that earlier processes with this client id have ended."""
 
 
 class HoldResult(Body, frozen=True, kw_only=True, omit_defaults=True):
