@@ -340,6 +340,8 @@ class Cursor:
     def failures(self, offsets: Sequence[int]) -> dict[int, int]:
         """Return the attempts that have failed in place, under pop or push, for those messages that have any."""
         leases, pushed = self._leases, dict(self.pushed.attempts)
+        if pushed and self._is_lite:  # a seek delivers its messages anew
+            pushed = {}
         counts = {offset: pushed[offset] - 1 for offset in offsets if pushed.get(offset, 1) > 1} if pushed else {}
         for offset in offsets if offsets and offsets[0] < leases.next else ():
             if (lease := leases.lease(offset)) is not None and lease.failures > counts.get(offset, 0):
@@ -430,7 +432,14 @@ class Cursor:
         if unread := range(start, min(end, start + ADOPT_MAX - self.unfinished)):
             finished = self.pushed.finished
             offsets = [offset for offset in unread if not includes(finished, offset)]
-            self.take(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), unread.stop)
+            self.take_unread(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), unread.stop)
+
+    def adopt_ordered(self, change: Change) -> None:
+        """Do the same for the ready messages of an ordered pop, which otherwise wait in their queue."""
+        if self._all.has_states:
+            released = {"state": LeaseState.RELEASED, "until_ms": self._all.log_time(), "ordered": False, "request": ""}
+            batch = self._leases.batch()
+            self._change(change, {at: replace(lease, **released) for at, lease in batch.items() if lease.is_ready})
 
     def skip(self, change: Change, following: int) -> None:
         """Move past the unread messages below `following`."""

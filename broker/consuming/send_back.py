@@ -24,6 +24,7 @@ from broker.log.admission import Admission
 from broker.log.requests import PutMessage
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.ops import key_of
+from broker.metadata.row_kinds import SENT_BACK
 from broker.producing.send import MAX_RECONSUME_VERSION
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
@@ -50,6 +51,8 @@ __all__ = ["SendBackProcessor"]
 
 FIRST_RETRY_LEVEL = 3
 """The delay level of the first retry, 10 s by default. Each further attempt uses the next level."""
+REQUEST_SLOTS = 1_024
+"""A repeated request is recognised until a later one of its consumer group has used the same slot."""
 
 
 class SendBackProcessor(Component):
@@ -129,10 +132,16 @@ class SendBackProcessor(Component):
         if isinstance(state, Dead) and (cursor := self._cursor_of(header, record)) is not None:
             self._end_lease(request, cursor, header, partial(self._dead_letter, record, topic, header.group, state))
             return None
+        slot = info.gid, header.request_id % REQUEST_SLOTS
+        if header.request_id and self._admission.view.tables.rows.get(SENT_BACK, slot) == header.request_id:
+            await self._admission.settle()
+            return request.success()
         if isinstance(state, Dead):
             message = self._dead_letter(record, topic, header.group, state)
         else:
             message = self._retry(record, topic, header, state, queues)
+        if header.request_id and self._cursors.has_states:
+            message.mark = lambda *_: SENT_BACK.put(slot, header.request_id)
         self._admission.sends.put(message, request.later(request.success()))
         self._counters.send_backs += 1
         self._statistics.sent_back(topic.decode(errors="replace"), header.group)

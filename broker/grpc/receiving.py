@@ -307,16 +307,14 @@ class Receiving:
     def give_up(
         self, exchange: Exchange, request: pb.ForwardMessageToDeadLetterQueueRequest, reason: str = LAST_ATTEMPT_FAILED
     ) -> Steps:
-        """Make a dead letter of the message, and end its delivery.
-
-        Apache's clients repeat this call until it succeeds, so the letter is stored even if the delivery has ended.
-        """
+        """Make a dead letter of the message, and end its delivery."""
         group, topic = request.group.name, request.topic.name
         position = request.receipt_handle.rpartition(" ")[2]
         if not position.isdecimal() or len(position) > 18:
             raise Refusal(
                 Code.INVALID_RECEIPT_HANDLE, "invalid receipt handle: use the one that was delivered with the message"
             )
+        handle = self._renewal.current(request.receipt_handle, during_renewal=True)
         back = SendBackHeader(
             offset=int(position),
             group=group,
@@ -325,12 +323,13 @@ class Receiving:
             origin_topic=topic,
             attempt=max(request.delivery_attempt, request.max_delivery_attempts),
             reason=reason,
+            handle=str(handle),
+            handle_topic=real_topic(topic, group, handle.retry),
         )
-        handle = self._renewal.current(request.receipt_handle, during_renewal=True)
-        with_lease = structs.replace(back, handle=str(handle), handle_topic=real_topic(topic, group, handle.retry))
-        (response,) = yield [self._lite.send_back(exchange, with_lease, handle.broker)]
-        if response.code == ResponseCode.NO_MESSAGE:
-            (response,) = yield [self._lite.send_back(exchange, back, handle.broker)]
+        (response,) = yield [self._lite.send_back(exchange, back, handle.broker)]
+        if response.code == ResponseCode.NO_MESSAGE and _is_push_consumer(exchange.client):
+            # The message has its retry or its dead letter already, and this client would repeat the call forever.
+            return pb.ForwardMessageToDeadLetterQueueResponse(status=OK)
         if SendBackResponse.from_ext(response.ext).acknowledged:
             self._renewal.settled(request.receipt_handle)
         elif response.code == ResponseCode.SUCCESS:  # the lease is in another replica group, or the leader is older
@@ -339,6 +338,11 @@ class Receiving:
                 exchange, pb.AckMessageRequest(group=request.group, topic=request.topic, entries=entries)
             )
         return pb.ForwardMessageToDeadLetterQueueResponse(status=status_of(response))
+
+
+def _is_push_consumer(client: GrpcClient) -> bool:
+    """Without settings, as after a restart of this replica, the client may be one too."""
+    return client.data is None or client.data.client_type in (pb.PUSH_CONSUMER, pb.LITE_PUSH_CONSUMER)
 
 
 def _pop(header: PopHeader) -> Command:

@@ -40,6 +40,7 @@ __all__ = [
     "SAVEPOINT_ENDS",
     "SCHEDULES",
     "SCHEDULES_DUE",
+    "SENT_BACK",
     "SINGLE_ROWS",
     "TRIMMED",
     "WRITABLE_UNTIL",
@@ -81,6 +82,9 @@ REDRIVEN: Final = RowKind[tuple[int, int], Sequence[int]](
     "redriven", (Part.GROUP_OFFSETS, Part.QUEUE), Codec(_join_offsets, _split_offsets), separator=":"
 )
 """The ascending offsets of the dead letters that were redriven individually. Some may be below the committed offset."""
+
+SENT_BACK: Final = RowKind[tuple[int, int], int]("sent back", (Part.GROUP, Part.NUMBER), NUMBER)
+"""The request ids of a consumer group's recent send-backs, in a fixed number of slots (`consuming/send_back.py`)."""
 
 LITE_SUBSCRIPTIONS: Final = RowKind[tuple[int, str, str], int](
     "lite subscription", (Part.GROUP, Part.TEXT, Part.TEXT), NUMBER
@@ -180,6 +184,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     SAVEPOINT_ENDS,
     SCHEDULES,
     SCHEDULES_DUE,
+    SENT_BACK,
     SUBSCRIPTIONS,
     TRIMMED,
     WRITABLE_UNTIL,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio  # noqa: TID251
 import threading
 from collections.abc import Callable
 
@@ -63,3 +64,30 @@ def test_a_plain_check_commits_and_a_lambda_is_awaited(broker: BrokerThread, fre
 
     anyio.run(main, backend="trio")
     assert bodies == [b"a"]
+
+
+@pytest.mark.parametrize("kind", ["subscribe", "pop"])
+def test_a_handler_that_awaits_a_cancelled_asyncio_task_has_failed(
+    broker: BrokerThread, fresh: Names, kind: str
+) -> None:
+    topic, group = fresh("t"), fresh("g")
+
+    async def handle(message: Received) -> None:
+        task = asyncio.create_task(asyncio.sleep(60))
+        task.cancel()
+        await task
+
+    async def main() -> list[str]:
+        async with connect(broker.namesrv) as mq:
+            await mq.admin.create_topic(topic, queues=1)
+            await mq.send(topic, "a")
+            opening = getattr(mq, kind)(topic, group=group, start=Start.FIRST, max_attempts=1)
+            async with opening as consumer, anyio.create_task_group() as tasks, mq.admin.dead_letters(group) as letters:
+                await tasks.start(consumer.run, handle)
+                with anyio.fail_after(30):
+                    while not (reasons := [letter.reason async for letter in letters.read()]):  # noqa: ASYNC110
+                        await anyio.sleep(0.05)
+                consumer.stop()
+        return reasons
+
+    assert anyio.run(main, backend="asyncio") == ["the handler raised CancelledError, but was not cancelled"]

@@ -40,6 +40,7 @@ STORED = [
     (kinds.KINDS_ELSEWHERE, "T", {"b": "x", "a": "y"}, ProgressPut("topic kind", "T", b"\x82\xa1a\xa1y\xa1b\xa1x")),
     (kinds.KINDS_ELSEWHERE, "T", {}, ProgressPut("topic kind", "T", b"")),
     (kinds.LITE_SILENCE, (5, "a b"), 9, ProgressPut("lite silence", "5 a b", 9)),
+    (kinds.SENT_BACK, (5, 7), 1_031, ProgressPut("sent back", "5 7", 1_031)),
     (kinds.LOCK_SILENCE, (5, "a b"), 9, ProgressPut("lock silence", "5 a b", 9)),
     (kinds.MEMBER_SILENCE, (5, "a b"), 9, ProgressPut("member silence", "5 a b", 9)),
     (kinds.REDRIVEN, (5, QUEUE), [1, 20], ProgressPut("redriven", f"5:{QUEUE}", "1 20")),

@@ -237,3 +237,8 @@ def test_an_ordered_worker_stores_its_dead_letter_after_an_outage_that_outlasts_
 def test_a_broadcast_worker_stores_its_dead_letter_in_a_replica_group_that_had_left_the_route():
     rejected = [SendSlow(takes=0.3, handling="reject", key=key) for key in ("k1", "k2")]
     check(CreateTopic(), StartWorker(group="screens"), *rejected, ReplicaGroupDown())
+
+
+def test_a_failure_that_cannot_be_reported_to_one_replica_group_does_not_hold_up_another():
+    failing = [SendSlow(takes=0.3, handling="fail once", key=key) for key in ("k2", "k1")]
+    check(CreateTopic(), StartWorker(concurrency=1), *failing, ReplicaGroupDown())

@@ -433,8 +433,8 @@ class DeadLetters:
         its error and is not recorded, so the next run retries it. Quarantined messages always go to their topic, since
         their group has no consumers.
         """
-        if self.group == QUARANTINE_GROUP:
-            to = "topic"
+        is_for_group = to == "group" and self.group != QUARANTINE_GROUP
+        retry_queues = RetryQueues(self._instance, self._session, self.group) if is_for_group else None
         failed: set[Queue] = set()
         some: list[tuple[DeadLetterMessage, DeadLetterMessage]] = []
         size, most = 0, 1  # start with one, so a caller that stops after the first result has sent only one
@@ -443,16 +443,16 @@ class DeadLetters:
                 some.append((letter, letter if edit is None else edit(letter)))
                 size += len(letter.body)
                 if len(some) >= most or size >= AT_ONCE_BYTES:
-                    for done in await self._redrive(some, to, failed, everything=letters is None, mark=mark):
+                    for done in await self._redrive(some, retry_queues, failed, everything=letters is None, mark=mark):
                         yield done
                     some, size, most = [], 0, min(2 * most, AT_ONCE_MAX)
-        for done in await self._redrive(some, to, failed, everything=letters is None, mark=mark):
+        for done in await self._redrive(some, retry_queues, failed, everything=letters is None, mark=mark):
             yield done
 
     async def _redrive(
         self,
         letters: Sequence[tuple[DeadLetterMessage, DeadLetterMessage]],
-        to: str,
+        retry_queues: RetryQueues | None,
         failed: set[Queue],
         *,
         everything: bool,
@@ -463,7 +463,6 @@ class DeadLetters:
             sorted({letter.queue.group for letter, _ in letters} - self._prepared) if everything or mark else ()
         ):
             await self._create_redrive_group(name)
-        retry_queues = RetryQueues(self._instance, self._session, self.group) if to == "group" else None
         prepared = [await self._outgoing(*each, retry_queues) for each in letters]
         sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, TrimqError)))
         receipts = [each if isinstance(each, TrimqError) else next(sent) for each in prepared]

@@ -22,27 +22,33 @@ __all__ = ["RetryQueues"]
 
 
 class RetryQueues:
-    """The retry queues of one consumer group. It caches routes and members, so use it for one batch."""
+    """The retry queues of one consumer group. It caches routes and members, so use it for one redrive."""
 
     def __init__(self, instance: Instance, session: Session, group: str) -> None:
         self._instance = instance
         self._session = session
         self._group = group
         self._topic = retry_topic(group)
-        self._readable: dict[str, list[str]] = {}
+        self._readable: dict[str, list[str] | None] = {}
+        """For each topic, the replica groups in which it is readable. None if no name server responds."""
         self._members: dict[str, ConsumerConnection | None] = {}
 
     async def choose(self, topic: str, replica_group: str, properties: Mapping[str, str]) -> Queue:
         """Return the queue for a dead letter of `topic` that is stored in `replica_group`. Raises `TrimqError`."""
         if topic not in self._readable:
-            self._readable[topic] = readable_groups(await self._instance.namesrv.route(topic))
+            try:
+                self._readable[topic] = readable_groups(await self._instance.namesrv.route(topic))
+            except NoRoute:
+                self._readable[topic] = None
         readable = self._readable[topic]
-        if replica_group in readable or not await self._pops((readable or [replica_group])[0], properties):
+        if readable is None or replica_group in readable:
+            return Queue(self._topic, replica_group, 0)
+        if not await self._pops((readable or [replica_group])[0], properties):
             return Queue(self._topic, replica_group, 0)
         if not readable:
             raise NoRoute(
-                f"topic {topic!r} was deleted or is not readable, so the pop consumers of {self._group} cannot get it",
-                advice="create the topic or start a push consumer of the group, and redrive again",
+                f"topic {topic!r} has no readable queue, so the pop consumers of {self._group} cannot get this message",
+                advice="create it if it was deleted, or else run trimq doctor; then redrive again",
             )
         return Queue(self._topic, readable[0], 0)
 

@@ -156,7 +156,8 @@ class CrashGuard:
         await self._handlers.wait_idle()
         if lease.is_over:
             return
-        history.running, history.attempts[message.offset] = message.offset, message.attempt
+        history.running = message.offset
+        history.attempts.setdefault(message.offset, 1)
         if await self._store([queue]):
             history.running = None
             self._postpone(lease, message)

@@ -28,7 +28,7 @@ from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
 from trimq.client.time_limit import TimeLimit, grace_s
-from trimq.client.timing import EventLoop
+from trimq.client.timing import EventLoop, is_being_cancelled
 from trimq.client.unawaited import as_handler
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
@@ -66,18 +66,23 @@ async def run_handlers(
     handle = as_handler(handler, concurrency)
     limit = TimeLimit(timeout)
     working = concurrency
-    watching = anyio.CancelScope()
+    watching, cancelled = anyio.CancelScope(), anyio.get_cancelled_exc_class()
 
     async def worker() -> None:
         nonlocal working
         with limit.timer() as timer:
             async for message in messages:
                 async with message:
-                    if timeout == inf:
-                        await handle(message)
-                    else:
-                        with timer.of(message):
+                    try:
+                        if timeout == inf:
                             await handle(message)
+                        else:
+                            with timer.of(message):
+                                await handle(message)
+                    except cancelled as error:
+                        if is_being_cancelled():
+                            raise
+                        raise RuntimeError("the handler raised CancelledError, but was not cancelled") from error
         working -= 1
         if not working:
             watching.cancel()
@@ -508,11 +513,12 @@ class HandlerQueue:
 
     async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
         """Store a dead letter. In an outage that is repeated in the background, and the queue is kept for it."""
+        request_id = self._retries.new_request_id()
 
         async def store() -> bool:
             """Return False if it must be repeated."""
             try:
-                await self._retries.dead_letter(message, cause)
+                await self._retries.dead_letter(message, cause, request_id=request_id)
             except TrimqError as error:
                 if error.retriable:
                     log.warning("cannot store a dead letter, will retry", extra={"id": message.id, "error": error})
@@ -566,7 +572,7 @@ class HandlerQueue:
                 self.offered.offer([again])
 
         if again.attempt > message.attempt:
-            lease.history.attempts[message.offset] = again.attempt
+            lease.history.failed(message.offset)
         self._let_go(lease, message)
         self._first = None
         self._tasks.start_soon(later)

@@ -224,6 +224,7 @@ class Holds:
         self.offsets.forget(queue)
         if (claim := self._claims.get(queue)) is not None:
             claim.confirmed = 0
+            self.check_soon([queue])  # a recreated queue needs a new hold, or the next leader would correct it again
 
     async def commit(self) -> None:
         """Store the progress that has changed. This waits for no replica group that has nothing new to store."""

@@ -1,8 +1,8 @@
 """The lite consumer: a pop consumer for a changing set of channels within one topic.
 
 Every replica group of the parent topic receives the whole subscription, which is resent every 30 s while the consumer
-polls. That set takes no lite topic over, so a group that was down for a takeover gets it then too, with its age. The
-broker ignores it if another consumer's takeover is more recent.
+polls. That set takes no lite topic over, so a group that was down for a takeover gets it then too, with the time
+that the other groups gave it. It has no effect if another consumer's takeover is more recent.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 from functools import partial
-from math import ceil
 from typing import Final
 
 import anyio
@@ -32,7 +31,7 @@ from trimq.wire.body.base import UNSET
 from trimq.wire.body.lite import EARLIEST, LATEST, LiteAction, LiteSubscription, LiteSubscriptionRequest, OffsetOption
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.lite import ALSO_NEEDED_IN, UNSUBSCRIBED, PopLiteHeader
+from trimq.wire.headers.lite import ALSO_NEEDED_IN, TAKEN_MS, UNSUBSCRIBED, PopLiteHeader
 from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteConsumer", "open_lite_consumer"]
@@ -42,6 +41,7 @@ log = library_log(__name__)
 SYNC_S: Final = 30.0
 UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 GROUPS_AT_ONCE: Final = 32
+TAKEOVERS_AT_ONCE: Final = 256
 
 
 class _LitePopApi(PopApi):
@@ -97,7 +97,7 @@ class LiteConsumer(PopConsumer):
         self._api = _LitePopApi(instance, options.group, self._client_id, self._drop_taken_over)
         self._synced: dict[str, float] = {}
         """The time at which each replica group last received the whole subscription."""
-        self._missed: dict[str, dict[str, float]] = {}
+        self._missed: dict[str, dict[str, int]] = {}
         """For each replica group, the lite topics and times of the takeovers that it has missed while it was down."""
         self._changing = anyio.Lock()
 
@@ -135,16 +135,18 @@ class LiteConsumer(PopConsumer):
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
         async with self._changing:
             try:
-                reached, down = await self._spread(self._request(action, names, option))
+                reached, down, taken_ms = await self._spread(self._request(action, names, option))
                 if down and option is not None:  # later, the seek would skip or repeat other messages
                     raise group_is_down(*down)
             except BaseException:
                 self._synced.clear()  # some replica groups may have applied the change
                 raise
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
-            self._note_change(action, names, reached, down)
+            self._note_change(action, names, reached, down, taken_ms)
 
-    def _note_change(self, action: LiteAction, names: list[str], reached: list[str], down: list[str]) -> None:
+    def _note_change(
+        self, action: LiteAction, names: list[str], reached: list[str], down: list[str], taken_ms: int
+    ) -> None:
         for group, missed in self._missed.items():
             for name in names if action == "PARTIAL_REMOVE" or group in reached else ():
                 missed.pop(name, None)
@@ -157,7 +159,7 @@ class LiteConsumer(PopConsumer):
         if new := [group for group in down if group not in self._missed]:
             self._warn_down("a replica group is down: it gets takeovers when it returns, and may not rewind them", new)
         for group in down:
-            self._missed.setdefault(group, {}).update(dict.fromkeys(names, anyio.current_time()))
+            self._missed.setdefault(group, {}).update(dict.fromkeys(names, taken_ms))
 
     def _warn_down(self, event: str, groups: list[str]) -> None:
         log.warning(event, extra={"group": self.group, "replica_groups": ",".join(groups)})
@@ -169,18 +171,18 @@ class LiteConsumer(PopConsumer):
     async def _sync(self, group: str) -> None:
         """Send the whole subscription to a replica group, and the takeovers that it has missed."""
         await self._send([self._request("COMPLETE_ADD", sorted(self._names))], group)
-        takeovers = [
-            replace(self._request("PARTIAL_ADD", [name]), ageMs=ceil((anyio.current_time() - taken_at) * 1000))
-            for name, taken_at in self._missed.get(group, {}).items()
-            if name in self._names
-        ]
-        if takeovers:
-            await self._send(takeovers, group)
+        by_time: dict[int, list[str]] = {}
+        for name, taken_ms in self._missed.get(group, {}).items():
+            if name in self._names:
+                by_time.setdefault(taken_ms, []).append(name)
+        takeovers = [replace(self._request("PARTIAL_ADD", names), takenMs=time) for time, names in by_time.items()]
+        for at in range(0, len(takeovers), TAKEOVERS_AT_ONCE):
+            await self._send(takeovers[at : at + TAKEOVERS_AT_ONCE], group)
         self._missed.pop(group, None)
         self._synced[group] = anyio.current_time()
 
-    async def _spread(self, change: LiteSubscription) -> tuple[list[str], list[str]]:
-        """Send a change to the parent's replica groups. Return those that applied it, and those that miss it.
+    async def _spread(self, change: LiteSubscription) -> tuple[list[str], list[str], int]:
+        """Send a change to the parent's replica groups. Return those that applied it, those that miss it, and its time.
 
         The cached route may be outdated, and no route lists a group that is down. So the brokers name the groups that
         need the change. For the others, the whole subscription suffices, which they get before their next pop.
@@ -207,7 +209,9 @@ class LiteConsumer(PopConsumer):
         if responses and not applied():
             raise refusal(responses[min(responses)], min(responses))
         route = self._instance.routes.known(self._parent)
-        return applied(), [group for group in missed() if route is None or route.group(group) is None]
+        down = [group for group in missed() if route is None or route.group(group) is None]
+        times = [response.ext.get(TAKEN_MS, "") for response in responses.values()]
+        return applied(), down, max((int(time) for time in times if time.isdecimal()), default=0)
 
     async def _refresh_route(self) -> None:
         with suppress(NoRoute):  # without a name server, the cached route serves
@@ -245,6 +249,7 @@ class LiteConsumer(PopConsumer):
 
     async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
         if anyio.current_time() >= self._synced.get(group, -SYNC_S) + SYNC_S:
+            await self._instance.links.get(addr)  # a replica group that is down must not keep the lock
             async with self._changing:
                 await self._sync(group)
         await super()._pop(addr, group, topic, wanted, start, attempt)

@@ -12,11 +12,11 @@ from __future__ import annotations
 import random
 import sys
 from codecs import BOM_UTF8
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from enum import Enum, IntEnum
-from functools import wraps
+from functools import partial, wraps
 from operator import attrgetter
 from types import TracebackType
 from typing import (
@@ -427,8 +427,10 @@ class MessageOwner(Protocol):
 class LeaseOwner(Protocol):
     """An owner whose message comes back by itself, so that a failure to report its outcome need not be raised."""
 
-    async def wait_to_retry(self, message: Received, error: TrimqError) -> bool:
-        """Handle such a failure at the end of the message's block. Return whether to report the outcome again."""
+    async def keep_reporting(
+        self, message: Received, error: TrimqError, report: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Handle such a failure at the end of the message's block. `report` sends the outcome again."""
         ...
 
 
@@ -594,15 +596,17 @@ class Received(Message):
                     extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},
                     exc_info=error,
                 )
-            while True:
-                try:
-                    await self._settle(error)
-                except TrimqError as failure:
-                    if not isinstance(owner, LeaseOwner):
-                        raise
-                    if await owner.wait_to_retry(self, failure):
-                        continue
-                return error is not None
+            if error is not None:
+                if self._returned:  # the first outcome stands
+                    return True
+                object.__setattr__(self, "_returned", True)
+            try:
+                await self._settle(error)
+            except TrimqError as failure:
+                if not isinstance(owner, LeaseOwner):
+                    raise
+                await owner.keep_reporting(self, failure, partial(self._settle, error))
+            return error is not None
         finally:
             if self._operation is not None:
                 self._operation.end(None if isinstance(error, Suspend) else error)

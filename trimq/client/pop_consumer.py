@@ -216,7 +216,13 @@ class PopConsumer:
                 work.start_soon(keep_invisible)
             try:
                 async with anyio.create_task_group() as acks:
-                    await run_handlers(self, handle, concurrency=concurrency, timeout=limit_s, task_status=task_status)
+                    self._outstanding.runs.append(acks)
+                    try:
+                        await run_handlers(
+                            self, handle, concurrency=concurrency, timeout=limit_s, task_status=task_status
+                        )
+                    finally:
+                        self._outstanding.runs.remove(acks)
             finally:
                 extending.cancel()
 
@@ -473,7 +479,7 @@ async def open_pop_consumer(
                     require_no_conflict(options.group, await instance.heartbeat_all())
                 await consumer._join()
                 tasks.start_soon(consumer._outstanding.watch)
-                if options.process_s is not None:
+                if options.process_s is not None and not options.ordered:
                     tasks.start_soon(watch_blocks, consumer._outstanding.blocks, options.process_s, tasks)
                 if options.patterns:
                     wildcards = Wildcards(instance, options, consumer._take_matches)

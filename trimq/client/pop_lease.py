@@ -68,6 +68,8 @@ class Outstanding(Leases):
         self.unreported: dict[PopLease, None] = {}
         """The messages that the application has, and whose start the broker does not know of."""
         self.suspects: Suspects[Received] = Suspects(self._offer_first)
+        self.runs: list[anyio.abc.TaskGroup] = []
+        """For each call of `run`, the tasks that report outcomes."""
         self._extending = 0
         """The number of tasks that extend the leases of messages in handlers."""
         self._batches: dict[tuple[str, str, int], deque[Received]] = {}
@@ -271,7 +273,7 @@ class PopLease(Lease):
         """Set by `run` when the handler returns, so that leaving the block acknowledges in the background."""
         self._all = outstanding
         self._queued: Received | None = None
-        """The message, while its acknowledgement is in the pipeline."""
+        """The message, while its outcome is reported in the background."""
 
     @property
     def consumer_group(self) -> str:
@@ -333,10 +335,35 @@ class PopLease(Lease):
             if not await self.send_ack(deadline):
                 self._warn_late(message)
         except TrimqError as error:
-            return not await self.wait_to_retry(message, error)
+            return not await self._wait_to_retry(message, error)
         return True
 
-    async def wait_to_retry(self, message: Received, error: TrimqError) -> bool:
+    async def keep_reporting(
+        self, message: Received, error: TrimqError, report: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Repeat an outcome. `run` does so in the background, so that an outage keeps no worker busy."""
+
+        async def repeat(failure: TrimqError) -> None:
+            while await self._wait_to_retry(message, failure):
+                try:
+                    await report()
+                    return
+                except TrimqError as again:
+                    failure = again
+
+        async def in_background() -> None:
+            try:
+                await repeat(error)
+            finally:
+                self.dequeued()
+
+        if self._all.runs:
+            self._queued = message
+            self._all.runs[-1].start_soon(in_background)
+        else:
+            await repeat(error)
+
+    async def _wait_to_retry(self, message: Received, error: TrimqError) -> bool:
         """Outlast an outage, until `LATE_OUTCOME_S` after the lease. After any other error, let the lease time out."""
         self.is_open = False
         if error.retriable and self._all.loop.now() < self.expires + LATE_OUTCOME_S and not self._all.offered.closed:

@@ -36,10 +36,12 @@ class QueueHistory:
         return [self._with_attempt(message) for message in messages if not includes(self.inherited, message.offset)]
 
     def _with_attempt(self, message: Received) -> Received:
-        attempt = self.attempts.get(message.offset, 0)
-        if attempt > message.attempt:
-            return replace(message, attempt=attempt)
-        return message
+        failures = self.attempts.get(message.offset, 1) - 1
+        return replace(message, attempt=message.attempt + failures) if failures > 0 else message
+
+    def failed(self, offset: int) -> None:
+        """Count an attempt that has failed in place."""
+        self.attempts[offset] = self.attempts.get(offset, 1) + 1
 
     def progress(self, offset: int, finished: Iterable[tuple[int, int]]) -> QueueProgress:
         """Return what to store with the commit offset `offset`. `finished` is what this owner has finished above it.

@@ -377,6 +377,7 @@ class BrokerApi:
         attempt: int,
         cause: Failure,
         popped: tuple[str, Handle] | None = None,
+        request_id: int = 0,
     ) -> bool:
         """Send a failed message back to the broker.
 
@@ -397,6 +398,7 @@ class BrokerApi:
             error_type=cause.error_type,
             handle="" if popped is None else str(popped[1]),
             handle_topic="" if popped is None else popped[0],
+            request_id=request_id,
             bname=group,
         )
         response = await self._request(group, RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())

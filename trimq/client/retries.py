@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count
 from typing import Final
 
 import anyio
@@ -44,6 +45,11 @@ class Retries:
         self._group = options.group
         self._policies: dict[str, tuple[float, RetryPolicy]] = {}
         """For each replica group, the cache entry's expiry time and the consumer group's policy there."""
+        self._request_ids = count(instance.rng.getrandbits(60) + 1)
+
+    def new_request_id(self) -> int:
+        """Return the id for one outcome. Consecutive ids use different slots of the broker."""
+        return next(self._request_ids)
 
     async def policy(self, message: Received) -> RetryPolicy:
         """Return the policy for a failed message: the group's, with this consumer's limit and the default delays."""
@@ -68,11 +74,13 @@ class Retries:
 
     async def send_back(self, message: Received, policy: RetryPolicy, level: int, cause: Failure) -> None:
         """Have the broker redeliver a message after delay `level`, or by the group's policy if `level` is 0."""
-        await self._send(message, level, retry_max_times(policy), cause)
+        await self._send(message, level, retry_max_times(policy), cause, None, self.new_request_id())
 
-    async def dead_letter(self, message: Received, cause: Failure, popped: tuple[str, Handle] | None = None) -> bool:
+    async def dead_letter(
+        self, message: Received, cause: Failure, popped: tuple[str, Handle] | None = None, request_id: int = 0
+    ) -> bool:
         """Store a message's dead letter. See `BrokerApi.send_back` for `popped` and the result."""
-        is_acknowledged = await self._send(message, _DEAD_LETTER, None, cause, popped)
+        is_acknowledged = await self._send(message, _DEAD_LETTER, None, cause, popped, request_id)
         log.warning(
             "message dead-lettered",
             extra={"topic": message.topic, "id": message.id, "group": self._group, "reason": cause.reason},
@@ -85,7 +93,8 @@ class Retries:
         level: int,
         max_retries: int | None,
         cause: Failure,
-        popped: tuple[str, Handle] | None = None,
+        popped: tuple[str, Handle] | None,
+        request_id: int,
     ) -> bool:
         return await self._api.send_back(
             message.queue,
@@ -98,6 +107,7 @@ class Retries:
             attempt=message.attempt,
             cause=cause,
             popped=popped,
+            request_id=request_id,
         )
 
 

@@ -30,6 +30,7 @@ __all__ = [
     "bounded_deadline",
     "deadline_for",
     "interrupt_in",
+    "is_being_cancelled",
     "map_concurrently",
     "open_background",
 ]
@@ -207,6 +208,16 @@ class EventLoop:
         if theirs == inf:
             return self.now() + default_timeout, False
         return _bounded(self.now(), theirs, default_timeout)
+
+
+def is_being_cancelled() -> bool:
+    """Tell this task's cancellation from that of another, which asyncio raises in whoever awaits that task."""
+    if sniffio.current_async_library() == "trio" or anyio.current_effective_deadline() == -inf:
+        return True
+    import asyncio  # noqa: TID251  (AnyIO does not know of `Task.cancel`)
+
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
 
 
 class Backoff:

@@ -30,6 +30,7 @@ from broker.store.errors import StoreError
 from trimq.logs import ThrottledLog
 from trimq.message import names, properties
 from trimq.message.record import unpack_records
+from trimq.wire.body.holds import includes
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
@@ -323,7 +324,12 @@ class LiteBacklog:
     def _enter(self, queue: Queue, scan: _Scan, messages: Sequence[NamedMessage], unread: int, following: int) -> None:
         key = queue.key
         if following > unread:
-            wanted = [message for message in messages if message.name or queue.topic.holds_copies]
+            finished = self._cursors.at(self.gid, key).pushed.finished
+            wanted = [
+                message
+                for message in messages
+                if (message.name or queue.topic.holds_copies) and not includes(finished, message.offset)
+            ]
             self._enqueue(
                 key, {message.offset: message.name for message in wanted if message.offset >= unread}, following
             )

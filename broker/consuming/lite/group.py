@@ -196,10 +196,13 @@ class LiteGroup:
 
     # --- subscriptions
 
-    async def change(self, change: LiteSubscription) -> None:
-        """Change a client's subscriptions. Seek first, so that nothing is delivered from the old position."""
+    async def change(self, change: LiteSubscription) -> int:
+        """Change a client's subscriptions. Return the time of a takeover, or 0.
+
+        A seek comes first, so that nothing is delivered from the old position.
+        """
         settings, names = self.backlog.settings, set(change.liteTopicSet)
-        member = self.members.seen(change.clientId)
+        member, taken_ms = self.members.seen(change.clientId), 0
         if change.action == "COMPLETE_REMOVE":
             self.members.remove(member)
         elif change.action == "PARTIAL_REMOVE":
@@ -215,27 +218,30 @@ class LiteGroup:
             self._subscribe(member, names - member.names - member.evicted.keys())
         else:
             self._check_quota(len(member.names) + len(names - member.names), settings)
-            await self._add(change, names - member.names, settings)
+            taken_ms = await self._add(change, names - member.names, settings)
         self.wake_pops()
+        return taken_ms
 
-    async def _add(self, change: LiteSubscription, new: set[str], settings: LiteSettings) -> None:
+    async def _add(self, change: LiteSubscription, new: set[str], settings: LiteSettings) -> int:
         """Add subscriptions. In an exclusive group that is a takeover, and of two takeovers the later one stands."""
-        names, taken_ms = set(change.liteTopicSet), 0
-        if settings.exclusive:
-            taken_ms = max(1, self._admission.log_time() - (change.ageMs or 0))
-        if settings.exclusive and change.ageMs:
-            names = {name for name in names if not self.members.was_taken_after(name, taken_ms)}
+        names = set(change.liteTopicSet)
+        if settings.exclusive and change.takenMs:
+            names = {name for name in names if self.members.taken_ms(name) < change.takenMs}
         if change.offsetOption:
             await self._seek(names, change.offsetOption)
         elif settings.exclusive and settings.rewind_on_takeover:
             await self._seek([name for name in names & new if self.members.of(name)], EARLIEST)
-        member = self.members.seen(change.clientId)
+        member, taken_ms = self.members.seen(change.clientId), 0
+        if settings.exclusive:
+            earlier_ms = max(map(self.members.taken_ms, names), default=0)
+            taken_ms = change.takenMs or max(self._admission.log_time(), earlier_ms + 1)
         for name in sorted(names) if settings.exclusive else ():
             for other in self.members.of(name):
                 if other is not member:
                     self._unsubscribe(other, [name])
                     other.evicted[name] = None
         self._subscribe(member, names, taken_ms)
+        return taken_ms
 
     @staticmethod
     def _check_quota(count: int, settings: LiteSettings) -> None:

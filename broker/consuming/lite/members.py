@@ -77,11 +77,11 @@ class LiteMembers:
         """Return the subscribers of a lite topic."""
         return list(self._by_name.get(name, ()))
 
-    def was_taken_after(self, name: str, time_ms: int) -> bool:
-        """Return whether a lite topic has a subscriber that took it over after this time."""
+    def taken_ms(self, name: str) -> int:
+        """Return the time of a lite topic's latest takeover that still stands. Without one it is at most 1."""
         rows = self._admission.view.tables.rows
         keys = [(self._gid, name, member.client_id) for member in self.of(name)]
-        return any((rows.get(LITE_SUBSCRIPTIONS, key) or 0) > time_ms for key in keys)
+        return max((rows.get(LITE_SUBSCRIPTIONS, key) or 0 for key in keys), default=0)
 
     def on_ready(self, subqueue: Subqueue, ready: bool) -> None:
         for member in self._by_name.get(subqueue.name, ()):

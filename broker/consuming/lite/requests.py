@@ -47,7 +47,7 @@ from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.lite import PopLiteHeader, RelayLiteHeader
+from trimq.wire.headers.lite import TAKEN_MS, PopLiteHeader, RelayLiteHeader
 from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteProcessor"]
@@ -241,13 +241,17 @@ class LiteProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
         for change in changes:
             _validate(change)
+        taken_ms = 0
         for change in changes:
             if change.action != "COMPLETE_REMOVE":
-                await (await self._bind(change.group, change.topic, change.clientId)).change(change)
+                taken_ms = await (await self._bind(change.group, change.topic, change.clientId)).change(change)
             elif lite.bound_topic(self._admission.view.group(change.group)):
                 await (await self.group(change.group)).change(change)
         await self._admission.settle()
-        return request.success(reach_fields(self._state.tables, changes))
+        fields = reach_fields(self._state.tables, changes)
+        if taken_ms:
+            fields[TAKEN_MS] = str(taken_ms)
+        return request.success(fields)
 
     @route(RequestCode.RELAY_LITE_REQUEST, pool="relay", needs=Needs.NOTHING, right=ACK)
     async def relay(self, request: Request) -> bytes:
@@ -272,8 +276,8 @@ def _validate(change: LiteSubscription) -> None:
                 check_lite_topic(name)
     except BadName as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
-    if (change.ageMs or 0) < 0:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"ageMs must not be negative, got {change.ageMs}")
+    if not 0 <= (change.takenMs or 0) < 1 << 62:
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"takenMs {change.takenMs} is out of range")
     option = change.offsetOption
     if option and (option.value < 0 or (option.type == "POLICY" and option.value > 2)):
         raise Refused(ResponseCode.INVALID_PARAMETER, f"offsetOption {option.type} {option.value} is out of range")

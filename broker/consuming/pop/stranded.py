@@ -1,7 +1,7 @@
 """Moves pop retries that no pop will read to the retry topic that their subscription does read.
 
 This applies to a subscription that has switched to pull, and to retries that earlier releases stored under the name
-`%RETRY%group_topic`. The leader watches the retry topics that have unread messages, and sleeps while there are none.
+`%RETRY%group_topic`. The leader watches the retry topics that have such messages, and sleeps while there are none.
 """
 
 from __future__ import annotations
@@ -135,8 +135,11 @@ class StrandedRetries(Component):
     def _hand_to_pullers(self, owner: RetryOwner, queues: Sequence[Queue]) -> float | None:
         view, members = self._admission.view, self._clients.consumer_group(owner.group)
         group = view.group(owner.group)
-        unread = [queue for queue in queues if group is not None and queue.count_from(self._unread(group.gid, queue))]
-        if group is None or not unread:
+        if group is None:
+            return None
+        unread = [queue for queue in queues if queue.count_from(self._unread(group.gid, queue))]
+        ordered = [queue for queue in queues if self._cursors.at(group.gid, queue.key).first_ordered is not None]
+        if not unread and not ordered:
             return None
         subscription = view.tables.subscriptions.get(group.gid, owner.topic)
         if subscription is None or members is None or not members.has_push_members:
@@ -150,11 +153,13 @@ class StrandedRetries(Component):
                 self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
         change = Change()
+        for queue in ordered:
+            self._cursors.at(group.gid, queue.key).adopt_ordered(change)
         for queue in unread:
             self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
         if change:
             self._cursors.write(change)
-        return BUSY_S
+        return BUSY_S if unread else CHECK_S
 
     # --- the retry topic name of earlier releases
 

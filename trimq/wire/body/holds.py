@@ -48,7 +48,7 @@ class QueueProgress(Body, frozen=True, kw_only=True, omit_defaults=True):
 
     finished: Ranges = ()
     attempts: tuple[tuple[_Natural, _Natural], ...] = ()
-    """(offset, number of its next attempt) of the messages that have used attempts in this queue."""
+    """(offset, number of its next attempt) of messages that have used attempts. Only those in this queue count."""
     probation: _Natural = 0
     """The end of the queue at the last crash. A message below it starts only once `window` includes it."""
     window: _Natural = 0

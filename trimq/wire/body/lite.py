@@ -50,8 +50,8 @@ class LiteSubscription(Body, frozen=True, kw_only=True):
     topic: str
     liteTopicSet: list[str] = []
     offsetOption: Optional[OffsetOption] = UNSET
-    ageMs: Optional[I64] = UNSET
-    """trimq extension: how long ago a takeover was made that this replica group has missed."""
+    takenMs: Optional[I64] = UNSET
+    """trimq extension: for a takeover that this replica group has missed, the time that another one gave it."""
 
 
 class LiteSubscriptionRequest(Body, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
     "ALSO_NEEDED_IN",
+    "TAKEN_MS",
     "UNSUBSCRIBED",
     "LiteClientHeader",
     "LiteGroupHeader",
@@ -19,6 +20,8 @@ UNSUBSCRIBED = "unsubscribed"
 """A trimq field in the response to 200070: the comma-separated lite topics that other clients have taken over."""
 ALSO_NEEDED_IN = "alsoNeededIn"
 """A trimq field in the response to 200071: the comma-separated other replica groups that must not miss the change."""
+TAKEN_MS = "takenMs"
+"""Another: the time of a takeover, which is later than that of the one it replaces."""
 
 
 class PopLiteHeader(Header, frozen=True, kw_only=True):

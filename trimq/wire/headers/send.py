@@ -154,7 +154,7 @@ class SendResponse(Header, frozen=True, kw_only=True):
 class SendBackHeader(Header, frozen=True, kw_only=True):
     """Code 36: a consumer failed to process a message. Old C++ clients send only the first three fields."""
 
-    quiet = frozenset({"attempt"})
+    quiet = frozenset({"attempt", "request_id"})
 
     offset: I64
     """The message's log position."""
@@ -176,6 +176,8 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
     """trimq extension: the handle of a popped message, whose lease ends in the same entry. `attempt` is then exact."""
     handle_topic: str = ""
     """The topic under which that message would be acknowledged."""
+    request_id: I64 = 0
+    """trimq extension: a random number, by which the broker recognises a repeat of a request without a handle."""
 
 
 class SendBackResponse(Header, frozen=True, kw_only=True):

@@ -1,0 +1,53 @@
+"""A consumer group that changes its mode keeps its finished messages, its retries and their attempts."""
+
+from datetime import timedelta
+
+import pytest
+import trio
+
+from tests.client.test_pop_deliveries import ONE, fill
+from trimq import Start
+from trimq.sim import simulate
+
+SOON = timedelta(seconds=1)
+
+
+def opening(mq, mode):
+    if mode == "lite":
+        return mq.lite("jobs", group="g", lite_topics="a")
+    open_consumer = mq.pop if mode.endswith("pop") else mq.subscribe
+    return open_consumer("jobs", group="g", start=Start.FIRST, ordered=mode.startswith("ordered"))
+
+
+@pytest.mark.parametrize(
+    "modes",
+    [("pop", "ordered pop", "push"), ("push", "ordered push", "pop"), ("pop", "ordered push", "ordered pop")],
+    ids=" to ".join,
+)
+@simulate(seeds=1, settings=ONE)
+async def test_a_retry_that_fails_in_place_is_delivered_with_its_attempts(sim, modes):
+    async with sim.client() as mq:
+        await fill(mq, 1)
+        for attempt, mode in enumerate(modes, 1):
+            async with opening(mq, mode) as jobs:
+                with trio.fail_after(30):
+                    message = await anext(jobs)
+                assert message.attempt == attempt
+                await message.retry(SOON)
+            await trio.sleep(3)
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_lite_consumer_skips_what_a_push_consumer_has_finished(sim):
+    async with sim.client() as mq:
+        await fill(mq, 4, lite=True)
+        async with opening(mq, "push") as jobs:
+            for _ in range(4):
+                if (message := await anext(jobs)).text != "1":
+                    await message.ack()
+        assert (await mq.admin.lag("g")).messages == 1
+        async with opening(mq, "lite") as jobs:
+            message = await anext(jobs)
+            assert message.text == "1"
+            await message.ack()
+            assert await jobs.receive(wait=5) == []
