@@ -73,7 +73,7 @@ class Cursors(Component):
         self.on_available: list[Callable[[int, int], None]] = []
         """Called with a consumer group id and a queue key when popped messages are ready again, or stop blocking."""
         self.on_settled: list[Callable[[int, int, Sequence[int]], None]] = []
-        """Called with those and the offsets of messages that have become finished or ready."""
+        """Called with those and the offsets of messages that are finished, or that no consumer holds any more."""
         self.pulled: dict[Place, int] = {}
         """The offsets at which members that pull have taken over queues with leases, in this term."""
         self._with_ready: dict[Place, None] = {}
@@ -142,6 +142,8 @@ class Cursors(Component):
                 settled.append((place, [*put.offsets]))
             elif not put.lease.ordered:
                 self.start_timer(*place, put.lease, put.offsets)
+                if not put.lease.is_held:
+                    settled.append((place, [*put.offsets]))
         if change.copied:
             settled += _by_place(change.copied).items()
             self._remember(change.copied)
@@ -275,6 +277,11 @@ class Cursor:
         leases = self._leases
         return len(leases) - leases.ready
 
+    @property
+    def held(self) -> int:
+        """The number of those in flight that a consumer has. The rest wait out a delay."""
+        return self._leases.held
+
     def lease(self, offset: int) -> Lease | None:
         return self._leases.lease(offset)
 
@@ -303,13 +310,16 @@ class Cursor:
         return None
 
     def obsolete(self, first: int, most: int | None = None) -> list[int]:
-        """Return the ready messages that must not be delivered, given the queue's first offset.
+        """Return the waiting messages that must not be delivered, given the queue's first offset.
 
-        They were deleted, or are ordered and a member that pulls has consumed them.
+        They were deleted, or are ordered and a member that pulls has consumed them. A deleted message that waits out a
+        delay is among them only if others wait behind it. Otherwise it is retried.
         """
         leases = self._leases
-        deleted = takewhile(lambda offset: offset < first, leases.ready_offsets() if leases.floor < first else ())
-        found = list(islice(deleted, most))
+        found: list[int] = []
+        if leases.floor < first:
+            waiting = leases.waiting_offsets() if leases.ordered or self._is_lite else leases.ready_offsets()
+            found += islice(takewhile(lambda offset: offset < first, waiting), most)
         if leases.ordered and leases.floor < (committed := self.committed or 0):
             found += [at for at, lease in leases.batch().items() if first <= at < committed and lease.is_ready]
         return found
@@ -397,7 +407,11 @@ class Cursor:
         for offset in offsets:
             if (known := self.lease(offset)) is not None:
                 again[offset] = replace(
-                    lease, failures=failures.get(offset, 0), suspect=known.suspect, lite_topic=known.lite_topic
+                    lease,
+                    failures=failures.get(offset, 0),
+                    suspect=known.suspect,
+                    lite_topic=known.lite_topic,
+                    abandoned=known.abandoned,
                 )
             elif offset in failures:
                 again[offset] = replace(lease, failures=failures[offset])
@@ -500,7 +514,8 @@ class Cursor:
     def fail(self, change: Change, pop_ms: int, offset: int, until_ms: int) -> bool:
         """End a delivery as a failed attempt, to be retried at `until_ms`. Return False if there was no delivery."""
         if (lease := self._held(pop_ms, offset)) is not None:
-            self._change(change, {offset: replace(lease, state=LeaseState.FAILED, until_ms=until_ms, suspect=False)})
+            failed = replace(lease, state=LeaseState.FAILED, until_ms=until_ms, suspect=False, abandoned=False)
+            self._change(change, {offset: failed})
         return offset < self.next
 
     def release(self, change: Change, pop_ms: int, offset: int, until_ms: int, *, at_once: bool) -> bool:
@@ -554,8 +569,9 @@ class Cursor:
         leases, ready = self._leases, dict[int, Lease]()
         for offset in offsets:
             if (lease := leases.lease(offset)) is not None:
-                suspect = lease.suspect or lease.state is LeaseState.FETCHED
-                ready[offset] = replace(_ready(lease), failures=lease.failures + failed, suspect=suspect)
+                ready[offset] = replace(_ready(lease), failures=lease.failures + failed)
+                if lease.state is LeaseState.FETCHED:
+                    ready[offset] = replace(ready[offset], abandoned=True, suspect=lease.abandoned or lease.suspect)
         self._change(change, ready)
         if failed:
             change.ops += self._failure_rows({offset: lease.failures for offset, lease in ready.items()})

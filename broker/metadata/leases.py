@@ -3,7 +3,7 @@
     STARTED ─── timeout: one attempt ──────────────┐
     FAILED ──── its delay ends: one attempt ───────┼──► READY, a copy in a retry topic, or a dead letter
     RELEASED ── its delay ends ────────────────────┤
-    FETCHED ─── timeout: it becomes a suspect ─────┘
+    FETCHED ─── timeout: twice makes a suspect ────┘
 
 An acknowledgement removes the lease in any state. `broker.consuming.cursor` makes all of these changes.
 
@@ -53,13 +53,15 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
     failures: Natural = 0
     """The attempts that failed while the message stayed in this queue, which its record does not count."""
     suspect: bool = False
-    """Whether a consumer went silent with this message, which may therefore be what killed it."""
+    """Whether two consumers went silent with this message, which may therefore be what killed them."""
     ordered: bool = False
     """Whether the queue delivers nothing else until this message is finished or ready."""
     request: str = ""
     """The id of an ordered pop. A consumer that repeats its request with this id gets the same messages again."""
     lite_topic: Natural = 0
     """A hash of the message's lite topic, or 0 if it is not recorded (`broker.consuming.lite.unreadable`)."""
+    abandoned: bool = False
+    """Whether one consumer did. After one crash, its messages must not run one at a time."""
 
     @property
     def is_held(self) -> bool:
@@ -72,6 +74,8 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def fields(self) -> list[Raw]:
         fields = [int(self.state), self.pop_ms, self.until_ms, self.failures, self.suspect, self.ordered, self.request]
+        if self.abandoned:
+            return [*fields, self.lite_topic, True]
         return [*fields, self.lite_topic] if self.lite_topic else fields
 
 
@@ -89,11 +93,13 @@ class _Run(Struct, frozen=True, gc=False):
 class LeaseTable:
     """The leases of one consumer group in one queue."""
 
-    __slots__ = ("_blocks", "_count", "_order", "next", "ordered", "ready")
+    __slots__ = ("_blocks", "_count", "_order", "held", "next", "ordered", "ready")
 
     def __init__(self, following: int) -> None:
         self.next = following
         """The offset after everything that was popped or did not match the filter."""
+        self.held = 0
+        """The number of messages whose deliveries are in progress."""
         self.ready = 0
         """The number of messages that are ready."""
         self.ordered = 0
@@ -141,6 +147,11 @@ class LeaseTable:
         """Yield the offsets of the ready messages, ascending."""
         for block in sorted(self._blocks) if self.ready else ():
             yield from _offsets(block, _union(run for run in self._blocks[block] if run.lease.is_ready))
+
+    def waiting_offsets(self) -> Iterator[int]:
+        """Yield the offsets of the messages that no consumer holds, ascending."""
+        for block in sorted(self._blocks):
+            yield from _offsets(block, _union(run for run in self._blocks[block] if not run.lease.is_held))
 
     def rows(self) -> Iterator[LeaseRow]:
         """Yield the leases block by block, in an order that depends only on the content."""
@@ -192,6 +203,8 @@ class LeaseTable:
         self._count += count
         if lease.state is LeaseState.READY:
             self.ready += count
+        elif lease.state <= LeaseState.FETCHED:
+            self.held += count
         if lease.ordered:
             self.ordered += count
 
@@ -199,7 +212,7 @@ class LeaseTable:
         """Return a copy that shares the leases, which are immutable."""
         other = LeaseTable(self.next)
         other._blocks, other._order = dict(self._blocks), list(self._order)
-        other._count, other.ready, other.ordered = self._count, self.ready, self.ordered
+        other._count, other.held, other.ready, other.ordered = self._count, self.held, self.ready, self.ordered
         return other
 
     @classmethod

@@ -276,7 +276,7 @@ def test_an_exchange_reaches_the_configured_queues_without_a_declaration(url: st
 
 
 def test_a_worker_retries_a_task_whose_binding_only_the_sender_knows(url: str, monkeypatch) -> None:
-    monkeypatch.setattr("trimq.celery.worker._running", True)
+    monkeypatch.setattr("trimq.celery.worker._controller", object())
     send(url, "task", exchange="jobs", routing_key="png", declare=[Queue("images", Exchange("jobs", "topic"), "*")])
     with make_app(url) as app, reading(url, "images") as reader:
 

@@ -12,7 +12,7 @@ from kombu.common import Broadcast
 from broker.config import BrokerConfig
 from tests.celery_transport.support import ROOT, WITHIN_S, make_app, notes, running_worker, until
 from tests.support.seeds import further
-from trimq import blocking
+from trimq import RetryPolicy, blocking
 from trimq.errors import Denied
 from trimq.standalone import BrokerThread
 from trimq.wire.signature import Credentials
@@ -46,7 +46,8 @@ def test_tasks_results_control_and_events(
 
         app.send_task("forward", ["forwarded"])
         app.send_task("note", ["broadcast"], queue=Broadcast("all"))
-        for headers in ({"task": "note"}, {"task": ["note"], "id": "1"}, {"task": "note", "id": "2", "timelimit": 5}):
+        invalid = [{"task": "note", "id": "2", "timelimit": 5}, {"task": "note", "id": "3", "stamped_headers": 7}]
+        for headers in ({"task": "note"}, {"task": ["note"], "id": "1"}, *invalid):
             connection.Producer().publish([[], {}, {}], routing_key="celery", headers=headers)
         until(lambda: {"forwarded", "broadcast", "gate:done"} <= set(notes(tmp_path)))
 
@@ -56,7 +57,7 @@ def test_tasks_results_control_and_events(
                 break
     assert client.admin.lag(f"{vhost}|celery").messages == 0
     with client.admin.dead_letters(f"{vhost}|celery") as letters:
-        assert len(list(letters.read())) == 3
+        assert len(list(letters.read())) == 4
     topics = {
         each.name.removeprefix(f"{vhost}|") for each in client.admin.topics() if each.name.startswith(f"{vhost}|")
     }
@@ -102,3 +103,13 @@ def test_accounts_need_no_admin_and_a_worker_runs_with_the_rights_of_the_first_r
             app.send_task("note", ["never"], countdown=30 * 86_400).revoke()
         with blocking.connect(broker.namesrv, user="root", secret="secret-of-root") as admin:
             assert len(admin.admin.timers("shop|celery|revoked")) == 1
+
+
+def test_a_task_that_kills_its_pool_process_becomes_a_dead_letter(url: str, vhost: str, client, tmp_path: Path) -> None:
+    group = f"{vhost}|celery"
+    client.admin.set_retry_policy(group, RetryPolicy(max_attempts=1))
+    with make_app(url) as app, running_worker(url, tmp_path, "--without-mingle", "-c", "1"):
+        app.send_task("die")
+        with client.admin.dead_letters(group) as letters:
+            until(lambda: list(letters.read()))
+    assert notes(tmp_path) == ["died"]

@@ -15,6 +15,7 @@ import trimq.celery  # noqa: F401
 app = Celery("test", backend=os.environ.get("BACKEND"))
 app.conf.update(
     task_acks_late=True,
+    worker_lost_wait=0.1,
     task_queues=[Queue("celery"), *([Broadcast("all")] if os.environ.get("BROADCAST") else [])],
     broker_transport_options={"visibility_timeout": float(os.environ.get("VISIBILITY", 60))},
     broker_connection_retry_on_startup=True,
@@ -52,3 +53,9 @@ def revoked(request, **_):
 @app.task(name="punctual")
 def punctual(word, due):
     note(word if time.time() >= due else "early")
+
+
+@app.task(name="die", reject_on_worker_lost=True)
+def die():
+    note("died")
+    os._exit(1)

@@ -312,13 +312,14 @@ async def test_an_ordered_pop_keeps_its_order_below_where_a_push_member_started(
 
 
 @one_node
-async def test_lag_counts_what_a_pop_repeats_after_push_members(sim):
+async def test_a_pop_repeats_nothing_after_push_members(sim):
     async with sim.client() as mq:
         await stop_with_a_gap(sim, mq, 50)
         async with mq.pop("t", group="g", prefetch=0) as jobs:
+            assert (await mq.admin.lag("g")).messages == 1
             await (await anext(jobs)).ack()
-        await trio.sleep(3)
-        assert (await mq.admin.lag("g")).messages == 47
+            assert await jobs.receive(wait=3) == []
+        assert (await mq.admin.lag("g")).messages == 0
 
 
 @one_node

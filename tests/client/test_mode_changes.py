@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 import trio
 
-from tests.client.test_pop_deliveries import ONE, fill
+from tests.client.helpers.jobs import ONE, fill
 from trimq import Start
 from trimq.sim import simulate
 

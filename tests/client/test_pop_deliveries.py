@@ -3,36 +3,22 @@
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import trio
 
 import trimq
+from broker.consuming.pop import selector
+from tests.client.helpers.jobs import ADMIN, ONE, fill, letters
 from trimq import RetryPolicy, Start
 from trimq.sim import SimSettings, run_simulation, simulate
-from trimq.sim.cluster import CLIENT_IP
-
-ADMIN = {"admin_allow": (CLIENT_IP,)}
-ONE = SimSettings(nodes=1, beat_ms=500, election_ms=2_000, broker=ADMIN)
-
-
-async def fill(mq, count, **options):
-    await mq.admin.create_topic("jobs", queues=1, **options)
-    await trio.sleep(0.5)
-    lite = {"lite_topic": "a"} if options else {}
-    for number in range(count):
-        await mq.send("jobs", str(number), **lite)
 
 
 def opening(mq, mode, **options):
     if mode == "lite":
         return mq.lite("jobs", group="g", lite_topics="a", **options)
     return mq.pop("jobs", group="g", start=Start.FIRST, ordered=mode == "ordered", **options)
-
-
-async def letters(mq):
-    async with mq.admin.dead_letters("g") as dead:
-        return [(letter.body, letter.attempts) async for letter in dead.read()]
 
 
 @pytest.mark.parametrize("level", [6, 7])
@@ -78,7 +64,7 @@ async def test_only_the_job_that_kills_its_worker_becomes_a_dead_letter(sim, mod
     async with sim.client() as mq:
         await fill(mq, 12, **({"lite": True} if mode == "lite" else {}))
         await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=2))
-        for number in range(4):
+        for number in range(5):
             await work(number)
         assert await letters(mq) == [(b"3", 2)]
     assert finished == {str(number) for number in range(12)} - {"3"}
@@ -338,3 +324,84 @@ async def test_a_message_that_a_reset_has_ended_is_not_kept_for_the_next_caller(
                 await anext(jobs)
             assert cancelled.cancelled_caught
             assert (await anext(jobs)).text == "0"
+
+
+async def work_until_killed(sim, number, handle, seconds, **options):
+    """Run a worker whose handler is called with a job and a function that kills the worker."""
+    host, connecting = sim.worker(number)
+
+    def kill():
+        sim.net.kill(host, dark=False)
+        alive.cancel()
+
+    with suppress(trimq.errors.TrimqError), trio.move_on_after(seconds) as alive:
+        async with connecting as worker, opening(worker, "pop", invisible=6) as jobs:
+            await jobs.run(partial(handle, kill=kill), **options)
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_the_jobs_of_a_worker_that_was_killed_once_run_concurrently(sim):
+    finished = []
+
+    async def die(job, kill):
+        await trio.sleep(1)
+        kill()
+        await trio.sleep_forever()
+
+    async def finish(job, kill):
+        await trio.sleep(10)
+        finished.append(job.attempt)
+
+    async with sim.client() as mq:
+        await fill(mq, 10)
+        await work_until_killed(sim, 0, die, 5)
+        await work_until_killed(sim, 1, finish, 20)
+    assert finished == [1] * 10
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_long_job_survives_neighbours_that_keep_killing_its_worker(sim):
+    finished = []
+
+    async def handle(job, kill):
+        if job.text == "0":
+            await mq.send("jobs", "poison")
+            await trio.sleep(5)
+            finished.append(job.text)
+        elif not finished:
+            await trio.sleep(1)
+            kill()
+            await trio.sleep_forever()
+
+    async with sim.client() as mq:
+        await fill(mq, 1)
+        await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=1))
+        for number in range(6):
+            if not finished:
+                await work_until_killed(sim, number, handle, 20)
+                await trio.sleep(7)
+        assert finished == ["0"]
+        assert (b"0", 1) not in await letters(mq)
+
+
+@pytest.mark.parametrize("mode", ["ordered", "lite"])
+@simulate(seeds=1, settings=ONE)
+async def test_a_purge_ends_a_retry_delay_that_holds_up_later_messages(sim, mode):
+    async with sim.client() as mq:
+        await fill(mq, 1, **({"lite": True} if mode == "lite" else {}))
+        async with opening(mq, mode) as jobs:
+            await (await anext(jobs)).retry(timedelta(seconds=600))
+            await mq.admin.purge_topic("jobs")
+            await mq.send("jobs", "new", **({"lite_topic": "a"} if mode == "lite" else {}))
+            assert [job.text for job in await jobs.receive(wait=10)] == ["new"]
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_jobs_that_wait_for_a_retry_do_not_fill_the_in_flight_limit(sim, monkeypatch):
+    monkeypatch.setattr(selector, "IN_FLIGHT_MAX", 4)
+    async with sim.client() as mq:
+        await fill(mq, 9)
+        async with opening(mq, "pop", prefetch=0) as jobs:
+            with trio.fail_after(5):
+                for _ in range(9):
+                    await (await anext(jobs)).retry(timedelta(seconds=600))

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.client.test_pop_deliveries import ONE, fill
+from tests.client.helpers.jobs import ONE, fill, letters
 from trimq import DeadLetter, RetryPolicy, Start
 from trimq.sim import simulate
 
@@ -53,7 +53,18 @@ async def test_an_outcome_that_waits_for_a_stalled_broker_is_stored_once(sim, er
         await fill(mq, 1)
         await mq.admin.set_retry_policy("g", RetryPolicy(delays=[1]))
         await run_for(30, mq, handle, process_s=process_s)
-        async with mq.admin.dead_letters("g") as letters:
-            stored = len([letter async for letter in letters.read()])
+        stored = len(await letters(mq))
     assert (attempts, stored) == (([1], 1) if error is DeadLetter else ([1, 2], 0))
     assert "cannot be stopped" not in caplog.text
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_handler_that_exits_has_used_an_attempt(sim):
+    async def handle(message):
+        raise SystemExit
+
+    async with sim.client() as mq:
+        await fill(mq, 1)
+        with pytest.raises((SystemExit, BaseExceptionGroup)):
+            await run_for(5, mq, handle, max_attempts=1)
+        assert await letters(mq) == [(b"0", 1)]

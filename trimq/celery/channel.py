@@ -439,6 +439,16 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         for tag in tuple(self._unacked):
             self._settle(tag, Outcome.RELEASE)
 
+    def task_finished(self, delivery_tag: int) -> None:
+        """Acknowledge a task from any thread. Celery would do that from its loop, which has ended at a shutdown."""
+        if isinstance(self._unacked.get(delivery_tag), Lease):
+            self._settle(delivery_tag, Outcome.ACK)
+
+    def task_killed(self, delivery_tag: int) -> None:
+        """Note that requeueing this task uses an attempt."""
+        if isinstance(delivery := self._unacked.get(delivery_tag), Lease):
+            delivery.has_failed = True
+
     def _settle(self, tag: int, outcome: Outcome, reason: str = "") -> None:
         delivery = self._unacked.pop(tag, None)
         if isinstance(delivery, Lease):

@@ -63,10 +63,11 @@ def unpack(body: bytes) -> Envelope:
         envelope["headers"] = envelope.get("headers") or {}
         if not isinstance(envelope["headers"], dict) or not isinstance(properties["delivery_info"], dict):
             raise TypeError("headers and delivery_info must be objects")
-        if "task" in envelope["headers"]:  # a worker reads timelimit only after accepting the task, so validate it here
+        if "task" in envelope["headers"]:  # a worker reads these only after it has given the task a slot of its pool
             limits = envelope["headers"].get("timelimit", (None, None))
             if len(limits) != 2 or not all(isinstance(each, Number | None) for each in limits):
                 raise TypeError("timelimit must be two numbers")
+            _check_stamps(envelope["headers"])
         encoding = properties.get("body_encoding")
         if encoding == "base64":
             b64decode(envelope["body"])
@@ -75,6 +76,12 @@ def unpack(body: bytes) -> Envelope:
     except Exception as error:  # kombu's decoder calls a function that the message chooses, such as Decimal
         raise BadInput(f"not a Celery message: {type(error).__name__}: {str(error)[:200]}") from None
     return envelope
+
+
+def _check_stamps(headers: dict[str, Any]) -> None:
+    names, stamps = headers.get("stamped_headers") or [], headers.get("stamps") or {}
+    if not isinstance(stamps, dict) or not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+        raise TypeError("stamped_headers must be a list of names, and stamps an object")
 
 
 def task_id(envelope: Envelope) -> str | None:

@@ -14,8 +14,10 @@ from typing import TypeVar
 import anyio
 import anyio.abc
 
+from trimq.celery import worker
 from trimq.celery.envelope import Envelope, priority_of
 from trimq.celery.session import Session
+from trimq.celery.window import Window
 from trimq.client import lease as shared
 from trimq.client.acks import AckPipeline
 from trimq.client.encoding import decode_record
@@ -51,6 +53,8 @@ class Outcome(Enum):
     """Redeliver it, without counting an attempt."""
     PASS = auto()
     """Like `RELEASE`, after `PASS_S`: it is meant for other workers."""
+    FAIL = auto()
+    """Redeliver it as its next attempt."""
     REJECT = auto()
     """Dead-letter it."""
 
@@ -72,6 +76,8 @@ class Lease(shared.Lease):
         self.stays_in_queue = popped.awaits_start
         """Whether its broker keeps a released message in its place."""
         self.revoked = False
+        self.has_failed = False
+        """Whether its task has killed its process, or was killed. Requeueing it then uses an attempt."""
         self.on_settled: Callable[[], None] | None = None
         self.settled = False
         self._owner = owner
@@ -82,7 +88,10 @@ class Lease(shared.Lease):
 
     async def ack_alone(self, deadline: float) -> bool:
         if not await self._owner.persist(self.send_ack):
-            log.warning("acknowledgement not confirmed: the task may be delivered again", extra=self.described)
+            log.warning(
+                "acknowledgement not confirmed within visibility_timeout: the task may be delivered again",
+                extra=self.described,
+            )
         return True
 
     def dequeued(self) -> None:
@@ -99,9 +108,10 @@ class Leases(shared.Leases):
     `settle` is thread-safe, and everything else runs in the runtime's thread.
     """
 
-    def __init__(self, session: Session, group: str, invisible_s: float) -> None:
+    def __init__(self, session: Session, group: str, invisible_s: float, window: Window) -> None:
         super().__init__(session.mq.instance, PopApi(session.mq.instance, group), group, invisible_s)
         self._session = session
+        self._window = window
         self._held: set[Lease] = set()
         self._suspects: shared.Suspects[tuple[Lease, Callable[[Lease], None]]] = shared.Suspects(
             lambda suspect: self._tasks.start_soon(self._start_suspect, *suspect)
@@ -157,11 +167,23 @@ class Leases(shared.Leases):
             to(lease)
 
     async def _start_suspect(self, lease: Lease, to: Callable[[Lease], None]) -> None:
+        """Report a suspect's start once the worker has a free slot for it, or for its last attempt no other task."""
         self._parked.discard(lease)
-        if await self.persist(lease.report_start) and not lease.settled:
+        ended = self._suspects.turn_ended
+        is_last = (await self._retries(lease).policy(lease.message)).is_last(lease.message.attempt)
+        async with self._window.paused():
+            with anyio.move_on_after(shared.ALONE_WAIT_S):
+                while not lease.settled and not worker.has_room(self._window.used, alone=is_last):  # noqa: ASYNC110
+                    await anyio.sleep(0.05)
+            if not await self.persist(lease.report_start) or lease.settled:
+                self.settle(lease, Outcome.RELEASE)
+                return
             to(lease)
-        else:
-            self.settle(lease, Outcome.RELEASE)
+            if is_last and worker.is_running():
+                await ended.wait()
+
+    def _retries(self, lease: Lease) -> Retries:
+        return Retries(self.instance, PopOptions(lease.topic, group=self.group))
 
     async def _release_parked(self) -> None:
         while True:
@@ -227,6 +249,8 @@ class Leases(shared.Leases):
         if lease.settled:
             return
         lease.settled, lease.is_open = True, False
+        if outcome is Outcome.RELEASE and lease.has_failed:
+            outcome = Outcome.FAIL
         if lease.on_settled is not None:
             lease.on_settled()
         if outcome is Outcome.ACK and not lease.is_changing:
@@ -255,14 +279,14 @@ class Leases(shared.Leases):
         if must_ack:
             self._ack(lease)
             return
-        if outcome in (Outcome.RELEASE, Outcome.PASS):
-            await self.persist(partial(lease.give_back, PASS_S if outcome is Outcome.PASS else 0, failed=False))
+        if outcome is not Outcome.REJECT:
+            after_s = PASS_S if outcome is Outcome.PASS else 0
+            await self.persist(partial(lease.give_back, after_s, failed=outcome is Outcome.FAIL))
         self.forget(lease)
 
     async def _dead_letter(self, lease: Lease, reason: str) -> bool:
         """Store a dead letter, and return whether an acknowledgement must follow."""
-        retries = Retries(self.instance, PopOptions(lease.topic, group=self.group))
-        await lease.store_dead_letter(retries, lease.message, Failure(reason))
+        await lease.store_dead_letter(self._retries(lease), lease.message, Failure(reason))
         return not lease.done
 
     async def _requeue_by_priority(self, lease: Lease) -> bool:

@@ -16,6 +16,7 @@ from trimq.celery.envelope import FLAG, OLD_TOPIC_FLAG, Envelope, legacy_queue, 
 from trimq.celery.leases import Lease, Leases, Outcome
 from trimq.celery.names import GROUP, legacy_topic
 from trimq.celery.session import Session
+from trimq.celery.window import Window
 from trimq.client.model import Queue, Received
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, Denied, TrimqError
@@ -45,7 +46,7 @@ async def adopt_legacy_tasks(session: Session, name: str, scanned: dict[Queue, i
                 expected[group] = expected.get(group, 0) + count
     if not expected:
         return 0
-    leases, moved = Leases(session, GROUP, LEASE_S), 0
+    leases, moved = Leases(session, GROUP, LEASE_S, Window()), 0
     try:
         for group, count in expected.items():
             while count > 0 and not anyio.current_effective_deadline() < 0:

@@ -7,11 +7,11 @@ as the limit allows. Only messages that are valid, due and addressed to this que
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from math import ceil, inf
+from math import inf
 
 import anyio
 
@@ -21,20 +21,18 @@ from trimq.celery.legacy import adopt_legacy_tasks
 from trimq.celery.notices import warn_once
 from trimq.celery.places import Place, is_unusable, old_place, warn_old_names
 from trimq.celery.session import Session
+from trimq.celery.window import POP_MAX, Window
 from trimq.client.model import Queue
 from trimq.client.polling import Pollers, readable_groups
 from trimq.client.timing import Backoff, map_concurrently
 from trimq.errors import BadInput, BadName, Denied, TrimqError
 from trimq.logs import library_log
 
-__all__ = ["Reading", "TaskQueue", "Window"]
+__all__ = ["Reading", "TaskQueue"]
 
 log = library_log(__name__)
 
 HOLD_S = 15.0
-READ_AHEAD = 32
-"""The prefetch limit of a channel that sets none."""
-POP_MAX = 1_000
 SHARED_PAUSE_S = 5 * PASS_S
 """The pause after a search that found only other workers' tasks in their own topic, during which they get them."""
 PASSED_MAX = 10_000
@@ -45,53 +43,6 @@ REVOCATIONS_S = 1.0
 """Maximum staleness of the known revocations for a task without an eta. A running worker's own list covers the gap."""
 RELOCATE_S = 30.0
 """Interval for checking the names of the first release, whose senders and rights may still be in use."""
-
-
-class Window:
-    """A channel's prefetch limit, shared fairly among the queues that have messages."""
-
-    def __init__(self) -> None:
-        self._limit = READ_AHEAD
-        self._used = 0
-        self._contenders = 0
-        self._turn = anyio.Lock(fast_acquire=True)
-        self._freed: anyio.Event | None = None
-
-    def resize(self, prefetch_count: int) -> None:
-        self._limit = prefetch_count or READ_AHEAD
-        self.free(0)
-
-    def free(self, count: int = 1) -> None:
-        self._used -= count
-        if self._freed is not None:
-            self._freed.set()
-
-    def occupy(self, lease: Lease) -> None:
-        self._used += 1
-        lease.on_settled = self.free
-
-    def vacate(self, lease: Lease) -> None:
-        """Stop counting an unsettled message against the limit."""
-        if lease.on_settled is not None and not lease.settled:
-            lease.on_settled = None
-            self.free()
-
-    @asynccontextmanager
-    async def reserve(self) -> AsyncIterator[int]:
-        """Wait for free slots, and reserve a fair share of them for the duration of the block. Yields the count."""
-        self._contenders += 1
-        count = 0
-        try:
-            async with self._turn:
-                while self._used >= self._limit:
-                    self._freed = anyio.Event()
-                    await self._freed.wait()
-                count = min(ceil((self._limit - self._used) / self._contenders), POP_MAX)
-                self._used += count
-            yield count
-        finally:
-            self._contenders -= 1
-            self.free(count)
 
 
 class Reading:
@@ -105,7 +56,7 @@ class Reading:
 
     def leases(self, group: str) -> Leases:
         if group not in self._leases:
-            self._leases[group] = Leases(self.session, group, self._invisible_s)
+            self._leases[group] = Leases(self.session, group, self._invisible_s, self.window)
         return self._leases[group]
 
     async def close(self) -> None:

@@ -10,11 +10,12 @@ from celery import signals
 
 from trimq.logs import library_log
 
-__all__ = ["install", "is_running", "mark_revoked", "warn_unavailable"]
+__all__ = ["has_room", "install", "is_running", "mark_revoked", "warn_unavailable"]
 
 log = library_log(__name__)
 
-_running = False
+_controller: Any = None
+"""Celery's `WorkController`, in a worker that uses trimq."""
 
 
 def install() -> None:
@@ -23,7 +24,17 @@ def install() -> None:
 
 def is_running() -> bool:
     """Return whether this process is a Celery worker that uses trimq."""
-    return _running
+    return _controller is not None
+
+
+def has_room(unsettled: int, *, alone: bool) -> bool:
+    """Return whether a further task would start at once or, with `alone`, be the only one. True outside a worker."""
+    if _controller is None:
+        return True
+    from celery.worker import state
+
+    slots: int = 1 if alone else _controller.pool.num_processes or 1
+    return max(unsettled, len(state.reserved_requests)) < slots
 
 
 def mark_revoked(task_id: str) -> None:
@@ -47,8 +58,9 @@ def _adapt(sender: Any, **_: Any) -> None:
     with sender.app.connection_for_read() as connection:
         if connection.transport.driver_type != "trimq":
             return
-    global _running
-    _running = True
+    global _controller
+    _controller = sender
+    _watch_requests()
     for step in (Mingle, Gossip):  # Celery enables these only for listed transports
         step.compatible_transports = {*step.compatible_transports, "trimq"}
 
@@ -60,6 +72,39 @@ def _adapt(sender: Any, **_: Any) -> None:
     steps = sender.app.steps["consumer"]
     if not hasattr(Consumer, "call_soon_ack") and not any(step.name == PromptAcks.name for step in steps):
         steps.add(PromptAcks)
+
+
+@cache
+def _watch_requests() -> None:
+    """Tell the channel how its tasks end. Celery requeues a killed task in the same way as one that asks for it."""
+    from celery.exceptions import TimeLimitExceeded, WorkerLostError
+    from celery.worker import state
+    from celery.worker.request import Request
+
+    acknowledge, on_failure, on_timeout = Request.acknowledge, Request.on_failure, Request.on_timeout
+
+    def tell(request: Any, event: str) -> None:
+        if (listener := getattr(request.message.channel, event, None)) is not None:
+            listener(request.message.delivery_tag)
+
+    def acknowledging(request: Any) -> Any:
+        if not request.acknowledged:
+            tell(request, "task_finished")
+        return acknowledge(request)
+
+    def failing(request: Any, exc_info: Any, *args: Any, **options: Any) -> Any:
+        error = getattr(exc_info.exception, "exc", exc_info.exception)
+        is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded | MemoryError | SystemExit)
+        if is_killed and state.should_terminate is None:
+            tell(request, "task_killed")
+        return on_failure(request, exc_info, *args, **options)
+
+    def timing_out(request: Any, soft: bool, *args: Any, **options: Any) -> Any:
+        if not soft and state.should_terminate is None:
+            tell(request, "task_killed")
+        return on_timeout(request, soft, *args, **options)
+
+    Request.acknowledge, Request.on_failure, Request.on_timeout = acknowledging, failing, timing_out
 
 
 def _wake_on_call_soon(consumer: Any) -> None:

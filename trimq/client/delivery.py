@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from math import inf
@@ -79,6 +79,11 @@ async def run_handlers(
                         else:
                             with timer.of(message):
                                 await handle(message)
+                    except SystemExit:  # otherwise the message would end every worker in turn
+                        with anyio.move_on_after(CLOSE_GRACE_S, shield=True), suppress(TrimqError):
+                            if not message._returned:
+                                await message._home.send_back(message, None, Failure("the handler called sys.exit()"))
+                        raise
                     except cancelled as error:
                         if is_being_cancelled():
                             raise

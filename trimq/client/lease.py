@@ -3,9 +3,9 @@
 A lease sends its extensions and its outcome one after the other, and extends no more once the outcome is known. It is
 therefore right against brokers that replace the handle with each extension, as RocketMQ's do.
 
-A trimq broker counts a timeout as an attempt only after the consumer has reported that a handler may start. Until then,
-a timeout makes the message a *suspect*. Consumers run suspects one at a time, and report each start. So a message that
-kills its consumer ends as a dead letter, and the messages that were fetched with it do not.
+A trimq broker counts a timeout as an attempt only after the consumer has reported that a handler may start. Without
+that, its second timeout makes the message a *suspect*. Consumers run suspects one at a time, report each start, and run
+nothing beside a suspect's last attempt. So a message that kills its consumer ends as a dead letter, and no other does.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from trimq.message.retry import Failure
 from trimq.wire.headers.pop import FAILED, STARTED
 from trimq.wire.pop import Popped
 
-__all__ = ["Lease", "Leases", "Suspects"]
+__all__ = ["ALONE_WAIT_S", "Lease", "Leases", "Suspects"]
 
 log = library_log(__name__)
 
@@ -38,6 +38,8 @@ T = TypeVar("T")
 EARLY: Final = 0.95
 """The fraction of the invisible time that the client relies on, since the broker starts counting before it responds."""
 REQUESTS_AT_ONCE: Final = 256
+ALONE_WAIT_S: Final = 900.0
+"""How long a suspect waits for other handlers to end."""
 
 
 class Leases:
@@ -197,6 +199,8 @@ class Suspects(Generic[T]):
 
     def __init__(self, deliver: Callable[[T], object]) -> None:
         self.running: Lease | None = None
+        self.turn_ended = anyio.Event()
+        """Set when `running` changes."""
         self._deliver = deliver
         self._waiting: deque[tuple[Lease, T]] = deque()
 
@@ -207,7 +211,8 @@ class Suspects(Generic[T]):
     def ended(self, lease: Lease) -> None:
         """Let the next suspect run, if this was the running one."""
         if lease is self.running:
-            self.running = None
+            self.turn_ended.set()
+            self.running, self.turn_ended = None, anyio.Event()
             self._next()
 
     def withdraw(self, expiring_before: float) -> list[T]:

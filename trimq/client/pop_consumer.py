@@ -112,12 +112,19 @@ class PopConsumer:
     async def __anext__(self) -> Received:
         """Return the next message. Iteration ends when the consumer stops."""
         await self._loop.checkpoint()
+        outstanding = self._outstanding
         while True:
             message = await self._offered.take()
             lease = owner_of(message)
             if not self._admit(message, lease):
                 continue
-            if not self._outstanding.must_report_first(lease) or await self._reported([message]):
+            if (
+                (lease.is_suspect or outstanding.alone)
+                and outstanding.runs
+                and not await outstanding.wait_for_turn(message)
+            ):
+                continue
+            if not outstanding.must_report_first(lease) or await self._reported([message]):
                 return message
 
     async def _reported(self, messages: list[Received]) -> list[Received]:

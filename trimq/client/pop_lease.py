@@ -22,7 +22,7 @@ import anyio.abc
 from trimq.client.acks import ACK_GRACE_S, AckPipeline
 from trimq.client.connection import Instance
 from trimq.client.delivery import InProcess, ReadyQueue
-from trimq.client.lease import REQUESTS_AT_ONCE, Lease, Leases, Suspects
+from trimq.client.lease import ALONE_WAIT_S, REQUESTS_AT_ONCE, Lease, Leases, Suspects
 from trimq.client.model import Received
 from trimq.client.options import INVISIBLE_MAX_S, PopOptions
 from trimq.client.pop_api import PopApi
@@ -68,6 +68,8 @@ class Outstanding(Leases):
         self.unreported: dict[PopLease, None] = {}
         """The messages that the application has, and whose start the broker does not know of."""
         self.suspects: Suspects[Received] = Suspects(self._offer_first)
+        self.alone: PopLease | None = None
+        """The suspect beside which no handler may start, if it is still the running one."""
         self.runs: list[anyio.abc.TaskGroup] = []
         """For each call of `run`, the tasks that report outcomes."""
         self._extending = 0
@@ -174,6 +176,42 @@ class Outstanding(Leases):
                         tasks.start_soon(owner_of(message).release, message)
 
     # --- in the application's hands
+
+    async def wait_for_turn(self, message: Received) -> bool:
+        """Keep other handlers away from a suspect's last attempt. Return False if this message must not start."""
+        lease = owner_of(message)
+        if self.alone is not None and self.alone is self.suspects.running and self.alone is not lease:
+            ended = self.suspects.turn_ended
+            await self._return_unseen(message)
+            await ended.wait()
+            return False
+        if not lease.is_suspect:
+            self.alone = None
+            return True
+        lease.entered_at = inf
+        self.in_process.enter(lease, message)  # so that it is extended
+        try:
+            if (await self.retries.policy(message)).is_last(message.attempt):
+                self.alone = lease
+                with anyio.move_on_after(ALONE_WAIT_S):
+                    while len(self.in_process.held) > 1 and self._may_start(lease):  # noqa: ASYNC110  (rare)
+                        await anyio.sleep(0.05)
+        except anyio.get_cancelled_exc_class():
+            self.put_back([message])
+            raise
+        finally:
+            self.in_process.leave(lease)
+        if not self._may_start(lease):
+            await self._return_unseen(message)
+        return self._may_start(lease)
+
+    def _may_start(self, suspect: PopLease) -> bool:
+        return suspect is self.suspects.running and not self.offered.closed
+
+    async def _return_unseen(self, message: Received) -> None:
+        self.unreported.pop(owner_of(message), None)
+        with anyio.move_on_after(ACK_GRACE_S, shield=True):
+            await owner_of(message).release(message)
 
     def must_report_first(self, lease: PopLease) -> bool:
         """Return whether the broker has to know of a message's start before the application gets it."""

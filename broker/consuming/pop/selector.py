@@ -49,10 +49,12 @@ log = logging.getLogger(__name__)
 
 
 IN_FLIGHT_MAX = 10_000
-"""The limit on one consumer group's in-flight messages in one queue (RocketMQ's popInflightMessageThreshold).
+"""The limit on the messages of one queue that a group's consumers hold (RocketMQ's popInflightMessageThreshold).
 
 It bounds their memory use. At the limit, the queue delivers nothing until some are acknowledged or their leases expire.
 """
+DELAYED_PER_HELD = 10
+"""This many messages that wait for a retry count as one towards that limit."""
 CACHED_MAX = 65_536
 """The maximum number of cached subscriptions."""
 RETRY_FIRST_EVERY = 5
@@ -243,7 +245,8 @@ class PopSelector(Component):
 
     def _out(self, cursor: Cursor) -> int:
         """Return a consumer group's in-flight count in a queue, and log a warning when it reaches the limit."""
-        view, gid, key, count = self._admission.view, cursor.gid, cursor.key, cursor.in_flight
+        view, gid, key, count = self._admission.view, cursor.gid, cursor.key, cursor.held
+        count += (cursor.in_flight - count) // DELAYED_PER_HELD
         place = (gid, key)
         if count >= IN_FLIGHT_MAX and place not in self._full:
             self._full.add(place)
@@ -263,13 +266,13 @@ class PopSelector(Component):
 
     def part(self, wait: PopWait, flag: int, cursor: Cursor, queue: Queue, count: int) -> Part | None:
         """Return an empty part for `count` messages, or None if the queue is blocked. Raises `NotInMemory`."""
-        blocking = cursor.blocking()
+        first, leased = queue.bounds()[0], cursor.blocking()
+        blocking = {offset: lease for offset, lease in leased.items() if lease.is_held or offset >= first}
         if blocking and not (wait.ordered and wait.attempt and wait.attempt == next(iter(blocking.values())).request):
             return None
         unread = self._first_unread(wait, cursor, queue)
-        if not blocking and not cursor.ready:
+        if not leased and not cursor.ready:
             return Part(flag, cursor, queue, unread, unread)
-        first = queue.bounds()[0]
         obsolete = cursor.obsolete(first)
         lowest, most = max(first, cursor.passed), max(count, 1)
         waiting = (offset for offset in blocking or cursor.ready_offsets() if offset >= lowest)

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 import trio
 
-from broker.metadata.holds import HOLDS, finished_ranges
+from broker.metadata.holds import HOLDS
 from tests.broker.helpers.resets import commit, committed
 from tests.broker.support import User, open_local, open_user
 from trimq.wire.body.heartbeat import MQ
@@ -117,8 +117,8 @@ async def test_a_pending_commit_does_not_overwrite_a_release(autojump_clock) -> 
         await a.do("release", resets=0, offset=2, progress=GAP)
         await trio.sleep(10)
         assert await committed(a.user) == 2
-        (place,) = replica.state.tables.rows.all(HOLDS)
-        assert finished_ranges(replica.state.tables.rows, *place, 5) == ((5, 10),)
+        (hold,) = replica.state.tables.rows.all(HOLDS).values()
+        assert hold.progress_at(2) == GAP
 
 
 @pytest.mark.parametrize("claim", [{"offset": 11}, {"offset": 2, "progress": QueueProgress(finished=((9, 11),))}])

@@ -1,0 +1,70 @@
+"""A channel's prefetch limit."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from math import ceil
+from typing import TYPE_CHECKING
+
+import anyio
+
+if TYPE_CHECKING:
+    from trimq.celery.leases import Lease
+
+__all__ = ["POP_MAX", "Window"]
+
+READ_AHEAD = 32
+"""The prefetch limit of a channel that sets none."""
+POP_MAX = 1_000
+
+
+class Window:
+    """A channel's prefetch limit, shared fairly among the queues that have messages."""
+
+    def __init__(self) -> None:
+        self._limit = READ_AHEAD
+        self.used = 0
+        self._contenders = 0
+        self._turn = anyio.Lock(fast_acquire=True)
+        self._freed: anyio.Event | None = None
+
+    def resize(self, prefetch_count: int) -> None:
+        self._limit = prefetch_count or READ_AHEAD
+        self.free(0)
+
+    def free(self, count: int = 1) -> None:
+        self.used -= count
+        if self._freed is not None:
+            self._freed.set()
+
+    def occupy(self, lease: Lease) -> None:
+        self.used += 1
+        lease.on_settled = self.free
+
+    def vacate(self, lease: Lease) -> None:
+        """Stop counting an unsettled message against the limit."""
+        if lease.on_settled is not None and not lease.settled:
+            lease.on_settled = None
+            self.free()
+
+    def paused(self) -> AbstractAsyncContextManager[object]:
+        """Return a block in which nothing more is reserved."""
+        return self._turn
+
+    @asynccontextmanager
+    async def reserve(self) -> AsyncIterator[int]:
+        """Wait for free slots, and reserve a fair share of them for the duration of the block. Yields the count."""
+        self._contenders += 1
+        count = 0
+        try:
+            async with self._turn:
+                while self.used >= self._limit:
+                    self._freed = anyio.Event()
+                    await self._freed.wait()
+                count = min(ceil((self._limit - self.used) / self._contenders), POP_MAX)
+                self.used += count
+            yield count
+        finally:
+            self._contenders -= 1
+            self.free(count)
