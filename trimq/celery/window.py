@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from math import ceil
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import anyio
-
-if TYPE_CHECKING:
-    from trimq.celery.leases import Lease
 
 __all__ = ["POP_MAX", "Window"]
 
 READ_AHEAD = 32
 """The prefetch limit of a channel that sets none."""
 POP_MAX = 1_000
+
+
+class Occupant(Protocol):
+    """A delivered message, which takes one slot until it is settled."""
+
+    settled: bool
+    on_settled: Callable[[], None] | None
 
 
 class Window:
@@ -38,11 +42,11 @@ class Window:
         if self._freed is not None:
             self._freed.set()
 
-    def occupy(self, lease: Lease) -> None:
+    def occupy(self, lease: Occupant) -> None:
         self.used += 1
         lease.on_settled = self.free
 
-    def vacate(self, lease: Lease) -> None:
+    def vacate(self, lease: Occupant) -> None:
         """Stop counting an unsettled message against the limit."""
         if lease.on_settled is not None and not lease.settled:
             lease.on_settled = None
