@@ -20,6 +20,8 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from msgspec import structs
+
 from namesrv.cluster_alias import is_aliased, resolve, with_alias
 from namesrv.config import NamesrvConfig, to_properties
 from namesrv.kv_config import ORDER_TOPIC_CONFIG, KVConfig
@@ -37,6 +39,7 @@ from namesrv.route_info import (
 )
 from namesrv.topic_kinds import KindsPoll, TopicKindTable
 from trimq.errors import ProtocolError
+from trimq.message.keys import KEYED_S, takes_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.listening import host_of, is_local
 from trimq.wire.body.base import UNSET
@@ -48,6 +51,7 @@ from trimq.wire.body.route import (
     BrokerMemberGroupResponse,
     ClusterInfo,
     KVTable,
+    MissingQueues,
     QueueData,
     TopicList,
     TopicRouteData,
@@ -190,6 +194,16 @@ def route(found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTa
         topicQueueMappingByBroker=mappings or UNSET,
     )
     return (_as_plain(data, as_plain.logical_topics()) if mappings and as_plain is not None else data).to_json()
+
+
+def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQueues]:
+    """Return the queues that have left a topic's route, but still have their order keys."""
+    found = []
+    for group in table.missing(topic):
+        queues, left_ms = group.topics.get(topic), round((group.since + KEYED_S - now) * 1000)
+        if queues is not None and left_ms > 0 and takes_keys(queues.perm, queues.sys_flag):
+            found.append(MissingQueues(brokerName=group.name, writeQueueNums=queues.write_queues, waitMs=left_ms))
+    return found
 
 
 def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData:
@@ -439,7 +453,7 @@ class Processor:
 
     def unregister(self, request: NamesrvRequest) -> bytes:
         header = UnregisterBrokerHeader.from_ext(request.command.ext)
-        if self.table.unregister(header.broker_name, header.broker_addr):
+        if self.table.unregister(header.broker_name, header.broker_addr, now=request.now):
             log.info("broker unregistered", extra={"broker": header.broker_name, "addr": header.broker_addr})
             self._release_if_removed(header.broker_name)
         return response_to(request.command, ResponseCode.SUCCESS, ext=self._accounts_of(request.command))
@@ -506,6 +520,8 @@ class Processor:
                 )
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None
             body = self._routes[topic, logical] = route(found, order, as_plain=None if logical else self.table)
+        if header.logical and (missing := _missing_queues(self.table, topic, request.now)):
+            body = structs.replace(TopicRouteData.from_json(body), missingQueues=missing).to_json()
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
     def cluster_info(self, request: NamesrvRequest) -> bytes:

@@ -165,8 +165,9 @@ class MissingGroup:
     cluster: str
     addrs: Mapping[int, str]
     """The address of the last replica, by broker id."""
-    topics: frozenset[str]
+    topics: Mapping[str, TopicQueues]
     """The group's topics. Empty if none of its leaders ever registered here."""
+    since: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,14 +278,14 @@ class RouteTable:
                 self._drop_topic(topic, group.name)
         self.generation += 1
 
-    def unregister(self, broker_name: str, addr: str) -> bool:
+    def unregister(self, broker_name: str, addr: str, *, now: float) -> bool:
         """Remove a broker that is shutting down. Return False if it was not registered."""
         group = self._groups.get(broker_name)
         replica = group.find(addr) if group else None
         if group is None or replica is None:
             return False
         own_topic = self._topics.get(broker_name, {}).get(broker_name)
-        self._remove(group, replica)
+        self._remove(group, replica, now)
         if own_topic is not None and not own_topic.perm & PERM_WRITE:  # draining makes it read-only
             self.forget(broker_name)
         return True
@@ -303,13 +304,13 @@ class RouteTable:
             replica.heartbeat_s = heartbeat_s
         return replica.version
 
-    def connection_closed(self, conn_id: int) -> list[RegisteredReplica]:
+    def connection_closed(self, conn_id: int, *, now: float) -> list[RegisteredReplica]:
         """Remove and return the replicas that were registered through a closed connection."""
-        return self._remove_where(lambda replica: replica.conn_id == conn_id)
+        return self._remove_where(lambda replica: replica.conn_id == conn_id, now)
 
     def expire(self, now: float) -> list[RegisteredReplica]:
         """Remove and return the replicas whose heartbeat has timed out."""
-        return self._remove_where(lambda replica: replica.expires_at() <= now)
+        return self._remove_where(lambda replica: replica.expires_at() <= now, now)
 
     # -- updates from administrators -------------------------------------------------------------------------------
 
@@ -414,26 +415,26 @@ class RouteTable:
 
     # -- internals -------------------------------------------------------------------------------------------------
 
-    def _remove_where(self, gone: Callable[[RegisteredReplica], bool]) -> list[RegisteredReplica]:
+    def _remove_where(self, gone: Callable[[RegisteredReplica], bool], now: float) -> list[RegisteredReplica]:
         removed: list[RegisteredReplica] = []
         for group in list(self._groups.values()):
             for replica in [r for r in group.replicas.values() if gone(r)]:
-                self._remove(group, replica)
+                self._remove(group, replica, now)
                 removed.append(replica)
         return removed
 
-    def _remove(self, group: BrokerGroup, replica: RegisteredReplica) -> None:
+    def _remove(self, group: BrokerGroup, replica: RegisteredReplica, now: float) -> None:
         del group.replicas[replica.broker_id]
         self.generation += 1
         if replica.broker_id == LEADER_ID:
             group.topics_version = None
         if not group.replicas:
             del self._groups[group.name]
-            topics = frozenset(self._topics_of(group.name))
+            topics = {topic: self._topics[topic][group.name] for topic in self._topics_of(group.name)}
             for topic in topics:
                 self._drop_topic(topic, group.name)
             addrs = {replica.broker_id: replica.addr}
-            self._missing.setdefault(group.name, MissingGroup(group.name, group.cluster, addrs, topics))
+            self._missing.setdefault(group.name, MissingGroup(group.name, group.cluster, addrs, topics, now))
             self._limit_missing()
 
     def _limit_missing(self) -> None:

@@ -92,7 +92,7 @@ class NameServer:
 
     def on_closed(self, conn: Connection) -> None:
         self.processor.kinds.connection_closed(conn.id)
-        for replica in self.processor.table.connection_closed(conn.id):
+        for replica in self.processor.table.connection_closed(conn.id, now=trio.current_time()):
             extra = {"addr": replica.addr, "id": replica.broker_id, "reason": conn.close_reason}
             log.info("broker removed: connection closed", extra=extra)
 

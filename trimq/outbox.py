@@ -60,10 +60,10 @@ import anyio.to_thread
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, expiry, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, from_ms, to_ms
-from trimq.client.routes import pick_by_key
+from trimq.client.routes import Route, pick_by_key
 from trimq.client.telemetry import carried
 from trimq.client.timing import open_background
-from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.errors import BadRequest, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.properties import EXPIRES
@@ -501,9 +501,9 @@ class Relay:
         routed = await self._routed_rows()
         if routed is None:
             return None
-        queues, rows = routed
-        head = rows[0].message
-        queue = self._target(queues, rows[0])
+        route, rows = routed
+        head, queues, keyed = rows[0].message, route.write_queues, route.key_queues
+        queue = self._target(queues, keyed, rows[0])
         self._turns[queue.group] += 1
         chosen = [rows[0]]
         size = len(head.body)
@@ -516,7 +516,7 @@ class Relay:
             if message.topic != head.topic:
                 continue
             pinned = message.order_key or message.lite_topic or queue.group == LOGICAL_GROUP
-            if self._target(queues, row) != queue if pinned else self._group(queues, row) != queue.group:
+            if self._target(queues, keyed, row) != queue if pinned else self._group(queues, row) != queue.group:
                 continue
             size += len(message.body) + 256
             if size > BATCH_BYTES or row.alone or is_postponed(message) or message.priority is not None:
@@ -524,8 +524,8 @@ class Relay:
             chosen.append(row)
         return await self._with_db(_assign, queue, chosen, self._new_pid())
 
-    async def _routed_rows(self) -> tuple[tuple[Queue, ...], list[_Row]] | None:
-        """Return the queues of the first writable topic and the oldest rows from there on, or None if there are none.
+    async def _routed_rows(self) -> tuple[Route, list[_Row]] | None:
+        """Return the route of the first writable topic and the oldest rows from there on, or None if there are none.
 
         Raises `NoRoute` if all pending rows are for topics that cannot be written now.
         """
@@ -538,20 +538,26 @@ class Relay:
                     continue
                 try:
                     route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-                    if queues := route.write_queues:
-                        return queues, rows[at:]
-                    problem = NoRoute(f"topic {topic!r} has no writable queue", advice="check the topic's permission")
+                    if route.missing:
+                        route = await self._instance.routes.refresh(topic) or route
+                    self._check_routable(route, row)
+                    return route, rows[at:]
                 except NoRoute as error:
-                    problem = error
-                self._unroutable[topic] = problem
-                self._reroute_at = anyio.current_time() + RETRY_S
+                    self._unroutable[topic] = error
+                    self._reroute_at = anyio.current_time() + RETRY_S
         if self._unroutable:
             raise next(iter(self._unroutable.values())).with_traceback(None)
         return None
 
-    def _target(self, queues: tuple[Queue, ...], row: _Row) -> Queue:
+    def _check_routable(self, route: Route, row: _Row) -> None:
+        if not route.write_queues:
+            raise NoRoute(f"topic {route.topic!r} has no writable queue", advice="check the topic's permission")
+        if route.missing and (queue := self._target(route.write_queues, route.key_queues, row)) in route.missing:
+            raise group_is_down(queue.group)
+
+    def _target(self, queues: tuple[Queue, ...], keyed: tuple[Queue, ...], row: _Row) -> Queue:
         if key := row.message.order_key or row.message.lite_topic:
-            return pick_by_key(queues, key)
+            return pick_by_key(keyed, key)
         if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
         group = self._group(queues, row)
@@ -569,7 +575,11 @@ class Relay:
         refused_by = self._refused_by.setdefault(row.number, set())
         refused_by.add(refused.group)
         route = await self._instance.routes.refresh(refused.topic)
-        if route is not None and route.write_queues and self._target(route.write_queues, row).group not in refused_by:
+        if (
+            route is not None
+            and route.write_queues
+            and self._target(route.write_queues, route.key_queues, row).group not in refused_by
+        ):
             return True
         del self._refused_by[row.number]
         return False

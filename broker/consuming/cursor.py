@@ -31,7 +31,7 @@ from broker.metadata.ops import LEVEL_7, LeasePut, OffsetsPut, Op, PopCopied, Po
 from broker.metadata.pop import CopiedDeliveries, Place
 from broker.metadata.retry_topics import is_retry, named_owner, pop_retries
 from broker.topics.chained import ChainedQueue
-from trimq.wire.body.holds import NO_PROGRESS, QueueProgress, includes
+from trimq.wire.body.holds import NO_PROGRESS, Delay, QueueProgress, includes
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
@@ -363,6 +363,8 @@ class Cursor:
         head = self.first_ordered
         if head is None or (lease := self.lease(head)) is None:
             return progress
+        if not lease.is_held and (left_ms := lease.until_ms - self._all.log_time()) > 0:
+            progress = replace(progress, delayed=Delay(offset=head, due_ms=lease.until_ms, length_ms=left_ms))
         attempt, attempts = lease.failures + (lease.state is LeaseState.FAILED) + 1, dict(progress.attempts)
         if attempt <= attempts.get(head, 1):
             return progress

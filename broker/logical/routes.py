@@ -38,7 +38,7 @@ from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
 from broker.server.request import Refused, Request, TypedRequest
 from broker.server.routes import RequestRoute, Slow
-from broker.topics.owners import succeeded
+from broker.topics.owners import ROUTE_S, succeeded
 from broker.topics.resolver import Queues
 from trimq.errors import ProtocolError
 from trimq.message.names import LOGICAL_GROUP
@@ -288,10 +288,16 @@ class LogicalRoutes:
         refusal = Refused(ResponseCode.NO_MESSAGE, gone)
         for topic in topics if "hops" not in request.ext else ():
             named = structs.replace(request.command, ext={**request.ext, "topic": topic})
-            for each in (await self._owners.route(topic)).brokerDatas:
-                if each.brokerName != self._config.broker_name:
+            asked = {self._config.broker_name}
+            for max_age_s in (ROUTE_S, 0.0):  # the cached route may lack a replica group that has just returned
+                if not max_age_s and (down := await self._owners.down(topic)):
+                    why = f"replica group {down[0]}, which holds part of topic {topic}, is down"
+                    refusal = Refused(ResponseCode.SERVICE_NOT_AVAILABLE, why)
+                route = await self._owners.route(topic, max_age_s)
+                for group in sorted({data.brokerName for data in route.brokerDatas} - asked):
+                    asked.add(group)
                     try:
-                        response = await self._owners.forward(named, request.reply.peer, topic, each.brokerName)
+                        response = await self._owners.forward(named, request.reply.peer, topic, group)
                         return request.relay(succeeded(response))
                     except Refused as error:
                         refusal = refusal if error.code == ResponseCode.NO_MESSAGE else error

@@ -20,7 +20,7 @@ from broker.metadata.ops import Op
 from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
-from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, pins_keys
+from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, takes_keys
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.wire.body.route import TopicRouteData
 
@@ -146,10 +146,12 @@ class KeyRouter:
             placement.groups = {}  # the topic was deleted
         placement.tid = tid
         there = {
-            each.brokerName: each.writeQueueNums if each.perm & _WRITE or pins_keys(each.topicSysFlag) else 0
+            each.brokerName: each.writeQueueNums if takes_keys(each.perm, each.topicSysFlag) else 0
             for each in route.queueDatas
         }
         missing = {group: (count, min(since, now)) for group, (count, since) in placement.groups.items()}
+        for down in route.missingQueues or ():
+            missing[down.brokerName] = down.writeQueueNums, now + down.waitMs / 1000 - KEYED_S
         placement.groups = {group: row for group, row in missing.items() if now - row[1] < KEYED_S}
         placement.groups |= {group: (count, math.inf) for group, count in there.items()}
         placement.own = None
@@ -199,7 +201,7 @@ class KeyRouter:
         return pick_by_key(placement.queues, key)
 
     def _takes_keys(self, topic: Topic) -> bool:
-        return bool(topic.perm & _WRITE) or pins_keys(route_flags(self._tables, topic))
+        return takes_keys(topic.perm, route_flags(self._tables, topic))
 
     def by_old_rule(self, name: str, message_group: str) -> int | None:
         """Return the queue in this replica group if the topic uses the old rule, else None."""

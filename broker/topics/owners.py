@@ -11,16 +11,16 @@ from broker.log.requests import Refused
 from broker.metadata.topics import LogicalTopic
 from broker.topics.queue import QueueContext
 from trimq.errors import ConnectFailed, TrimqError
-from trimq.wire.body.route import TopicRouteData
+from trimq.wire.body.route import ClusterInfo, TopicRouteData
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.route import GetRouteHeader, LogicalHeader
+from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader, LogicalHeader
 from trimq.wire.reasons import Reason, reason_ext
 from trimq.wire.requests import SEND_CODES
 from trimq.wire.signature import unsigned
 
-__all__ = ["AGAIN_S", "FORWARDED_HOLD_MS", "HOPS_MAX", "WAIT_S", "Owners", "succeeded"]
+__all__ = ["AGAIN_S", "FORWARDED_HOLD_MS", "HOPS_MAX", "ROUTE_S", "WAIT_S", "Owners", "succeeded"]
 
 ROUTE_S = 1.0
 """How long a route from the name server is cached."""
@@ -110,6 +110,14 @@ class Owners:
                 route = TopicRouteData.from_json(response.body)
                 self._routes[topic] = trio.current_time() + ROUTE_S, route
         return route
+
+    async def down(self, topic: str) -> list[str]:
+        """Return the replica groups that may have the topic, and are missing from its route."""
+        ext = ClusterInfoHeader(missing=True, topic=topic).to_ext()
+        response = await self._name_server(Command(code=Code.GET_BROKER_CLUSTER_INFO, ext=ext))
+        if response is None or response.code != ResponseCode.SUCCESS:
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "no name server responds")
+        return list(ClusterInfo.from_json(response.body).missing)
 
     async def _addresses(self, topic: str, group: str) -> list[str]:
         """Return the addresses of a replica group's replicas, leader first."""

@@ -69,7 +69,7 @@ def test_cached_routes_follow_every_change() -> None:
     assert route()["orderTopicConf"] == "broker-a:4"
     requested(processor, RequestCode.WIPE_WRITE_PERM_OF_BROKER, brokerName="broker-a")
     assert route()["queueDatas"][0]["perm"] == 4
-    processor.table.connection_closed(2)
+    processor.table.connection_closed(2, now=0)
     assert route() == {}
 
 

@@ -91,15 +91,15 @@ def test_a_revived_old_leader_cannot_take_the_route_back() -> None:
 
 def test_an_old_leader_is_refused_though_the_new_one_has_just_gone() -> None:
     table = reported(RouteTable(), reg("h3:1", 3, term=6), reg("h2:1", 0, term=6))
-    table.connection_closed(2)
+    table.connection_closed(2, now=0)
     assert not table.register(reg("h1:1", 0, term=5), conn_id=3, now=1).accepted
     assert table.register(reg("h1:1", 0, term=7), conn_id=3, now=1).accepted
 
 
 def test_a_group_that_was_wiped_and_formed_again_starts_over() -> None:
     table = reported(RouteTable(), reg("h1:1", 0, term=9), reg("h2:1", 2, term=9))
-    table.connection_closed(1)
-    table.connection_closed(2)
+    table.connection_closed(1, now=0)
+    table.connection_closed(2, now=0)
     assert table.register(reg("h2:1", 0, term=1), conn_id=3, now=1).accepted
 
 
@@ -115,7 +115,7 @@ def test_without_terms_the_last_master_wins_as_in_rocketmq() -> None:
 
 def test_a_closed_connection_takes_only_what_was_registered_through_it() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h2:1", 1), reg("h9:1", 0, name="broker-b"))
-    assert [replica.addr for replica in table.connection_closed(1)] == ["h1:1"]
+    assert [replica.addr for replica in table.connection_closed(1, now=0)] == ["h1:1"]
     assert addrs(table) == {1: "h2:1"}
     assert addrs(table, "broker-b") == {0: "h9:1"}
 
@@ -123,13 +123,13 @@ def test_a_closed_connection_takes_only_what_was_registered_through_it() -> None
 def test_a_broker_that_has_already_come_back_stays_when_its_old_connection_ends() -> None:
     table = reported(RouteTable(), reg("h1:1", 0))
     table.register(reg("h1:1", 0), conn_id=7, now=1)
-    assert table.connection_closed(1) == []
+    assert table.connection_closed(1, now=0) == []
     assert addrs(table) == {0: "h1:1"}
 
 
 def test_the_last_replica_takes_its_topics_with_it() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h9:1", 0, name="broker-b", topics={"T": QUEUES, "V": QUEUES}))
-    table.connection_closed(1)
+    table.connection_closed(1, now=0)
     assert table.topics() == ["T", "V"]
     route = table.route("T")
     assert route is not None
@@ -151,9 +151,9 @@ def test_a_silent_broker_expires_after_its_own_heartbeat_time() -> None:
 
 def test_unregister_needs_the_right_address() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h2:1", 1))
-    assert not table.unregister("broker-a", "h3:1")
-    assert not table.unregister("broker-x", "h1:1")
-    assert table.unregister("broker-a", "h1:1")
+    assert not table.unregister("broker-a", "h3:1", now=0)
+    assert not table.unregister("broker-x", "h1:1", now=0)
+    assert table.unregister("broker-a", "h1:1", now=0)
     assert addrs(table) == {1: "h2:1"}
 
 
@@ -270,9 +270,9 @@ def missing(table: RouteTable, topic: str = "") -> list[str]:
 
 def test_a_group_is_missing_from_its_last_replica_leaving_until_it_returns() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h2:1", 1))
-    table.connection_closed(1)
+    table.connection_closed(1, now=0)
     assert missing(table) == []
-    table.unregister("broker-a", "h2:1")
+    table.unregister("broker-a", "h2:1", now=0)
     assert (missing(table), missing(table, "T"), missing(table, "other")) == (["broker-a"], ["broker-a"], [])
     assert table.route("T") is None
     reported(table, reg("h2:1", 1))
@@ -284,9 +284,9 @@ def test_a_group_is_missing_from_its_last_replica_leaving_until_it_returns() -> 
 def test_a_drained_group_is_missing_only_if_it_crashed() -> None:
     drained = reg(topics={"broker-a": TopicQueues(1, 1, 4)})
     table = reported(RouteTable(), drained)
-    table.unregister("broker-a", "h1:1")
+    table.unregister("broker-a", "h1:1", now=0)
     assert missing(table) == []
-    reported(table, drained).connection_closed(1)
+    reported(table, drained).connection_closed(1, now=0)
     assert missing(table) == ["broker-a"]
     assert table.forget("broker-a")
     assert missing(table) == []
@@ -296,5 +296,5 @@ def test_only_the_newest_missing_groups_are_kept() -> None:
     table = RouteTable()
     names = [f"g{number:04}" for number in range(route_info.MISSING_MAX + 3)]
     for name in names:
-        reported(table, reg(name=name)).connection_closed(1)
+        reported(table, reg(name=name)).connection_closed(1, now=0)
     assert missing(table) == names[3:]

@@ -166,7 +166,7 @@ class LibraryMember(Member):
     async def _settle(self, message: trimq.Received, action: str) -> None:
         async with message:
             raise_for(action, self._sub)
-        if action == "ack" and not await message.ack():  # a repeat, which tells the result
+        if action == "ack" and not self._model.disturbed and not await message.ack():  # a repeat tells the result
             raise TrimqError("the acknowledgement came too late")
 
 

@@ -366,6 +366,8 @@ class Model:
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(self._owed_by_now(sub), AT_THE_START)
         self._touch(sub)
+        if mode != sub.mode:
+            self._forget_delays(sub)
         sub.mode, sub.online_since, sub.unconfirmed = mode, self.now(), False
         return sub
 
@@ -383,7 +385,7 @@ class Model:
             del self.subscriptions[group]
 
     def member_left(self, sub: Subscription, *, crashed: bool, polling: bool = True) -> None:
-        self._rebalance(sub)
+        self._touch(sub)
         if crashed:
             self._lose_outcomes(sub)
             sub.crashes += 1
@@ -403,18 +405,18 @@ class Model:
         sub.lost_attempts += min(most, len(lost))
 
     def member_joined(self, sub: Subscription) -> None:
-        self._rebalance(sub)
+        self._touch(sub)
 
     def member_killed(self, sub: Subscription, poison: Message) -> None:
         """Record that a message has killed a member. That uses no attempt of any other message."""
-        self._rebalance(sub)
+        self._touch(sub)
         self._lose_outcomes(sub)
         sub.crashes += 1
         self._lose_attempts(sub, [sub.owed[poison.number]], 1)
 
-    def _rebalance(self, sub: Subscription) -> None:
-        self._touch(sub)
-        if sub.mode == "ordered":  # the member waits, not the message
+    def _forget_delays(self, sub: Subscription) -> None:
+        """Record that the retry delays of an ordered push member end. Only another such member continues them."""
+        if sub.mode == "ordered":
             for debt in sub.owed.values():
                 debt.not_before = -inf
 
@@ -755,6 +757,7 @@ class Model:
 
     def _lose_outcomes(self, sub: Subscription) -> None:
         """Tolerate a repeat of the deliveries whose outcomes a member that crashes now has not stored."""
+        self._forget_delays(sub)
         delay = RACE_S + (COMMIT_S if sub.mode in PUSH else 0)
         since, (failed_at, recovered_at) = self.now() - delay, self._failure
         if recovered_at > since:

@@ -32,7 +32,8 @@ from trimq.client.timing import EventLoop, is_being_cancelled
 from trimq.client.unawaited import as_handler
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
-from trimq.message.retry import Failure
+from trimq.message.retry import DELAY_MAX_S, Failure
+from trimq.wire.body.holds import Delay
 
 __all__ = ["HandlerQueue", "InProcess", "ReadyQueue", "check_concurrency", "run_handlers"]
 
@@ -364,7 +365,16 @@ class HandlerQueue:
             lease.successors, lease.waits = deque(messages), True
         else:
             lease.successors = deque(messages[1:])
-            self.offered.offer(messages[:1])
+            if messages:
+                self._offer_in_order(lease, messages[0])
+
+    def _offer_in_order(self, lease: QueueLease, message: Received) -> None:
+        """Offer an ordered queue's first message, after any retry delay that an earlier owner has begun."""
+        delay = lease.history.delayed
+        if delay is not None and delay.offset == message.offset:
+            self._tasks.start_soon(self._offer_after, delay.left_s(self._instance.clock.wall_ms()), lease, message)
+        else:
+            self.offered.offer([message])
 
     def forgot(self, lease: QueueLease) -> None:
         self._bytes_held -= lease.process.bytes_held
@@ -399,7 +409,7 @@ class HandlerQueue:
         reader = self._readers.get(queue)
         if reader is not None and reader.lease.waits and reader.lease.successors:
             reader.lease.waits = False
-            self.offered.offer([reader.lease.successors.popleft()])
+            self._offer_in_order(reader.lease, reader.lease.successors.popleft())
 
     def _in_flight(self, queue: Queue) -> bool:
         """Return whether a message of this queue is in a handler, including one from before a seek."""
@@ -568,20 +578,23 @@ class HandlerQueue:
         self, lease: QueueLease, message: Received, delay_s: float, *, attempt: int | None = None
     ) -> None:
         """Redeliver a message locally after a delay. Until it is finished, the commit offset cannot pass it."""
-
         again = replace(message, attempt=message.attempt + 1 if attempt is None else attempt)
-
-        async def later() -> None:
-            await anyio.sleep(delay_s)
-            if not lease.is_over:
-                self.offered.offer([again])
-
         if again.attempt > message.attempt:
             lease.history.failed(message.offset)
+        if self._options.ordered:
+            length_ms = round(min(max(delay_s, 0), DELAY_MAX_S) * 1000)
+            due_ms = self._instance.clock.wall_ms() + length_ms
+            lease.history.delayed = Delay(offset=message.offset, due_ms=due_ms, length_ms=length_ms)
         self._let_go(lease, message)
         self._first = None
-        self._tasks.start_soon(later)
+        self._tasks.start_soon(self._offer_after, delay_s, lease, again)
         await anyio.lowlevel.checkpoint()
+
+    async def _offer_after(self, delay_s: float, lease: QueueLease, message: Received) -> None:
+        await anyio.sleep(delay_s)
+        if not lease.is_over:
+            lease.history.delayed = None
+            self.offered.offer([message])
 
     def blocks(self) -> list[tuple[Received, float]]:
         """Return the messages whose blocks are running and have no outcome yet, with their start times."""

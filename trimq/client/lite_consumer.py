@@ -203,7 +203,7 @@ class LiteConsumer(PopConsumer):
             return sorted(set(named.split(",")) - {"", *responses})
 
         await map_concurrently(visit, self._replica_groups(), most=GROUPS_AT_ONCE)
-        if missed() or not applied():
+        if missed() or not applied() or self._synced.keys() - responses.keys():  # a pop may be held in any of these
             await self._refresh_route()
             await map_concurrently(visit, self._replica_groups(), most=GROUPS_AT_ONCE)
         if responses and not applied():

@@ -136,7 +136,8 @@ class Partitioner:
                     f" group {queue.group}, and this atomic send goes to {group}",
                     advice="put the topics of an atomic send into one replica group, or give them the same key",
                 )
-        queues = tuple(queue for queue in self._for_keys() if queue.group == group)
+        queues = [queue for queue in self._for_keys() if queue.group == group]
+        queues = queues or [queue for queue in self.sorted if queue.group == group]  # it has just joined the route
         if not queues:
             raise BadRequest(
                 f"topic {message.topic!r} has no queue in replica group {group}",
@@ -218,7 +219,12 @@ class Partitioners:
         until = 0.0 if exists else anyio.current_time() + PROVISIONAL_S
         start = self._instance.rng.randrange(len(queues))
         partitioner = self.known[topic] = Partitioner(
-            queues, start=start, provisional_until=until, sys_flag=route.sys_flag
+            queues,
+            start=start,
+            provisional_until=until,
+            keyed=route.key_queues,
+            keyed_until=anyio.current_time() + route.missing_s,
+            sys_flag=route.sys_flag,
         )
         self._instance.routes.want(topic)
         for enter in self.awaited.pop(topic, ()):

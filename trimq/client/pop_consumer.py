@@ -86,7 +86,7 @@ class PopConsumer:
         self._api = PopApi(instance, options.group)
         self._tasks = tasks
         self._offered = ReadyQueue(self._on_rest)
-        self._outstanding = Outstanding(instance, self._api, options, self._offered)
+        self._outstanding = Outstanding(instance, self._api, options, self._offered, tasks)
         self._pollers = Pollers(instance, tasks, partial(_Source, self))
         self._topics = dict(options.topics)
         self._matched: dict[str, int] = {}

@@ -47,6 +47,8 @@ SETTLE_PAUSE_S: Final = 0.5
 """The pause before a failed acknowledgement, retry or dead letter is sent again."""
 LATE_OUTCOME_S: Final = 300.0
 """How long after its lease a message's outcome is repeated. A new leader still accepts it for a moment."""
+FOREGROUND_S: Final = 10.0
+"""How long the end of a block waits for that. Then the application goes on with other replica groups."""
 SHORT_LEASE_S: Final = 5.0
 """Below this invisible time, a start is reported before the application gets the message. Later may be too late."""
 
@@ -54,10 +56,13 @@ SHORT_LEASE_S: Final = 5.0
 class Outstanding(Leases):
     """The unfinished messages of one pop consumer."""
 
-    def __init__(self, instance: Instance, api: PopApi, options: PopOptions, offered: ReadyQueue) -> None:
+    def __init__(
+        self, instance: Instance, api: PopApi, options: PopOptions, offered: ReadyQueue, tasks: anyio.abc.TaskGroup
+    ) -> None:
         super().__init__(instance, api, options.group, options.invisible)
         self.retries = Retries(instance, options)
         self.offered = offered
+        self.tasks = tasks
         self.has_time_limit = options.process_s is not None
         self.in_process: InProcess[PopLease, Received] = InProcess()
         self.passed_over: dict[tuple[str, str], None] = {}
@@ -379,9 +384,13 @@ class PopLease(Lease):
     async def keep_reporting(
         self, message: Received, error: TrimqError, report: Callable[[], Awaitable[object]]
     ) -> None:
-        """Repeat an outcome. `run` does so in the background, so that an outage keeps no worker busy."""
+        """Repeat an outcome. `run` does so in the background, so that an outage keeps no worker busy.
 
-        async def repeat(failure: TrimqError) -> None:
+        Without `run`, the block first waits for as long as a failover may take.
+        """
+
+        async def repeat() -> None:
+            failure = error
             while await self._wait_to_retry(message, failure):
                 try:
                     await report()
@@ -391,15 +400,16 @@ class PopLease(Lease):
 
         async def in_background() -> None:
             try:
-                await repeat(error)
+                await repeat()
             finally:
                 self.dequeued()
+                ended.set()
 
-        if self._all.runs:
-            self._queued = message
-            self._all.runs[-1].start_soon(in_background)
-        else:
-            await repeat(error)
+        self._queued, ended, runs = message, anyio.Event(), self._all.runs
+        (runs[-1] if runs else self._all.tasks).start_soon(in_background)
+        if not runs:
+            with anyio.move_on_after(FOREGROUND_S):
+                await ended.wait()
 
     async def _wait_to_retry(self, message: Received, error: TrimqError) -> bool:
         """Outlast an outage, until `LATE_OUTCOME_S` after the lease. After any other error, let the lease time out."""

@@ -17,7 +17,7 @@ ATTEMPTS_MAX = PAIRS_MAX // 4
 class QueueHistory:
     """A `QueueProgress` that its owner keeps up to date."""
 
-    __slots__ = ("attempts", "blamed", "inherited", "probation", "running", "suspects", "window")
+    __slots__ = ("attempts", "blamed", "delayed", "inherited", "probation", "running", "suspects", "window")
 
     def __init__(self, progress: QueueProgress = NO_PROGRESS) -> None:
         self.inherited = progress.finished
@@ -28,6 +28,7 @@ class QueueHistory:
         self.suspects = progress.suspects
         self.running = progress.running
         self.blamed = progress.blamed
+        self.delayed = progress.delayed
 
     def unfinished(self, messages: list[Received]) -> list[Received]:
         """Return the messages that no earlier owner has finished, each with the number of its next attempt."""
@@ -59,6 +60,7 @@ class QueueHistory:
             suspects=_above(self.suspects, offset),
             running=self.running if self.running in self.attempts else None,
             blamed=self.blamed if self.blamed in self.attempts else None,
+            delayed=self.delayed if self.delayed is not None and self.delayed.offset >= offset else None,
         )
 
 

@@ -94,6 +94,10 @@ class Route:
     groups: tuple[GroupRoute, ...]
     owners: tuple[str, ...] = ()
     """For a topic with logical queues, the replica group that owns each. Any group of the topic forwards requests."""
+    missing: tuple[Queue, ...] = ()
+    """The writable queues of the replica groups that have just gone down. Order keys stay with them."""
+    missing_s: float = field(default=0.0, compare=False)
+    """For how long they do, from the time of the lookup."""
 
     def group(self, name: str) -> GroupRoute | None:
         return next((group for group in self.groups if group.name == name), None)
@@ -130,7 +134,7 @@ class Route:
 
     @property
     def write_queues(self) -> tuple[Queue, ...]:
-        """All writable queues, sorted. Order keys are mapped onto this list."""
+        """All writable queues, sorted."""
         if self.owners:
             return self._logical(PERM_WRITE)
         everywhere = pins_keys(self.sys_flag) and any(group.perm & PERM_WRITE for group in self.groups)
@@ -140,6 +144,11 @@ class Route:
             if everywhere or group.perm & PERM_WRITE
             for number in range(group.write_queues)
         )
+
+    @property
+    def key_queues(self) -> tuple[Queue, ...]:
+        """The queues onto which order keys are mapped, sorted."""
+        return tuple(sorted(self.write_queues + self.missing)) if self.missing else self.write_queues
 
     def _logical(self, perm: int) -> tuple[Queue, ...]:
         """Return all logical queues or none, so that an order key keeps its queue whatever happens to a group."""
@@ -185,7 +194,11 @@ def read_route(topic: str, data: TopicRouteData) -> Route:
             )
         )
     owners, anyone = data.owners(), min(data.topicQueueMappingByBroker or ("",))
-    return Route(topic, tuple(groups), tuple(owners.get(number, anyone) for number in range(data.logical_queues)))
+    if data.logical_queues:
+        return Route(topic, tuple(groups), tuple(owners.get(number, anyone) for number in range(data.logical_queues)))
+    down = data.missingQueues or []
+    missing = tuple(Queue(topic, group.brokerName, number) for group in down for number in range(group.writeQueueNums))
+    return Route(topic, tuple(groups), (), missing, max((group.waitMs for group in down), default=0) / 1000)
 
 
 def interleave(queues: Iterable[Queue]) -> list[Queue]:

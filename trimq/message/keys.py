@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 from trimq.message.tags import java_hash
 
-__all__ = ["COMPACTED_FLAG", "KEYED_S", "OLD_KEYS_FLAG", "pick_by_key", "pins_keys"]
+__all__ = ["COMPACTED_FLAG", "KEYED_S", "OLD_KEYS_FLAG", "pick_by_key", "pins_keys", "takes_keys"]
 
 KEYED_S: Final = 60.0
 """The time that keys stay with a replica group that has left the route. It is longer than a restart."""
@@ -19,6 +19,8 @@ COMPACTED_FLAG: Final = 1 << 16
 """A route's `topicSysFlag` bit for a compacted topic, in which a message's keys are its default order key."""
 OLD_KEYS_FLAG: Final = 1 << 17
 """Set with `COMPACTED_FLAG` if the topic predates that rule. Atomic sends without an order key keep their old queue."""
+
+_PERM_WRITE: Final = 2
 
 T = TypeVar("T")
 
@@ -29,6 +31,11 @@ def pins_keys(sys_flag: int) -> bool:
     In a compacted topic, a value written to another queue would not replace its predecessor.
     """
     return sys_flag & (COMPACTED_FLAG | OLD_KEYS_FLAG) == COMPACTED_FLAG
+
+
+def takes_keys(perm: int, sys_flag: int) -> bool:
+    """Return whether keys are mapped to a replica group in which the topic has this permission and these flags."""
+    return bool(perm & _PERM_WRITE) or pins_keys(sys_flag)
 
 
 def pick_by_key(queues: Sequence[T], key: str) -> T:

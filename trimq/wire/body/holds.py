@@ -18,6 +18,7 @@ __all__ = [
     "CHANGES_MAX",
     "NO_PROGRESS",
     "PAIRS_MAX",
+    "Delay",
     "HoldChange",
     "HoldRequest",
     "HoldResponse",
@@ -43,6 +44,16 @@ def includes(ranges: Ranges, offset: int) -> bool:
     return after > 0 and offset < ranges[after - 1][1]
 
 
+class Delay(Body, frozen=True, kw_only=True):
+    offset: _Natural
+    due_ms: _Natural
+    length_ms: _Natural
+    """The whole delay. It limits the wait of a consumer whose clock is behind."""
+
+    def left_s(self, now_ms: int) -> float:
+        return min(max(self.due_ms - now_ms, 0), self.length_ms) / 1000
+
+
 class QueueProgress(Body, frozen=True, kw_only=True, omit_defaults=True):
     """What a consumer group knows about the messages from its committed offset on."""
 
@@ -59,6 +70,8 @@ class QueueProgress(Body, frozen=True, kw_only=True, omit_defaults=True):
     """The suspect that may be in a handler. It is listed in `attempts`."""
     blamed: _Natural | None = None
     """The last suspect that was running at a crash."""
+    delayed: Delay | None = None
+    """The message of an ordered consumer that waits for its retry."""
 
     @property
     def pairs(self) -> int:

@@ -17,6 +17,7 @@ __all__ = [
     "MappingDetail",
     "MappingInfo",
     "MappingItem",
+    "MissingQueues",
     "QueueData",
     "TopicList",
     "TopicRouteData",
@@ -54,6 +55,14 @@ class QueueData(Body, frozen=True, kw_only=True):
     writeQueueNums: I32
 
 
+class MissingQueues(Body, frozen=True, kw_only=True):
+    """The writable queues of a replica group that is down. Their order keys wait for it, for at most `waitMs`."""
+
+    brokerName: str
+    writeQueueNums: I32
+    waitMs: I32
+
+
 class MappingInfo(Body, frozen=True, kw_only=True):
     """The logical queues of a topic that one replica group owns (Java: TopicQueueMappingInfo)."""
 
@@ -89,6 +98,8 @@ class MappingDetail(MappingInfo, frozen=True, kw_only=True):
 class TopicRouteData(Body, frozen=True, kw_only=True):
     brokerDatas: list[BrokerData] = []
     filterServerTable: dict[str, list[str]] = {}
+    missingQueues: Optional[list[MissingQueues]] = UNSET
+    """A trimq extension, sent only to trimq's clients and brokers."""
     orderTopicConf: Optional[str] = UNSET
     queueDatas: list[QueueData] = []
     topicQueueMappingByBroker: Optional[dict[str, MappingInfo]] = UNSET

@@ -1,0 +1,161 @@
+"""A route lacks the replica groups that are down. Clients must not take it for the whole topic."""
+
+import sqlite3
+from contextlib import closing, suppress
+
+import pytest
+import trio
+
+from tests.spec.deployment import simulated_tools
+from tests.spec.grpc_calls import GrpcCaller
+from trimq import DeadLetter, Message, Queue, Start, outbox
+from trimq.admin.placement import Placement
+from trimq.errors import TrimqError
+from trimq.grpc import rocketmq_pb2 as pb
+from trimq.message.keys import KEYED_S, pick_by_key
+from trimq.sim import SimSettings, simulate
+from trimq.sim.cluster import CLIENT_IP
+
+A, B = "broker-a", "broker-b"
+QUEUES = [Queue("t", group, number) for group in (A, B) for number in range(2)]
+KEYS = [f"k{number}" for number in range(8)]
+two_groups = simulate(seeds=1, settings=SimSettings(nodes=1, groups=2, broker={"admin_allow": (CLIENT_IP,)}))
+
+
+async def restart_with(sim, *groups, after=0):
+    await trio.sleep(after)
+    await sim.nodes[0].kill()
+    sim.groups[:] = groups
+    await sim.nodes[0].start()
+    assert await sim.until(lambda: all(map(sim.leader, groups)), 30)
+    await trio.sleep(0.5)
+
+
+async def by_producer(sim, mq, key, folder):
+    await mq.send("t", key, order_key=key)
+
+
+async def by_outbox(sim, mq, key, folder):
+    with closing(sqlite3.connect(folder / key)) as db:
+        outbox.create(db)
+        with db:
+            outbox.put(db, Message.of("t", key, order_key=key))
+    async with outbox.open_relay(mq, folder / key) as relay:
+        await relay.drain()
+
+
+async def by_grpc(sim, mq, key, folder):
+    message = pb.Message(topic=pb.Resource(name="t"), body=key.encode())
+    system = message.system_properties
+    system.message_id, system.message_group, system.message_type = key.encode().hex().zfill(32), key, pb.FIFO
+    while True:
+        with suppress(TrimqError):
+            return await GrpcCaller(sim.clients(), "producer", "").send(message, 0)
+        await trio.sleep(1)
+
+
+@pytest.mark.parametrize("send", [by_producer, by_outbox, by_grpc])
+@two_groups
+async def test_a_sender_that_starts_during_an_outage_keeps_keys_in_their_queues(sim, send, tmp_path):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2)
+        await trio.sleep(0.5)
+    await restart_with(sim, A)
+    with simulated_tools():
+        async with sim.client() as mq, trio.open_nursery() as nursery:
+            for key in KEYS:
+                nursery.start_soon(send, sim, mq, key, tmp_path)
+            await restart_with(sim, A, B, after=3)
+    async with sim.client() as mq, mq.pull() as reader:
+        found = {message.text: message.queue async for message in reader.iterate("t")}
+    assert found == {key: pick_by_key(QUEUES, key) for key in KEYS}
+
+
+@two_groups
+async def test_keys_wait_only_for_a_minute_after_the_outage_began(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2)
+        await trio.sleep(0.5)
+    await restart_with(sim, A)
+    await trio.sleep(KEYED_S)
+    async with sim.client() as mq:
+        began = trio.current_time()
+        assert {(await mq.send("t", key, order_key=key)).queue.group for key in KEYS} == {A}
+        assert trio.current_time() - began < 1
+
+
+@two_groups
+async def test_an_atomic_send_may_use_a_replica_group_that_has_just_joined_the_route(sim):
+    async with sim.client() as mq, mq.producer() as producer:
+        await mq.admin.create_topic("t", queues=1, groups=[A])
+        await producer.send(Message.of("t", "first"))
+        await mq.admin.create_topic("t", queues=1)
+        await trio.sleep(35)
+        used = set()
+        for _ in range(4):
+            await producer.send(Message.of("t", "turn"))
+            receipts = await producer.send_atomic([Message.of("t", "a"), Message.of("t", "b")])
+            used |= {receipt.queue.group for receipt in receipts}
+        assert B in used
+
+
+@two_groups
+async def test_a_dead_letter_waits_for_the_replica_group_that_stores_its_logical_message(sim):
+    calls = []
+
+    async def handle(message):
+        calls.append(message.attempt)
+        await restart_with(sim, A)
+        await trio.sleep(35)  # until the route names no owner
+        raise DeadLetter("no")
+
+    async with sim.client() as mq:
+        await (await Placement.of(mq.admin.session, "t")).change({0: A, 1: B})
+        await trio.sleep(1)
+        async with mq.producer() as producer:
+            await producer.send(Message.of("t", "x"), queue=(await producer.queues("t"))[1])
+        async with mq.subscribe("t", group="g", start=Start.FIRST) as consumer, trio.open_nursery() as nursery:
+            nursery.start_soon(consumer.run, handle)
+            await restart_with(sim, A, B, after=45)
+            await trio.sleep(35)
+            consumer.stop()
+        async with mq.admin.dead_letters("g") as letters:
+            assert [letter.body async for letter in letters.read()] == [b"x"]
+    assert calls == [1]
+
+
+@two_groups
+async def test_a_loop_goes_on_while_an_acknowledgement_waits_for_another_replica_group(sim):
+    async with sim.client() as mq, mq.producer() as producer:
+        await mq.admin.create_topic("t", queues=1)
+        await trio.sleep(0.5)
+        await producer.send(Message.of("t", "b"), queue=Queue("t", B, 0))
+        async with mq.pop("t", group="g", start=Start.FIRST, invisible=600) as jobs:
+            with trio.CancelScope(shield=True):  # the client would take the simulation's limit for its deadline
+                async with await anext(jobs):
+                    await restart_with(sim, A)
+                    began = trio.current_time()
+            assert trio.current_time() - began < 30
+            await restart_with(sim, A, B)
+            await trio.sleep(15)
+            assert (await mq.admin.lag("g")).messages == 0
+
+
+@two_groups
+async def test_an_unsubscribe_reaches_a_replica_group_that_has_just_returned(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=1, lite=True)
+        await trio.sleep(0.5)
+        async with mq.lite("t", group="g", lite_topics=KEYS) as jobs, trio.open_nursery() as nursery:
+            got = []
+            nursery.start_soon(jobs.run, got.append)
+            await restart_with(sim, A, after=1)
+            await restart_with(sim, A, B, after=17)
+            await trio.sleep(1.5)
+            await jobs.unsubscribe(*KEYS)
+            async with sim.client() as other:
+                for key in KEYS:
+                    await other.send("t", key, lite_topic=key)
+            await trio.sleep(2)
+            jobs.stop()
+    assert got == []
