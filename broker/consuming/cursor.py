@@ -297,6 +297,11 @@ class Cursor:
         return {offset: lease for offset, lease in self._leases.batch().items() if not lease.is_ready}
 
     @property
+    def has_held_batch(self) -> bool:
+        """Whether a consumer has a message under an ordered lease."""
+        return any(lease.is_held for lease in self._leases.batch().values())
+
+    @property
     def first_ordered(self) -> int | None:
         """The offset of the first message under an ordered lease, in any state."""
         return min(self._leases.batch(), default=None)
@@ -363,7 +368,7 @@ class Cursor:
         head = self.first_ordered
         if head is None or (lease := self.lease(head)) is None:
             return progress
-        if not lease.is_held and (left_ms := lease.until_ms - self._all.log_time()) > 0:
+        if (left_ms := lease.until_ms - self._all.log_time()) > 0:
             progress = replace(progress, delayed=Delay(offset=head, due_ms=lease.until_ms, length_ms=left_ms))
         attempt, attempts = lease.failures + (lease.state is LeaseState.FAILED) + 1, dict(progress.attempts)
         if attempt <= attempts.get(head, 1):

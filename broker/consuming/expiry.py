@@ -190,14 +190,17 @@ class LeaseExpiry(Component):
     async def _read(self, timer: LeaseTimer, first: int, count: int) -> tuple[dict[int, Record], int]:
         """Return records by offset, and the offset after the range that was read.
 
-        A message that failed is retried even if a purge or its topic's limits have deleted it since its pop.
+        A message that failed is retried even if a purge, compaction or its topic's limits have deleted it since.
         """
         queue, group = self._queues.find(timer.key), self._admission.view.tables.groups.by_id[timer.gid]
         assert queue is not None
-        if first < queue.bounds()[0]:
-            stored = queue.stored_at(first) if _uses_attempt(timer.lease) else None
-            raw = None if stored is None else await self._store.read_trimmed(*stored)
-            return {} if raw is None else {first: unpack_record(raw)}, first + 1
+        stored = queue.stored_at(first) if _uses_attempt(timer.lease) else None
+        is_deleted = first < queue.bounds()[0]
+        may_be_gone = stored is not None and (is_deleted or self._store.queues.in_block(*stored))
+        if stored is not None and may_be_gone and (raw := await self._store.read_trimmed(*stored)) is not None:
+            return {first: unpack_record(raw)}, first + 1
+        if is_deleted:
+            return {}, first + 1
         found = await queue.fetch_stored(group.name, first, count, self._copier.batch_bytes)
         records = {record.queue_offset: record for part in found.parts for record in unpack_records(part)}
         return records, max(found.next_offset, first + 1)

@@ -1,6 +1,7 @@
 """The rules by which a push consumer takes, keeps and releases a queue. They do no I/O.
 
-- A *take* is refused while the holder is alive. One that finds a holder which left without a release is a crash.
+- A *take* is refused while the holder is alive, or an ordered pop has a message. One that finds a holder which left
+  without a release is a crash.
 - A *keep* stores the holder's offset and progress, unless the group was reset or the log has lost what the holder
   read. The holder is then moved. A consumer that has been reading without a hold acquires one this way.
 - A *release* stores the same, and frees the queue.
@@ -30,6 +31,8 @@ class QueueFacts(NamedTuple):
     fenced: bool
     """Whether no consumer has followed the last reset yet."""
     holder_is_alive: bool
+    is_in_ordered_pop: bool
+    """Whether a member that pops in order may be processing a message of the queue."""
     may_lower: bool
     """Whether the requester made the latest pull, which allows it to commit a lower offset."""
 
@@ -56,9 +59,11 @@ def decide(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decis
             return Decision(HoldResult(mq=change.mq, status="retry"))
     elif not _may_succeed(request, change, hold, facts):
         return Decision(HoldResult(mq=change.mq, status="refused", holder=hold.client))
-    if change.action == "take":
-        return _take(request, change, hold, facts)
-    return _store(request, change, hold, facts)
+    if change.action != "take":
+        return _store(request, change, hold, facts)
+    if facts.is_in_ordered_pop:
+        return Decision(HoldResult(mq=change.mq, status="refused"))
+    return _take(request, change, hold, facts)
 
 
 def _may_succeed(request: HoldRequest, change: HoldChange, hold: Hold, facts: QueueFacts) -> bool:

@@ -190,6 +190,7 @@ class QueueHolds(Component):
             end=view.tables.topics.by_id[tid_of(key)].end(queue_of(key), view.next_offset) or 0,
             fenced=self._admission.moved_to(body.consumerGroup, key) is not None,
             holder_is_alive=hold is not None and hold.client in members and not (is_silent or hold.is_abandoned),
+            is_in_ordered_pop=self._cursors.at(gid, key).has_held_batch,
             may_lower=self._commits.pulled_last(body.consumerGroup, change.mq.topic, change.mq.queueId, peer),
         )
 

@@ -7,9 +7,10 @@ import pytest
 import trio
 
 from tests.client.helpers.workers import Worker, Workers, fill
-from trimq import Received, Retry, Start
+from trimq import Limits, Received, Retry, Start
 from trimq.admin.placement import Placement
 from trimq.client.client import open_client
+from trimq.client.holds import Holds
 from trimq.sim import SimSettings, Simulation, simulate
 from trimq.sim.cluster import NAMESRV, SimClock
 
@@ -350,3 +351,45 @@ async def test_an_ordered_retry_keeps_its_delay_through_a_hand_over(sim, first):
             message = await anext(consumer)
             assert (message.text, message.attempt) == ("0", 2)
             assert 39.5 < trio.current_time() - failed_at < 41
+
+
+@pytest.mark.parametrize(("outcome", "expected"), [("ack", ("1", 1)), ("timeout", ("0", 2))])
+@one_node
+async def test_a_push_member_waits_for_the_message_that_an_ordered_pop_holds(sim, outcome, expected):
+    options = {"group": "g", "start": Start.FIRST, "ordered": True}
+    async with sim.client() as mq, sim.worker(9)[1] as other:
+        await one_queue(mq, 2)
+        async with other.pop("t", invisible=12, **options) as popping:
+            held = await anext(popping)
+            popping.stop()
+            async with mq.subscribe("t", **options) as consumer:
+                with trio.move_on_after(8):
+                    pytest.fail(f"got {await anext(consumer)} while another member has it")
+                if outcome == "ack":
+                    await held.ack()
+                message = await anext(consumer)
+                assert (message.text, message.attempt) == expected
+
+
+@one_node
+async def test_a_reset_reaches_a_full_reader_whose_commit_is_in_flight(sim, monkeypatch):
+    request, answered, proceed = Holds._request, trio.Event(), trio.Event()
+
+    async def delay_response(holds, group, changes):
+        outcomes = await request(holds, group, changes)
+        if any(change.offset == 1 for change in changes.values()):
+            answered.set()
+            await proceed.wait()
+        return outcomes
+
+    async with sim.client() as mq, sim.worker(9)[1] as other:
+        await one_queue(mq, 40)
+        async with other.subscribe("t", group="g", start=Start.FIRST, limits=Limits(messages=8)) as consumer:
+            await (await anext(consumer)).ack()
+            monkeypatch.setattr(Holds, "_request", delay_response)
+            await answered.wait()
+            await mq.admin.reset("g", "t", to=Start.FIRST)
+            await trio.sleep(0.1)
+            proceed.set()
+            await trio.sleep(0.1)
+            assert (await anext(consumer)).offset == 0

@@ -405,3 +405,18 @@ async def test_jobs_that_wait_for_a_retry_do_not_fill_the_in_flight_limit(sim, m
             with trio.fail_after(5):
                 for _ in range(9):
                     await (await anext(jobs)).retry(timedelta(seconds=600))
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_failed_job_is_retried_although_compaction_has_removed_it(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1, compacted=True)
+        await mq.send("jobs", "old", keys=["k"], tag="job")
+        async with opening(mq, "pop", filter=trimq.Tag("job")) as jobs:
+            await (await anext(jobs)).retry(timedelta(seconds=20))
+            for _ in range(60):
+                await mq.send("jobs", sim.rng.randbytes(20_000), keys=["k"], tag="other")
+            await trio.sleep(15)
+            async with mq.pull("reader") as reader:
+                assert (await reader.read((await reader.queues("jobs"))[0], 0)).messages[0].offset > 0
+            assert [(job.text, job.attempt) for job in await jobs.receive(wait=10)] == [("old", 2)]

@@ -123,5 +123,6 @@ class ExpireLiteTopics(OnTopic):
         await stage.run("admin", "updateTopic", "-t", self.topic, "-r", topic.queues, "-w", topic.queues, "-a", change)
         topic.layout += 1  # the command extends it to all replica groups
         await stage.routes_changed()
+        await trio.sleep_until(max([0, *(message.visible_by for message in topic.messages)]))
         await trio.sleep(LITE_EXPIRATION_S + 10)
         stage.model.expire_lite_topics(topic)

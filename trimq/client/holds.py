@@ -72,8 +72,10 @@ class _Claim:
     sent: HoldChange | None = None
     is_stored: bool = False
     """Whether the broker has confirmed `sent`."""
-    is_doubted: bool = False
-    """Whether to send it again, in order to renew the hold or to learn of a reset."""
+    doubts: int = 0
+    """The number of times that it was to be sent again, in order to renew the hold or to learn of a reset."""
+    answered: int = 0
+    """The number of those that came before the latest request which has a response."""
     is_shared: bool = False
     """True if another consumer with this client id holds the queue. Both read it, as in RocketMQ."""
 
@@ -174,7 +176,8 @@ class Holds:
             change, action="keep", resets=result.resets, offset=result.offset, progress=result.progress
         )
         claim.is_stored = True
-        claim.is_doubted = result.resets > 0  # the next keep tells every later leader that the reset was followed
+        if result.resets:
+            self._doubt([queue])  # the next keep tells every later leader that the reset was followed
         if result.offset is not None:
             self.offsets.assume(queue, result.offset)
 
@@ -201,7 +204,7 @@ class Holds:
 
     def _doubt(self, queues: Iterable[Queue]) -> None:
         for queue in queues:
-            self._claims[queue].is_doubted = True
+            self._claims[queue].doubts += 1
 
     def check_soon(self, queues: Iterable[Queue]) -> None:
         """Find out whether these held queues were reset."""
@@ -250,6 +253,7 @@ class Holds:
             elif (change := self._keep(queue)) is not None:
                 changes[queue] = change
         leases = {queue: self._readers[queue].lease for queue in changes if queue in self._readers}
+        doubts = {queue: self._claims[queue].doubts for queue in changes if queue in self._claims}
         failures: dict[Queue, TrimqError] = {}
 
         def settle(queue: Queue, outcome: _Outcome) -> None:
@@ -263,7 +267,7 @@ class Holds:
                 if change.offset is not None:
                     plain[queue] = change.offset
             elif change.action == "keep":
-                self._kept(queue, change, outcome)
+                self._kept(queue, change, outcome, doubts[queue])
             elif self._releases.get(queue) is change:
                 del self._releases[queue]
 
@@ -282,7 +286,7 @@ class Holds:
         claim, reader = self._claims[queue], self._readers[queue]
         offset, progress, sent = reader.process.commit_offset, reader.lease.progress(), claim.sent
         if sent is not None and (sent.resets, sent.offset, sent.progress) == (claim.resets, offset, progress):
-            if claim.is_stored and not claim.is_doubted:
+            if claim.is_stored and claim.answered == claim.doubts:
                 return None
             serial = sent.serial  # so the broker need not write anything
         else:
@@ -299,7 +303,7 @@ class Holds:
         )
         return claim.sent
 
-    def _kept(self, queue: Queue, change: HoldChange, result: HoldResult) -> None:
+    def _kept(self, queue: Queue, change: HoldChange, result: HoldResult, doubts: int) -> None:
         claim = self._claims.get(queue)
         if claim is None:
             return  # a concurrent request has found the hold lost
@@ -313,7 +317,7 @@ class Holds:
             log.info("offsets reset", extra={"group": self._group, "queue": str(queue), "offset": result.offset})
         elif claim.sent is change:
             claim.resets, claim.confirmed, claim.is_stored = result.resets, change.offset or 0, True
-            claim.sent, claim.is_doubted = replace(change, resets=result.resets), False
+            claim.sent, claim.answered = replace(change, resets=result.resets), doubts
             self.offsets.assume(queue, claim.confirmed)
 
     def _not_held(self, queue: Queue, change: HoldChange, result: HoldResult | None) -> None:
