@@ -314,19 +314,27 @@ class Cursor:
                 return offset
         return None
 
+    def was_passed(self, offset: int, lease: Lease) -> bool:
+        """Return whether a tool has committed past a lite topic's undelivered message, as a restore or mirror does."""
+        return not lease.pop_ms and offset < (self.committed or 0) and self._is_lite
+
     def obsolete(self, first: int, most: int | None = None) -> list[int]:
         """Return the waiting messages that must not be delivered, given the queue's first offset.
 
-        They were deleted, or are ordered and a member that pulls has consumed them. A deleted message that waits out a
-        delay is among them only if others wait behind it. Otherwise it is retried.
+        They were deleted or passed, or are ordered and a member that pulls has consumed them. A deleted message that
+        waits out a delay is among them only if others wait behind it. Otherwise it is retried.
         """
         leases = self._leases
         found: list[int] = []
         if leases.floor < first:
             waiting = leases.waiting_offsets() if leases.ordered or self._is_lite else leases.ready_offsets()
             found += islice(takewhile(lambda offset: offset < first, waiting), most)
-        if leases.ordered and leases.floor < (committed := self.committed or 0):
+        committed = self.committed or 0
+        if leases.ordered and leases.floor < committed:
             found += [at for at, lease in leases.batch().items() if first <= at < committed and lease.is_ready]
+        if not found and leases.floor < committed and self._is_lite:
+            below = takewhile(lambda offset: offset < committed, leases.ready_offsets())
+            found += islice((at for at in below if (lease := leases.lease(at)) and self.was_passed(at, lease)), most)
         return found
 
     def backlog(self, first: int, end: int) -> tuple[list[int], list[int]]:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from broker.metadata.holds import Hold
-from trimq.wire.body.holds import HoldChange, HoldRequest, HoldResult, QueueProgress
+from trimq.wire.body.holds import NO_PROGRESS, HoldChange, HoldRequest, HoldResult, QueueProgress
 
 __all__ = ["Decision", "QueueFacts", "decide"]
 
@@ -52,7 +52,7 @@ def decide(request: HoldRequest, change: HoldChange, facts: QueueFacts) -> Decis
     hold = facts.hold
     if hold is None:  # it is new, or was deleted under a running consumer
         hold = Hold(token=request.token, resets=change.resets or 0)
-        if facts.fenced:
+        if facts.fenced and (change.offset, change.progress) != (facts.committed, NO_PROGRESS):  # it is not there yet
             hold = hold.after_reset()
     if hold.token == request.token:
         if change.serial < hold.serial:

@@ -337,17 +337,18 @@ async def test_a_restart_with_the_same_client_id_frees_the_queues_of_the_crashed
         await workers.stop()
 
 
+@ORDERED
 @pytest.mark.parametrize("first", ["subscribe", "pop"])
 @one_node
-async def test_an_ordered_retry_keeps_its_delay_through_a_hand_over(sim, first):
+async def test_an_ordered_retry_keeps_its_delay_through_a_hand_over(sim, first, ordered):
     async with sim.client() as mq:
         await mq.admin.create_topic("t", queues=1)
-        await fill(mq, range(2))
+        await fill(mq, range(1 + ordered))
         options = {"group": "g", "start": Start.FIRST, "ordered": True}
         async with getattr(mq, first)("t", **options) as consumer:
             await (await anext(consumer)).retry(after=timedelta(seconds=40))
             failed_at = trio.current_time()
-        async with mq.subscribe("t", **options) as consumer:
+        async with mq.subscribe("t", **options | {"ordered": ordered}) as consumer:
             message = await anext(consumer)
             assert (message.text, message.attempt) == ("0", 2)
             assert 39.5 < trio.current_time() - failed_at < 41

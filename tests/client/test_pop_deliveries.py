@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import trio
+import trio.lowlevel
 
 import trimq
 from broker.consuming.pop import selector
@@ -420,3 +421,80 @@ async def test_a_failed_job_is_retried_although_compaction_has_removed_it(sim):
             async with mq.pull("reader") as reader:
                 assert (await reader.read((await reader.queues("jobs"))[0], 0)).messages[0].offset > 0
             assert [(job.text, job.attempt) for job in await jobs.receive(wait=10)] == [("old", 2)]
+
+
+async def make_a_suspect(sim):
+    """Let two workers fetch the first job and die."""
+    for number in range(2):
+        host, client = sim.worker(number)
+        with suppress(trimq.errors.TrimqError), trio.CancelScope() as alive:
+            async with client as mq, opening(mq, "pop", invisible=6, prefetch=0) as jobs:
+                await anext(jobs)
+                sim.net.kill(host, dark=False)
+                alive.cancel()
+                await trio.lowlevel.checkpoint()
+        await trio.sleep(0 if number else 7)
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_suspect_that_waits_for_its_last_attempt_runs_although_run_does_not_extend(sim):
+    calls = []
+
+    async def handle(job):
+        calls.append(job.text)
+        for _ in range(10 if job.text == "long" else 0):
+            await job.extend(timedelta(seconds=6))
+            await trio.sleep(2)
+
+    async with sim.client() as mq:
+        await fill(mq, 1)
+        await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=1))
+        await make_a_suspect(sim)
+        await mq.send("jobs", "long")
+        async with opening(mq, "pop", invisible=6) as jobs:
+            with trio.move_on_after(30):
+                await jobs.run(handle, extend=False)
+        assert (calls, await letters(mq)) == (["long", "0"], [])
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=1, groups=2, broker=ADMIN))
+async def test_a_suspect_does_not_wait_for_outcomes_whose_replica_group_is_down(sim):
+    calls, is_down = [], trio.Event()
+
+    async def handle(job):
+        calls.append(job.text)
+        await is_down.wait()
+
+    async with sim.client() as mq, mq.producer() as producer:
+
+        async def send(text, group):
+            await producer.send(trimq.Message.of("jobs", text), queue=trimq.Queue("jobs", group, 0))
+
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=1))
+        await send("suspect", "broker-a")
+        await make_a_suspect(sim)
+        await send("stuck", "broker-b")
+        async with opening(mq, "pop") as jobs, trio.open_nursery() as nursery:
+            nursery.start_soon(jobs.run, handle)
+            await trio.sleep(1)
+            await sim.nodes[0].kill()
+            sim.groups[:] = ["broker-a"]
+            await sim.nodes[0].start()
+            is_down.set()
+            await trio.sleep(15)
+            await send("healthy", "broker-a")
+            assert await sim.until(lambda: calls == ["stuck", "suspect", "healthy"], 2)
+            nursery.cancel_scope.cancel()
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_block_that_ends_in_an_outage_after_its_consumer_does_not_raise(sim):
+    async with sim.client() as mq:
+        await fill(mq, 1)
+        async with opening(mq, "pop") as jobs:
+            job = await anext(jobs)
+        await sim.nodes[0].kill()
+        with trio.fail_after(10):
+            async with job:
+                pass

@@ -366,7 +366,7 @@ class Model:
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(self._owed_by_now(sub), AT_THE_START)
         self._touch(sub)
-        if mode != sub.mode:
+        if mode not in PUSH:
             self._forget_delays(sub)
         sub.mode, sub.online_since, sub.unconfirmed = mode, self.now(), False
         return sub
@@ -415,9 +415,9 @@ class Model:
         self._lose_attempts(sub, [sub.owed[poison.number]], 1)
 
     def _forget_delays(self, sub: Subscription) -> None:
-        """Record that the retry delays of an ordered push member end. Only another such member continues them."""
-        if sub.mode == "ordered":
-            for debt in sub.owed.values():
+        """Record that the retry delays that push members keep in memory end. Only a hand-over continues them."""
+        for debt in sub.owed.values() if sub.mode in PUSH else ():
+            if not debt.is_retry:
                 debt.not_before = -inf
 
     def pause(self, sub: Subscription) -> None:

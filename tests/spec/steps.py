@@ -845,7 +845,7 @@ class Migrate(Step):
             await stage.run("restore", path, on=target)
         else:
             mirror = "mirror", path, "--from", "source:1", "--until-quiet", 2
-            while True:  # as docs/migration.md says
+            for _ in range(10):  # as docs/migration.md says
                 output = await target.command(*mirror, source=stage.deployment)
                 if "keep the source running" not in output.stdout + output.errors:
                     break

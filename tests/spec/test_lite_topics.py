@@ -9,6 +9,7 @@ import trio
 import trimq
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
+from trimq.backup.cluster import set_offsets
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
@@ -261,4 +262,17 @@ async def test_a_grpc_simple_consumer_reaches_all_replica_groups_through_the_fir
                     entry = pb.AckMessageEntry(receipt_handle=system.receipt_handle)
                     await channel.call("AckMessage", pb.AckMessageRequest(**target, entries=[entry]))
     assert sorted(got) == [("a", b"a1"), ("b", b"b1"), ("c", b"c1"), ("c", b"c2"), ("d", b"d1")]
+    assert (await mq.admin.lag("web")).messages == 0
+
+
+@simulated()
+async def test_expiring_lite_topics_continue_at_the_offsets_that_a_restore_or_mirror_commits(cluster, mq):
+    await admin(cluster, "updateTopic -t chat -r 2 -w 2 -a +lite.topic.expiration=60")
+    await admin(cluster, "updateSubGroup -g web --attributes +lite.bind.topic=chat")
+    receipts = [await mq.send("chat", text, lite_topic="a") for text in ("a1", "a2", "a3")]
+    await trio.sleep(10)
+    await set_offsets(mq, {("web", receipts[0].queue): 2}, lambda *_: False)
+    async with mq.lite("chat", group="web", lite_topics="a") as consumer:
+        assert await drain(consumer) == ["a3"]
+        await trio.sleep(10)
     assert (await mq.admin.lag("web")).messages == 0

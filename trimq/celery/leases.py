@@ -125,6 +125,7 @@ class Leases(shared.Leases):
         self._scope = anyio.CancelScope()
         self._acks: dict[str, list[Lease]] = {}
         self._pipelines: dict[str, AckPipeline] = {}
+        self._retries_by_topic: dict[str, Retries] = {}
         session.runtime.spawn(self._run)
 
     async def pop(self, topic: str, replica_group: str, count: int) -> list[Lease]:
@@ -183,7 +184,9 @@ class Leases(shared.Leases):
                 await ended.wait()
 
     def _retries(self, lease: Lease) -> Retries:
-        return Retries(self.instance, PopOptions(lease.topic, group=self.group))
+        if lease.topic not in self._retries_by_topic:
+            self._retries_by_topic[lease.topic] = Retries(self.instance, PopOptions(lease.topic, group=self.group))
+        return self._retries_by_topic[lease.topic]
 
     async def _release_parked(self) -> None:
         while True:

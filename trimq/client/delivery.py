@@ -357,8 +357,11 @@ class HandlerQueue:
             self._tasks.start_soon(self._watch_first)
         self._running.pulled(lease.reader, len(messages))
         self._bytes_held += sum(len(message.body) for message in messages)
-        if not self._options.ordered:
+        if not self._options.ordered and lease.history.delayed is None:
             self.offered.offer(messages)
+        elif not self._options.ordered:
+            for message in messages:
+                self._offer_when_due(lease, message)
         elif lease.successors is not None:
             lease.successors.extend(messages)
         elif self._in_flight(lease.reader.queue):
@@ -366,10 +369,10 @@ class HandlerQueue:
         else:
             lease.successors = deque(messages[1:])
             if messages:
-                self._offer_in_order(lease, messages[0])
+                self._offer_when_due(lease, messages[0])
 
-    def _offer_in_order(self, lease: QueueLease, message: Received) -> None:
-        """Offer an ordered queue's first message, after any retry delay that an earlier owner has begun."""
+    def _offer_when_due(self, lease: QueueLease, message: Received) -> None:
+        """Offer a message, after any retry delay that an earlier, ordered owner of its queue has begun."""
         delay = lease.history.delayed
         if delay is not None and delay.offset == message.offset:
             self._tasks.start_soon(self._offer_after, delay.left_s(self._instance.clock.wall_ms()), lease, message)
@@ -409,7 +412,7 @@ class HandlerQueue:
         reader = self._readers.get(queue)
         if reader is not None and reader.lease.waits and reader.lease.successors:
             reader.lease.waits = False
-            self._offer_in_order(reader.lease, reader.lease.successors.popleft())
+            self._offer_when_due(reader.lease, reader.lease.successors.popleft())
 
     def _in_flight(self, queue: Queue) -> bool:
         """Return whether a message of this queue is in a handler, including one from before a seek."""

@@ -194,13 +194,13 @@ class Outstanding(Leases):
             self.alone = None
             return True
         lease.entered_at = inf
+        self.unreported.pop(lease, None)  # its start is reported after the wait
         self.in_process.enter(lease, message)  # so that it is extended
         try:
             if (await self.retries.policy(message)).is_last(message.attempt):
                 self.alone = lease
                 with anyio.move_on_after(ALONE_WAIT_S):
-                    while len(self.in_process.held) > 1 and self._may_start(lease):  # noqa: ASYNC110  (rare)
-                        await anyio.sleep(0.05)
+                    await self._wait_for_other_handlers(lease)
         except anyio.get_cancelled_exc_class():
             self.put_back([message])
             raise
@@ -209,6 +209,13 @@ class Outstanding(Leases):
         if not self._may_start(lease):
             await self._return_unseen(message)
         return self._may_start(lease)
+
+    async def _wait_for_other_handlers(self, suspect: PopLease) -> None:
+        held = self.in_process.held
+        while self._may_start(suspect) and any(lease is not suspect and not lease.is_reporting for lease in held):
+            if not self.has_time(suspect):
+                await suspect.prolong()
+            await anyio.sleep(0.05)
 
     def _may_start(self, suspect: PopLease) -> bool:
         return suspect is self.suspects.running and not self.offered.closed
@@ -326,6 +333,11 @@ class PopLease(Lease):
     def queue(self) -> tuple[str, str, int]:
         return self.group, self.stored_in, self.handle.queue
 
+    @property
+    def is_reporting(self) -> bool:
+        """Whether its handler has ended, and its outcome is being reported in the background."""
+        return self._queued is not None
+
     def entered(self, message: Received) -> None:
         if self._all.has_time_limit:
             self.entered_at = self._all.loop.now()
@@ -405,6 +417,10 @@ class PopLease(Lease):
                 self.dequeued()
                 ended.set()
 
+        if self._all.offered.closed:  # its background tasks may have ended
+            await repeat()
+            return
+        self._all.suspects.ended(self)
         self._queued, ended, runs = message, anyio.Event(), self._all.runs
         (runs[-1] if runs else self._all.tasks).start_soon(in_background)
         if not runs:

@@ -410,6 +410,10 @@ class Routes:
             view = self._groups[name] = GroupView(name)
         return view
 
+    def group_at(self, address: str) -> str:
+        """Return the replica group of a broker address, or "" if it is unknown."""
+        return next((view.name for view in self.groups if address in view.all_addresses), "")
+
     def owner(self, queue: Queue) -> str:
         """Return the replica group that owns a queue, according to the cached route."""
         route = self.known(queue.topic) if queue.group == LOGICAL_GROUP else None

@@ -20,7 +20,8 @@ from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Received, SendStatus, from_ms
 from trimq.errors import BadRequest, NotStored, ProtocolError, SendUnknown, TrimqError
 from trimq.logs import library_log
-from trimq.message.ids import parse_offset_message_id
+from trimq.message.ids import host_text, parse_offset_message_id
+from trimq.message.names import LOGICAL_GROUP
 from trimq.message.retry import Failure
 from trimq.wire.codes import STORED_CODES, RequestCode
 from trimq.wire.command import Command
@@ -124,7 +125,7 @@ class Transaction:
     async def _end(self, outcome: Outcome) -> None:
         half = self._decide(outcome)
         try:
-            group = await self._instance.routes.find_owner(half.queue)
+            group = await self._find_group(half)
             response = await end_half(self._instance, group, self._producer_group, half, outcome)
         except TrimqError as error:
             raise SendUnknown(
@@ -140,6 +141,15 @@ class Transaction:
             self.receipt = Receipt(
                 self.id, queue, int(ext["queueOffset"]), SendStatus(response.code), duplicate, at, ext.get("msgId", "")
             )
+
+    async def _find_group(self, half: Receipt) -> str:
+        """Return the replica group that takes a half message's outcome. Raises `NoRoute`."""
+        routes = self._instance.routes
+        group = await routes.find_owner(half.queue)
+        if group == LOGICAL_GROUP:  # it was sent by the route of an earlier, logical topic with this name
+            host, _ = parse_offset_message_id(half.offset_id)
+            group = routes.group_at(host_text(host)) or group
+        return group
 
     async def __aenter__(self) -> Self:
         await self.begin()
@@ -268,7 +278,7 @@ class Checks:
     async def _decide(self, addr: str, command: Command) -> None:
         try:
             header = CheckTransactionHeader.from_ext(command.ext)
-            group = header.bname or self._group_at(addr)
+            group = header.bname or self._instance.routes.group_at(addr)
             queue = Queue("", group, 0)
             (message,) = decode_records(bytes(command.body), queue, EVERYTHING, _NoOwner())
         except (ProtocolError, ValueError) as error:
@@ -305,9 +315,6 @@ class Checks:
             report_failure(error, message.id)
             log.warning("`check` failed, the broker will check again", extra={"id": message.id}, exc_info=error)
             return Outcome.UNKNOWN
-
-    def _group_at(self, addr: str) -> str:
-        return next((view.name for view in self._instance.routes.groups if addr in view.all_addresses), "")
 
 
 def _check_half(receipt: Receipt) -> Receipt:

@@ -162,7 +162,10 @@ class LiteBacklog:
         return sum(len(scan.in_flight) for scan in self._scans.values())
 
     def _lease(self, key: int, offset: int) -> Lease | None:
-        return self._cursors.at(self.gid, key).lease(offset)
+        """Return a message's lease, or None if it is finished or `sweep` will finish it."""
+        cursor = self._cursors.at(self.gid, key)
+        lease = cursor.lease(offset)
+        return None if lease is None or cursor.was_passed(offset, lease) else lease
 
     def _unread(self, queue: Queue) -> int:
         """Return the first offset that the group has neither leased nor consumed."""
