@@ -410,14 +410,17 @@ def _mq(queue: Queue) -> MQ:
 
 
 def _batches(queues: Iterable[Queue], changes: Mapping[Queue, HoldChange]) -> Iterator[list[Queue]]:
-    """Split queues into lists that fit in one request."""
-    batch: list[Queue] = []
+    """Split queues into lists that fit in one request.
+
+    A request names each queue once. While a topic changes between plain and logical, two `Queue`s can mean the same.
+    """
+    batch: dict[tuple[str, int], Queue] = {}
     pairs = 0
     for queue in queues:
         more = changes[queue].progress.pairs
-        if len(batch) == CHANGES_MAX or pairs + more > PAIRS_MAX:
-            yield batch
-            batch, pairs = [], 0
-        batch.append(queue)
+        if len(batch) == CHANGES_MAX or pairs + more > PAIRS_MAX or (queue.topic, queue.id) in batch:
+            yield list(batch.values())
+            batch, pairs = {}, 0
+        batch[queue.topic, queue.id] = queue
         pairs += more
-    yield batch
+    yield list(batch.values())
