@@ -426,7 +426,6 @@ class Cursor:
                     failures=failures.get(offset, 0),
                     suspect=known.suspect,
                     lite_topic=known.lite_topic,
-                    abandoned=known.abandoned,
                 )
             elif offset in failures:
                 again[offset] = replace(lease, failures=failures[offset])
@@ -529,7 +528,7 @@ class Cursor:
     def fail(self, change: Change, pop_ms: int, offset: int, until_ms: int) -> bool:
         """End a delivery as a failed attempt, to be retried at `until_ms`. Return False if there was no delivery."""
         if (lease := self._held(pop_ms, offset)) is not None:
-            failed = replace(lease, state=LeaseState.FAILED, until_ms=until_ms, suspect=False, abandoned=False)
+            failed = replace(lease, state=LeaseState.FAILED, until_ms=until_ms, suspect=False)
             self._change(change, {offset: failed})
         return offset < self.next
 
@@ -586,7 +585,7 @@ class Cursor:
             if (lease := leases.lease(offset)) is not None:
                 ready[offset] = replace(_ready(lease), failures=lease.failures + failed)
                 if lease.state is LeaseState.FETCHED:
-                    ready[offset] = replace(ready[offset], abandoned=True, suspect=lease.abandoned or lease.suspect)
+                    ready[offset] = replace(ready[offset], suspect=True)
         self._change(change, ready)
         if failed:
             change.ops += self._failure_rows({offset: lease.failures for offset, lease in ready.items()})

@@ -3,7 +3,7 @@
     STARTED ─── timeout: one attempt ──────────────┐
     FAILED ──── its delay ends: one attempt ───────┼──► READY, a copy in a retry topic, or a dead letter
     RELEASED ── its delay ends ────────────────────┤
-    FETCHED ─── timeout: twice makes a suspect ────┘
+    FETCHED ─── timeout: it becomes a suspect ─────┘
 
 An acknowledgement removes the lease in any state. `broker.consuming.cursor` makes all of these changes.
 
@@ -53,15 +53,13 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
     failures: Natural = 0
     """The attempts that failed while the message stayed in this queue, which its record does not count."""
     suspect: bool = False
-    """Whether two consumers went silent with this message, which may therefore be what killed them."""
+    """Whether a consumer went silent with this message, which may therefore be what killed it."""
     ordered: bool = False
     """Whether the queue delivers nothing else until this message is finished or ready."""
     request: str = ""
     """The id of an ordered pop. A consumer that repeats its request with this id gets the same messages again."""
     lite_topic: Natural = 0
     """A hash of the message's lite topic, or 0 if it is not recorded (`broker.consuming.lite.unreadable`)."""
-    abandoned: bool = False
-    """Whether one consumer did. After one crash, its messages must not run one at a time."""
 
     @property
     def is_held(self) -> bool:
@@ -74,8 +72,6 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def fields(self) -> list[Raw]:
         fields = [int(self.state), self.pop_ms, self.until_ms, self.failures, self.suspect, self.ordered, self.request]
-        if self.abandoned:
-            return [*fields, self.lite_topic, True]
         return [*fields, self.lite_topic] if self.lite_topic else fields
 
 

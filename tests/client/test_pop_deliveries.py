@@ -65,7 +65,7 @@ async def test_only_the_job_that_kills_its_worker_becomes_a_dead_letter(sim, mod
     async with sim.client() as mq:
         await fill(mq, 12, **({"lite": True} if mode == "lite" else {}))
         await mq.admin.set_retry_policy("g", RetryPolicy(max_attempts=2))
-        for number in range(5):
+        for number in range(4):
             await work(number)
         assert await letters(mq) == [(b"3", 2)]
     assert finished == {str(number) for number in range(12)} - {"3"}
@@ -341,26 +341,6 @@ async def work_until_killed(sim, number, handle, seconds, **options):
 
 
 @simulate(seeds=1, settings=ONE)
-async def test_the_jobs_of_a_worker_that_was_killed_once_run_concurrently(sim):
-    finished = []
-
-    async def die(job, kill):
-        await trio.sleep(1)
-        kill()
-        await trio.sleep_forever()
-
-    async def finish(job, kill):
-        await trio.sleep(10)
-        finished.append(job.attempt)
-
-    async with sim.client() as mq:
-        await fill(mq, 10)
-        await work_until_killed(sim, 0, die, 5)
-        await work_until_killed(sim, 1, finish, 20)
-    assert finished == [1] * 10
-
-
-@simulate(seeds=1, settings=ONE)
 async def test_a_long_job_survives_neighbours_that_keep_killing_its_worker(sim):
     finished = []
 
@@ -424,16 +404,14 @@ async def test_a_failed_job_is_retried_although_compaction_has_removed_it(sim):
 
 
 async def make_a_suspect(sim):
-    """Let two workers fetch the first job and die."""
-    for number in range(2):
-        host, client = sim.worker(number)
-        with suppress(trimq.errors.TrimqError), trio.CancelScope() as alive:
-            async with client as mq, opening(mq, "pop", invisible=6, prefetch=0) as jobs:
-                await anext(jobs)
-                sim.net.kill(host, dark=False)
-                alive.cancel()
-                await trio.lowlevel.checkpoint()
-        await trio.sleep(0 if number else 7)
+    """Let a worker fetch the first job and die."""
+    host, client = sim.worker(0)
+    with suppress(trimq.errors.TrimqError), trio.CancelScope() as alive:
+        async with client as mq, opening(mq, "pop", invisible=6, prefetch=0) as jobs:
+            await anext(jobs)
+            sim.net.kill(host, dark=False)
+            alive.cancel()
+            await trio.lowlevel.checkpoint()
 
 
 @simulate(seeds=1, settings=ONE)

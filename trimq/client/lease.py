@@ -4,7 +4,7 @@ A lease sends its extensions and its outcome one after the other, and extends no
 therefore right against brokers that replace the handle with each extension, as RocketMQ's do.
 
 A trimq broker counts a timeout as an attempt only after the consumer has reported that a handler may start. Without
-that, its second timeout makes the message a *suspect*. Consumers run suspects one at a time, report each start, and run
+that, a timeout makes the message a *suspect*. Consumers run suspects one at a time, report each start, and run
 nothing beside a suspect's last attempt. So a message that kills its consumer ends as a dead letter, and no other does.
 """
 
