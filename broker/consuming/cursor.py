@@ -44,8 +44,6 @@ __all__ = ["Change", "Cursor", "Cursors"]
 
 ADOPT_MAX: Final = 1_024
 """The maximum number of messages in one queue that are adopted but not copied yet."""
-GAPS_MAX: Final = PAIRS_MAX // 2
-"""The maximum number of finished ranges that a new holder is made to skip. Its hold has to list them."""
 _NO_LEASES: Final = LeaseTable(0)
 _UNDELIVERED: Final = Lease(LeaseState.READY, 0, 0)
 
@@ -501,11 +499,7 @@ class Cursor:
         leases = {at: lease for at in self.offsets() if at >= committed and (lease := self.lease(at)) is not None}
         if is_ordered:
             released = takewhile(lambda at: leases[at].is_ready and not leases[at].failures, reversed(leases))
-            gaps = 0
-            for later, at in pairwise([self._leases.next, *released]):
-                gaps += at + 1 < later
-                if gaps <= GAPS_MAX:
-                    start = min(start, at)
+            start = min([start, *released])
         pulled = [at for at, lease in leases.items() if at >= start and lease.is_ready and not lease.ordered]
         self._change(change, {at: replace(leases[at], ordered=True) for at in pulled})
 

@@ -7,7 +7,7 @@ import trio
 
 from tests.client.helpers.jobs import ONE, fill
 from tests.client.helpers.workers import Workers
-from trimq import Start
+from trimq import Message, Start
 from trimq.sim import simulate
 
 SOON = timedelta(seconds=1)
@@ -148,3 +148,21 @@ async def test_a_push_consumer_gets_released_messages_once_and_no_acknowledged_o
                     async with message:
                         seen.append(message.text)
     assert seen == list("02345")
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_released_messages_between_many_finished_ones_keep_their_order(sim):
+    async with sim.client() as mq:
+        await fill(mq, 0)
+        async with mq.producer() as producer:
+            await producer.send_batch([Message(topic="jobs", body=b"%d" % number) for number in range(1100)])
+        async with opening(mq, "pop") as jobs, trio.open_nursery() as nursery:
+            popped = []
+            while len(popped) < 1100:
+                popped += await jobs.receive(max=32)
+            for message in popped:
+                nursery.start_soon(message.ack if int(message.text) % 2 else message.release)
+        async with opening(mq, "ordered push") as jobs:
+            for expected in ("0", "2", "4"):
+                async with await anext(jobs) as message:
+                    assert message.text == expected
