@@ -193,7 +193,7 @@ class AnyioStream:
     def __init__(self, stream: anyio.abc.SocketStream) -> None:
         self._stream = stream
         self.peer = self.local = "?"
-        with suppress(OSError):  # the peer has already closed the connection
+        with suppress(OSError, AttributeError):  # the peer has closed the connection, and uvloop has no socket left
             raw = stream.extra_attributes[anyio.abc.SocketAttribute.raw_socket]()
             _tune(raw)
             self.peer = address_text(raw.getpeername())
