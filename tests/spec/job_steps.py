@@ -134,8 +134,10 @@ class SendThroughFailover(SendMany):
         return super().suits(topic, stage) and stage.setup.elects
 
     async def producer(self, stage: Stage) -> trimq.Producer:
-        """Use a current route. A send that loses its response and is then refused rightly raises `SendUnknown`."""
-        return (await stage.sender(fresh=True))[1]
+        """Use a recreated topic's current route. A send that loses its response and is then refused is unknown."""
+        if self.topic in stage.ever_deleted:
+            return (await stage.sender(fresh=True))[1]
+        return await super().producer(stage)
 
     async def run(self, stage: Stage) -> None:
         await self.producer(stage)

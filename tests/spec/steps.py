@@ -910,7 +910,12 @@ class CheckLag(OnGroup):
             lowest, highest = stage.model.lag(sub)
             return "" if lowest <= lag <= highest else f"{self.group} has a lag of {lag}, not {lowest} to {highest}"
 
-        await stage.eventually("lag", difference, stage.patience(sub) if sub.online else 3)
+        async def while_working() -> str:
+            return await difference() if any(sub.wants(debt.message) for debt in stage.model.pending(sub)) else ""
+
+        if sub.online:
+            await stage.eventually("lag", while_working, stage.patience(sub))
+        await stage.eventually("lag", difference, 70 if sub.online else 3)
 
 
 @step(0)
