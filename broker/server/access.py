@@ -245,7 +245,11 @@ class Access:
             raise _refused(
                 "accounts are enabled, but none has been created: set initAuthenticationUser, or import accounts"
             )
-        raise _refused(f"authentication failed for {name[:64]!r}: unknown account, wrong secret, or disabled")
+        raise Refused(
+            ResponseCode.NO_PERMISSION,
+            f"authentication failed for {name[:64]!r}: unknown account, wrong secret, or disabled",
+            Reason.LOGIN_FAILED.ext,
+        )
 
     def _require_need(self, account: Account, need: Need, command: Command, address: str) -> None:
         names, group = _names(need, command), command.ext.get("consumerGroup", "")

@@ -41,7 +41,7 @@ from trimq.client.connection import ATTEMPT_S, HOPS_MAX, Instance, Link, refusal
 from trimq.client.encoding import atomic_body, atomic_fields, batch_body, is_timed, send_fields
 from trimq.client.model import Queue, SendStatus, from_ms
 from trimq.client.timing import Backoff, EventLoop
-from trimq.errors import BadRequest, Disconnected, SendUnknown, TrimqError
+from trimq.errors import BadRequest, Denied, Disconnected, SendUnknown, TrimqError
 from trimq.remoting.client import Reply
 from trimq.wire.body.atomic import decode_places
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
@@ -579,8 +579,10 @@ class Sender:
             return
         elif accumulator.responded(request, stored=False):
             slots = [slot for slot in request.slots if slot.outcome is None]
+            is_unread = isinstance(error, Denied) and error.reason in (Reason.MISSING_RIGHT, Reason.LOGIN_FAILED)
             for slot in slots:
-                forget_queue(slot)
+                if not (slot.again and is_unread):  # otherwise an earlier call may have stored it in this queue
+                    forget_queue(slot)
                 if pass_on is None:
                     slot.settle(error)
                 else:

@@ -31,6 +31,8 @@ class Reason(StrEnum):
     """The replica group is locked until it has the cluster's accounts."""
     HOST_NOT_ALLOWED = "host_not_allowed"
     """There are no accounts, and the client's host may not administer this server."""
+    LOGIN_FAILED = "login_failed"
+    """The account is unknown or disabled, or the secret is wrong."""
     MISSING_RIGHT = "missing_right"
     """The account has logged in, and lacks a right on the topic, the consumer group or the cluster."""
     NOT_READABLE = "not_readable"
