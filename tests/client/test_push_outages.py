@@ -183,3 +183,22 @@ def test_the_progress_in_an_unsubscribed_topic_is_stored_after_a_long_outage():
             assert (await mq.admin.lag("g")).messages == 0
 
     run(scenario)
+
+
+def test_a_policy_that_changes_while_a_handler_runs_applies_in_an_outage():
+    async def scenario(sim, mq):
+        async def handle(worker, message):
+            attempts.append(message.attempt)
+            await trio.sleep(8)
+            raise ValueError
+
+        attempts = []
+        await Workers(sim, handle, ordered=True).start()
+        await trio.sleep(1)
+        await mq.admin.set_retry_policy("g", RetryPolicy(delays=[60]))
+        await trio.sleep(5)
+        await sim.nodes[0].kill()
+        await trio.sleep(10)
+        assert attempts == [1]
+
+    run(scenario)

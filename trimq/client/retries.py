@@ -34,7 +34,6 @@ IN_PLACE_DELAY_S: Final = 1.0
 """The default retry delay for ordered consumers (RocketMQ's suspendCurrentQueueTimeMillis)."""
 POLICY_TTL_S: Final = 5.0
 POLICY_TIMEOUT_S: Final = 3.0
-PREFETCH_EVERY_S: Final = 30.0
 _DEAD_LETTER: Final = -1
 """The delay level that dead-letters a message."""
 
@@ -51,7 +50,7 @@ class Retries:
         """For each replica group, the cache entry's expiry time and the consumer group's policy there."""
         self._outdated: set[str] = set()  # membership only
         """The replica groups whose policy could not be refreshed."""
-        self._prefetch_at: dict[str, float] = {}
+        self._watched: set[str] = set()  # membership only
         self._request_ids = count(instance.rng.getrandbits(60) + 1)
 
     def new_request_id(self) -> int:
@@ -59,17 +58,21 @@ class Retries:
         return next(self._request_ids)
 
     def prefetch(self, queue: Queue, tasks: anyio.abc.TaskGroup) -> None:
-        """Keep the policy known while messages arrive from a queue, in case one of them fails during an outage."""
+        """Keep the policy for a queue's messages current from now on, in case one of them fails during an outage."""
+        name = self._instance.routes.owner(queue)
+        if name not in self._watched:
+            self._watched.add(name)
+            tasks.start_soon(self._watch, name)
 
-        async def fetch() -> None:
-            with suppress(TrimqError):
+    async def _watch(self, name: str) -> None:
+        """Fetch a policy periodically. If its replica group is gone for long, stop until more messages arrive."""
+        with suppress(TrimqError):
+            while True:
+                began = anyio.current_time()
                 policy = await self._fetch(name, None)
-                self._policies[name] = self._policies.get(name, (now,))[0], policy
-
-        name, now = self._instance.routes.owner(queue), self._instance.loop.now()
-        if now >= self._prefetch_at.get(name, now):
-            self._prefetch_at[name] = now + PREFETCH_EVERY_S
-            tasks.start_soon(fetch)
+                self._policies[name] = self._policies.get(name, (began,))[0], policy
+                await anyio.sleep_until(began + POLICY_TTL_S)
+        self._watched.discard(name)
 
     async def _fetch(self, name: str, deadline: float | None) -> RetryPolicy:
         response = await self._instance.call(name, _request(self._group), deadline=deadline)
