@@ -11,6 +11,7 @@ from broker.metadata.row_kinds import SENT_BACK
 from tests.client.helpers.jobs import ADMIN, ONE, letters
 from tests.client.helpers.workers import Workers, fill
 from trimq import DeadLetter, RetryPolicy, Start
+from trimq.client.requests import BrokerApi
 from trimq.sim import run_simulation
 
 
@@ -200,5 +201,31 @@ def test_a_policy_that_changes_while_a_handler_runs_applies_in_an_outage():
         await sim.nodes[0].kill()
         await trio.sleep(10)
         assert attempts == [1]
+
+    run(scenario)
+
+
+def test_a_probe_that_a_pause_has_overtaken_starts_no_local_retry(monkeypatch):
+    async def scenario(sim, mq):
+        async def overtaken(api, address, group, queue, *arguments, **options):
+            pulled = await pull(api, address, group, queue, *arguments, **options)
+            if queue.topic == "t":
+                monkeypatch.undo()
+                with trio.CancelScope(shield=True):
+                    await mq.admin.update_group("g", enabled=False)
+                    await trio.sleep(0.1)
+            return pulled
+
+        pull = BrokerApi.pull
+        await Workers(sim, failing_once(attempts := []), ordered=True).start()
+        await trio.sleep(1)
+        await mq.admin.update_group("g", enabled=False)
+        monkeypatch.setattr(BrokerApi, "pull", overtaken)
+        await mq.admin.update_group("g", enabled=True)
+        await trio.sleep(10)
+        assert attempts == [1]
+        await mq.admin.update_group("g", enabled=True)
+        await trio.sleep(2)
+        assert attempts == [1, 2]
 
     run(scenario)

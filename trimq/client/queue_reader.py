@@ -420,6 +420,7 @@ class Reader:
         pulled = await self._api.pull(
             address, self._consumer_group, self.queue, offset, self._wanted, count=1, hold_s=0, uid=uid
         )
+        await anyio.lowlevel.checkpoint_if_cancelled()  # another notice may have arrived together with the response
         if pulled.code == ResponseCode.PULL_OFFSET_MOVED and self._is_other_topic(pulled):
             self._take(pulled, offset)
             self._moved_by = address
