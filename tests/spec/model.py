@@ -211,10 +211,10 @@ class Subscription:
     def wants(self, message: Message) -> bool:
         return self.mode not in LITE or message.key in self.lite_topics
 
-    def tolerate(self, numbers: Iterable[int], why: Tolerance, until: float = inf) -> None:
+    def tolerate(self, numbers: Iterable[int], why: Tolerance, until: float = inf, in_order: bool = True) -> None:
         """Allow one more delivery for each time that a number is listed."""
         for number in numbers:
-            self.tolerated.setdefault(number, []).append(Allowance(why, until))
+            self.tolerated.setdefault(number, []).append(Allowance(why, until, in_order))
 
     def forgive(self, numbers: Iterable[int], why: Tolerance) -> None:
         """Mark these messages as no longer owed, but still tolerated."""
@@ -457,7 +457,7 @@ class Model:
                 if message.due < self.now() + 1:
                     debt = sub.owed.pop(message.number, None)
                     if debt and (debt.redriven or not debt.in_order):
-                        sub.tolerate([message.number], RESET)
+                        sub.tolerate([message.number], RESET, in_order=False)
                     if to == "first":
                         self._offer(sub, message)
                     if to == "first" and message.dropped:
@@ -474,7 +474,7 @@ class Model:
             if debt.message.topic is topic:
                 del sub.owed[number]
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
-                    sub.tolerate([number], RESET)
+                    sub.tolerate([number], RESET, in_order=debt.in_order)
         self._start(sub, topic, to)
 
     def reset_confirmed(self, sub: Subscription) -> None:
@@ -547,6 +547,9 @@ class Model:
             raise Violation("not subscribed", f"{group} got {message} of the lite topic {message.key}")
         if debt is not None and allowance is not None and now < sub.resetting_until and self._overtaken(sub, debt):
             debt = None  # it continues the order from before the reset
+        copy = next((found for found in sub.tolerated.get(number, ()) if not found.in_order), None)
+        if debt is not None and copy is not None and self._overtaken(sub, debt):
+            debt, allowance = None, copy  # a retry from before the reset. The original is still owed, and in order
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         if debt is None:

@@ -66,3 +66,5 @@ class Allowance:
 
     tolerance: Tolerance
     until: float = inf
+    in_order: bool = True
+    """False for a copy in a retry topic, which has no place among the messages of its key."""
