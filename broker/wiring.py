@@ -41,6 +41,7 @@ from broker.consuming.consumer_groups import INHERIT_S, Departures, GroupMembers
 from broker.consuming.consumers import ConsumerProcessor
 from broker.consuming.cursor import Cursors
 from broker.consuming.delayed_retries import DelayedRetryCounts
+from broker.consuming.deleted_retries import DeletedRetries
 from broker.consuming.expiry import LeaseExpiry
 from broker.consuming.holds import QueueHolds
 from broker.consuming.leaderless import Leaderless
@@ -445,6 +446,7 @@ class Wiring:
                 store, admission, replicator, clock, counters, queues, subscriptions, cursors, self._copier("pop retry")
             )
         )
+        add(DeletedRetries(state, access, queues, cursors))
         handles = Handles(admission, queues, cursors)
         pops = add(PopServer(config, admission, clock, counters, pools, cursors))
         add(pops.waking)

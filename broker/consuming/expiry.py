@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from broker.topics.resolver import Queues
     from trimq.env import Clock
 
-__all__ = ["LeaseExpiry"]
+__all__ = ["LeaseExpiry", "uses_attempt"]
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ _EVENTS: Final[Mapping[LeaseState, DeliveryEvent]] = {
 }
 
 
-def _uses_attempt(lease: Lease) -> bool:
+def uses_attempt(lease: Lease) -> bool:
     return _EVENTS[lease.state] is not DeliveryEvent.RELEASED
 
 
@@ -199,7 +199,7 @@ class LeaseExpiry(Component):
         cursor = self._cursor(timer)
         if cursor is None or not (offsets := cursor.due(timer)):
             return
-        if not _uses_attempt(timer.lease) and cursor.stays(timer.lease, failed=False):
+        if not uses_attempt(timer.lease) and cursor.stays(timer.lease, failed=False):
             change = Change()
             cursor.requeue(change, offsets, failed=False)
             self._cursors.write(change)
@@ -220,7 +220,7 @@ class LeaseExpiry(Component):
         """
         queue, group = self._queues.find(timer.key), self._admission.view.tables.groups.by_id[timer.gid]
         assert queue is not None
-        if _uses_attempt(timer.lease):
+        if uses_attempt(timer.lease):
             found = await queue.fetch_delivered(group.name, first, count, self._copier.batch_bytes)
         elif first < queue.bounds()[0]:
             return {}, first + 1
@@ -254,8 +254,8 @@ class LeaseExpiry(Component):
         group = self._admission.view.tables.groups.by_id[cursor.gid]  # a deleted group has no leases
         policy = self._subscriptions.pop_policy(group, _popped_topic(record, group.name))
         state = transition(_EVENTS[lease.state], record.reconsume_times + lease.failures + 1, policy)
-        if isinstance(state, Redeliver) and cursor.stays(lease, failed=_uses_attempt(lease)):
-            cursor.requeue(change, [offset], failed=_uses_attempt(lease))
+        if isinstance(state, Redeliver) and cursor.stays(lease, failed=uses_attempt(lease)):
+            cursor.requeue(change, [offset], failed=uses_attempt(lease))
             return []
         if isinstance(state, Dead) and lease.suspect:
             state = Dead(state.attempts, Failure("its consumer went silent in the last attempt"))
@@ -276,7 +276,7 @@ class LeaseExpiry(Component):
         head, *behind = blocking
         if head != cursor.first_ordered:  # the first message was released
             behind.append(head)
-        elif not _uses_attempt(blocking[head]):
+        elif not uses_attempt(blocking[head]):
             cursor.requeue(change, [head], failed=False)
         else:
             records, _ = await self._read(replace(timer, lease=blocking[head]), head, 1)

@@ -88,6 +88,7 @@ class Waiting:
             return sum([len(await each._in_transit()) for each in await self._groups()])
         levels = sum(map(len, (await self._levels()).values()))
         if await is_trimq(self._session, self._broker):
+            levels += sum([1 async for _ in self._deleted_retries()])
             return levels + TimerList.from_json((await self._request(RequestCode.LIST_TIMERS, maxNum="1")).body).waiting
         timers = await self._rocketmq_timers()
         return levels + sum(count for topic, count in timers.items() if not topic.startswith(REVIVE_PREFIX))
@@ -134,11 +135,32 @@ class Waiting:
         """
         if self._broker == LOGICAL_GROUP:
             for group in await self._groups():
-                async for record in group.read(reader, topics):
+                async for record in group._delayed(reader, topics):
                     yield record
                 self.unread += group.unread
                 await group._wait_for_transit()
             return
+        async for record in self._delayed(reader, topics):
+            yield record
+        async for properties, record in self._deleted_retries():
+            if _topic(properties) in topics:
+                yield record
+            elif (get(properties, b"RETRY_TOPIC") or b"").decode(errors="replace") in topics:
+                self.unread += 1
+
+    async def _deleted_retries(self) -> AsyncIterator[tuple[bytes, bytes]]:
+        """Yield the properties and records of the pop retries whose topic has deleted the original."""
+        after = ""
+        # An earlier release denies a request that it does not know, except to admins.
+        ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, ResponseCode.NO_PERMISSION)
+        while True:
+            page = await self._session.request(self._broker, RequestCode.LIST_DELETED_RETRIES, {"after": after}, ok=ok)
+            for head in iter_records(page.body):
+                yield head.properties, page.body[head.at : head.at + head.size]
+            if not (after := page.ext.get("next", "")):
+                return
+
+    async def _delayed(self, reader: PullConsumer, topics: Container[str]) -> AsyncIterator[bytes]:
         for number, offsets in (await self._levels()).items():
             queue, at = Queue(LEVELS_TOPIC, self._broker, number), offsets.start
             while at < offsets.stop:

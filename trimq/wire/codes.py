@@ -230,6 +230,8 @@ class RequestCode(IntEnum):
     CANCEL_POP = 9093
     HOLD_QUEUES = 9094
     """trimq extension: take, keep or release the queues of a push consumer. Body: `trimq.wire.body.holds`."""
+    LIST_DELETED_RETRIES = 9095
+    """List the popped messages that may still be retried although their topic has deleted them."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

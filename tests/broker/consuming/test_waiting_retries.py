@@ -128,3 +128,28 @@ def test_an_offset_query_of_a_pop_member_is_no_change_to_pull():
             assert (await anext(jobs)).position == job.position
 
     run(scenario)
+
+
+@pytest.mark.parametrize("by", ["backup", "mirror"])
+def test_a_waiting_retry_of_a_purged_message_reaches_a_copy_of_the_cluster(by, tmp_path):
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("t", queues=1)
+        await mq.send("t", "job")
+        async with mq.pop("t", **FIRST) as jobs:
+            await (await anext(jobs)).retry(timedelta(seconds=20))
+        await mq.admin.purge_topic("t")
+        copy = await cluster.start_another(groups=2)
+        if by == "backup":
+            await command(cluster, f"backup {tmp_path}/backup")
+            await command(copy, f"restore {tmp_path}/backup")
+        else:
+            mirror = "mirror", tmp_path / "state", "--from", "source:1", "--until-quiet", 1
+            assert "keep the source running" in (await copy.command(*mirror, source=cluster)).errors
+            await trio.sleep(20)
+            assert "keep the source running" not in (await copy.command(*mirror, source=cluster)).errors
+        async with copy.connect() as other, other.pop("t", **FIRST) as jobs:
+            with trio.fail_after(30):
+                async with await anext(jobs) as message:
+                    assert (message.topic, message.text) == ("t", "job")
+
+    run(scenario)
