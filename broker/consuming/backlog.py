@@ -187,7 +187,7 @@ class Backlog:
         """Return the filter to count with, or None if every message counts."""
         topics = self._state.topics
         if topic.name == names.retry_topic(group.name) and topics.deleted:
-            return RecordFilter(f"deleted before {max(topics.deleted.values())}", None, self._has_topic)
+            return RecordFilter(f"deleted before {topics.last_deleted}", None, self._has_topic)
         expression, kind = subscription.expression, subscription.expression_type
         try:
             wanted = self._filters.known(expression, kind) or self._filters.compile(expression, kind)
@@ -201,7 +201,7 @@ class Backlog:
         def test(retry: RecordHead) -> bool:
             return properties.get(retry.properties, b"RETRY_TOPIC") in origins and self._has_topic(retry)
 
-        deleted = max(self._state.topics.deleted.values(), default=0)
+        deleted = self._state.topics.last_deleted
         return RecordFilter(f"from {sorted(origins)}, deleted before {deleted}", None, test)
 
     def _has_topic(self, retry: RecordHead) -> bool:

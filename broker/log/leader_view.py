@@ -98,6 +98,9 @@ class LeaderView:
         self._position = position
 
     def apply(self, op: ops.Op) -> None:
+        if type(op) is ops.TopicDel and (topic := self.tables.topics.by_id.get(op.tid)) is not None:
+            for key in topic.keys():  # noqa: SIM118  (no dict)
+                self.next.pop(key, None)
         self.tables.apply(op, self.log_time, self._position)
 
     def add_run(self, pid: int, epoch: int, run: SequenceRun, floor: int) -> None:

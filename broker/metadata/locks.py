@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from typing import Any, NamedTuple
 
-from broker.metadata.ops import tid_of
+from broker.metadata.places import Place, PlaceIndex
 
 __all__ = ["GONE_S", "LEASE_S", "LockLeases", "LockResult", "Locks", "Members"]
 
@@ -71,10 +71,16 @@ class Members:
 class Locks:
     """(consumer group id, queue key) → client id of the owner."""
 
-    __slots__ = ("owners",)
+    __slots__ = ("_base", "_index", "owners")
 
-    def __init__(self, owners: MutableMapping[tuple[int, int], str] | None = None) -> None:
-        self.owners: MutableMapping[tuple[int, int], str] = {} if owners is None else owners
+    def __init__(self, owners: MutableMapping[Place, str] | None = None, base: Locks | None = None) -> None:
+        """In the leader's view, `owners` is an overlay of those of `base`."""
+        self.owners: MutableMapping[Place, str] = {} if owners is None else owners
+        self._base = base
+        self._index = PlaceIndex()
+
+    def _indexes(self) -> list[PlaceIndex]:
+        return [self._index] if self._base is None else [self._base._index, self._index]
 
     def owner(self, gid: int, key: int) -> str | None:
         return self.owners.get((gid, key))
@@ -84,23 +90,29 @@ class Locks:
 
     def held(self, gid: int) -> bool:
         """Return whether a member of the consumer group owns a queue, which means that it consumes in order."""
-        return any(group == gid for (group, _), _ in self.all())
+        return any(place in self.owners for index in self._indexes() for place in index.by_group.get(gid))
 
     def put(self, gid: int, client: str, keys: Iterable[int]) -> None:
         """Make `client` the owner of the queues, or free them if it is ""."""
         for key in keys:
             if client:
                 self.owners[gid, key] = client
+                self._index.add((gid, key))
             else:
-                self.owners.pop((gid, key), None)
+                self._free([(gid, key)])
+
+    def _free(self, places: Iterable[Place]) -> None:
+        for place in places:
+            self.owners.pop(place, None)
+            self._index.discard(place)
 
     def drop_topic(self, tid: int) -> None:
-        for lock in [each for each in self.owners if tid_of(each[1]) == tid]:
-            del self.owners[lock]
+        for index in self._indexes():
+            self._free(index.by_topic.get(tid))
 
     def drop_group(self, gid: int) -> None:
-        for lock in [each for each in self.owners if each[0] == gid]:
-            del self.owners[lock]
+        for index in self._indexes():
+            self._free(index.by_group.get(gid))
 
     def flat(self) -> dict[str, Any]:
         return {"owners": dict(self.owners)}
@@ -113,6 +125,7 @@ class Locks:
         self.owners.clear()
         for gid, key, client in data["owners"]:
             self.owners[gid, key] = client
+        self._index = PlaceIndex(self.owners)
 
 
 class LockResult(NamedTuple):

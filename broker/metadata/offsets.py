@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
+from broker.index import Index
 from broker.metadata.ops import key_of, tid_of
 from broker.metadata.overlay import OverlayDict, Stamp
 
@@ -33,10 +34,12 @@ class OffsetsView(Protocol):
 class Offsets:
     """The applied offsets: consumer group id → queue key → next offset to consume."""
 
-    __slots__ = ("_fences", "_groups", "_shared")
+    __slots__ = ("_fences", "_groups", "_readers", "_shared")
 
     def __init__(self) -> None:
         self._groups: dict[int, dict[int, int]] = {}
+        self._readers: Index[int, int] = Index()
+        """Topic id → the consumer groups that have offsets in it."""
         self._shared: set[int] = set()
         """Groups whose dict a snapshot may be reading. It is copied before the next change."""
         self._fences: dict[tuple[int, int], tuple[int, int]] = {}
@@ -51,6 +54,8 @@ class Offsets:
 
     def put(self, gid: int, key: int, offset: int) -> None:
         queues = self._groups.get(gid)
+        if queues is None or key not in queues:
+            self._readers.add(tid_of(key), gid)
         if queues is None:
             self._groups[gid] = {key: offset}
         elif gid in self._shared:
@@ -84,20 +89,21 @@ class Offsets:
 
     def drop_topic(self, tid: int) -> None:
         low, high = key_of(tid, 0), key_of(tid + 1, 0)
-        for gid, queues in self._groups.items():
+        for gid in self._readers.pop(tid):
+            queues = self._groups[gid]
             keys = [key for key in queues if low <= key < high]
+            for key in keys if self._fences else ():
+                self._fences.pop((gid, key), None)
             if len(keys) == len(queues):
                 self._groups[gid] = {}
             else:
                 for key in keys:
                     del self._writable(gid)[key]
-        for fence in [each for each in self._fences if tid_of(each[1]) == tid]:
-            del self._fences[fence]
 
     def drop_group(self, gid: int) -> None:
-        self._groups.pop(gid, None)
-        for fence in [each for each in self._fences if each[0] == gid]:
-            del self._fences[fence]
+        for key in self._groups.pop(gid, ()):
+            self._readers.discard(tid_of(key), gid)
+            self._fences.pop((gid, key), None)
 
     def flat(self) -> dict[str, Any]:
         self._shared = set(self._groups)
@@ -112,6 +118,10 @@ class Offsets:
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self._groups = {gid: dict(zip(keys, values, strict=True)) for gid, keys, values in data["groups"]}
+        self._readers.clear()
+        for gid, queues in self._groups.items():
+            for key in queues:
+                self._readers.add(tid_of(key), gid)
         self._fences = {(gid, key): (offset, since) for gid, key, offset, since in data["fences"]}
 
 

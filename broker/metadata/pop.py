@@ -24,12 +24,10 @@ from broker.metadata.leases import Lease, LeaseTable
 from broker.metadata.offsets import OffsetsView
 from broker.metadata.ops import LeasePut, OrderTake, PopCopied, PopDone, PopHide, PopOp, PopTake, RequestMode
 from broker.metadata.overlay import OverlayDict, Stamp
+from broker.metadata.places import Place, PlaceIndex
 from broker.metadata.snapshot_encoding import Rows
 
 __all__ = ["CopiedDeliveries", "Place", "PopOverlay", "PopTable", "PopView"]
-
-Place = tuple[int, int]
-"""Consumer group id, queue key."""
 
 COPIED_MAX: Final = 16_384
 
@@ -75,6 +73,10 @@ class PopView(ABC):
     @property
     @abstractmethod
     def copied(self) -> CopiedDeliveries: ...
+
+    @abstractmethod
+    def _indexes(self) -> list[PlaceIndex]:
+        """Return indexes that together have every place with leases."""
 
     @abstractmethod
     def _change(self, gid: int, key: int) -> LeaseTable | None: ...
@@ -140,21 +142,27 @@ class PopView(ABC):
         self._keep(gid, key, None)
 
     def drop_topic(self, tid: int) -> None:
-        for place in [place for place in self.places() if place[1] >> 16 == tid]:
+        for place in [place for index in self._indexes() for place in index.by_topic.get(tid)]:
             self.drop(*place)
 
     def drop_group(self, gid: int) -> None:
-        for place in [place for place in self.places() if place[0] == gid]:
+        for place in self.places_of(gid):
             self.drop(*place)
+
+    def places_of(self, gid: int) -> list[Place]:
+        """Return the places in which a consumer group has leases."""
+        places = dict.fromkeys(place for index in self._indexes() for place in index.by_group.get(gid))
+        return [place for place in places if self.queue(*place) is not None]
 
 
 class PopTable(PopView):
     """The applied table."""
 
-    __slots__ = ("_copied", "_modes", "_queues")
+    __slots__ = ("_copied", "_index", "_modes", "_queues")
 
     def __init__(self) -> None:
         self._queues: dict[Place, LeaseTable] = {}
+        self._index = PlaceIndex()
         self._modes: dict[tuple[str, str], tuple[str, int]] = {}
         self._copied = CopiedDeliveries()
 
@@ -184,10 +192,16 @@ class PopTable(PopView):
         return self._queues.get((gid, key))
 
     def _keep(self, gid: int, key: int, table: LeaseTable | None) -> None:
-        if table is None:
-            self._queues.pop((gid, key), None)
-        else:
-            self._queues[gid, key] = table
+        place = gid, key
+        if table is not None:
+            if place not in self._queues:
+                self._index.add(place)
+            self._queues[place] = table
+        elif self._queues.pop(place, None) is not None:
+            self._index.discard(place)
+
+    def _indexes(self) -> list[PlaceIndex]:
+        return [self._index]
 
     def _keep_mode(self, op: RequestMode) -> None:
         self._modes[op.topic, op.group] = (op.mode, op.share)
@@ -225,6 +239,7 @@ class PopTable(PopView):
             }
         else:
             self._queues = legacy.decode_tables(data)
+        self._index = PlaceIndex(self._queues)
         self._modes = {(topic, group): (mode, share) for topic, group, mode, share in data["modes"]}
         self._copied.pop_times.clear()
         self._copied.since_ms = data.get("copied_since", 0)
@@ -240,12 +255,13 @@ def _encoded_rows(table: LeaseTable) -> Iterator[tuple[list[Any], list[int]]]:
 class PopOverlay(PopView):
     """The table as it will be once everything in flight is applied: modified copies over the applied table."""
 
-    __slots__ = ("_base", "_copied", "_log", "_modes", "_pop_times", "_queues", "_stamp")
+    __slots__ = ("_base", "_copied", "_index", "_log", "_modes", "_pop_times", "_queues", "_stamp")
 
     def __init__(self, base: PopTable, stamp: Stamp) -> None:
         self._base = base
         self._stamp = stamp
         self._queues: dict[Place, tuple[LeaseTable | None, int]] = {}
+        self._index = PlaceIndex()
         self._modes: dict[tuple[str, str], tuple[tuple[str, int], int]] = {}
         self._log: deque[tuple[int, Place]] = deque()
         self._pop_times = OverlayDict(base.copied.pop_times, stamp)
@@ -280,8 +296,14 @@ class PopOverlay(PopView):
         return None if found is None else found.copy()
 
     def _keep(self, gid: int, key: int, table: LeaseTable | None) -> None:
-        self._queues[gid, key] = (table, self._stamp.index)
-        self._log.append((self._stamp.index, (gid, key)))
+        place = gid, key
+        if place not in self._queues:
+            self._index.add(place)
+        self._queues[place] = (table, self._stamp.index)
+        self._log.append((self._stamp.index, place))
+
+    def _indexes(self) -> list[PlaceIndex]:
+        return [*self._base._indexes(), self._index]
 
     def _keep_mode(self, op: RequestMode) -> None:
         self._modes[op.topic, op.group] = ((op.mode, op.share), self._stamp.index)
@@ -294,6 +316,7 @@ class PopOverlay(PopView):
             own = self._queues.get(place)
             if own is not None and own[1] <= applied and own[0] is None:
                 del self._queues[place]
+                self._index.discard(place)
         for names in [names for names, (_, index) in self._modes.items() if index <= applied]:
             del self._modes[names]
         if self._pop_times.log:
@@ -302,5 +325,6 @@ class PopOverlay(PopView):
     def start_over(self) -> None:
         """Drop all copies. The base has advanced past the overlay, so they would miss the changes in between."""
         self._queues.clear()
+        self._index = PlaceIndex()
         self._modes.clear()
         self._log.clear()

@@ -145,17 +145,19 @@ def legacy_subscribers(tables: Tables, name: str) -> list[RetryOwner]:
 
 def deletions_with_group(tables: Tables, group: str) -> list[TopicDel]:
     """Return the ops that delete the pop retry topics of a group's subscriptions."""
-    return [TopicDel(tid) for tid, found in _pop_retry_topics(tables) if all(each.group == group for each in found)]
+    retries = _pop_retry_topics(tables, group)
+    return [TopicDel(tid) for tid, found in retries if all(owner.group == group for owner in found)]
 
 
 def deletions_with_topic(tables: Tables, topic: str) -> list[TopicDel]:
     """Return the ops that delete the pop retry topics of all subscriptions to a topic."""
-    return [TopicDel(tid) for tid, found in _pop_retry_topics(tables) if all(each.topic == topic for each in found)]
+    retries = _pop_retry_topics(tables, topic)
+    return [TopicDel(tid) for tid, found in retries if all(owner.topic == topic for owner in found)]
 
 
-def _pop_retry_topics(tables: Tables) -> Iterator[tuple[int, list[RetryOwner]]]:
-    for info in tables.topics.all():
-        found = owners(tables, info.name) if is_retry(info.name) else []
+def _pop_retry_topics(tables: Tables, owner: str) -> Iterator[tuple[int, list[RetryOwner]]]:
+    for info in tables.topics.retries_naming(owner):
+        found = owners(tables, info.name)
         if found and found[0].topic:
             yield info.tid, found
 

@@ -163,6 +163,14 @@ class Rows:
         """Return the keys of `of_group`, decoded one at a time."""
         return map(kind.decode_key, self._table.keys(kind.name, _group_owner(kind, gid)))
 
+    def keys(self, kind: RowKind[K, V]) -> Iterator[K]:
+        """Return the keys of `all`, decoded one at a time."""
+        return map(kind.decode_key, self._table.keys(kind.name, None))
+
+    def count(self, kind: RowKind[K, V], *, tid: int | None = None) -> int:
+        """Return the number of rows in `all`, or in `of_topic`."""
+        return len(self._table.keys(kind.name, None if tid is None else (Part.TOPIC, tid)))
+
     def groups(self) -> list[int]:
         """Return the ids of the consumer groups, existing or not, that have rows of `Part.GROUP`."""
         return [owner[1] for owner in self._table.all_owners() if isinstance(owner, tuple) and owner[0] is Part.GROUP]

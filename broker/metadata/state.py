@@ -7,14 +7,15 @@ because the log is authoritative. An unknown op stops the replica group.
 
 Listeners are plain lists of callables, which are called synchronously in order of registration: `on_touched` (long
 polls), `on_applied` (waiters for an entry, and the leader's view), `on_topics` (registration), `on_topic_removed` and
-`on_trimmed` (the queue index), `on_groups`, `on_group_put`, `on_members`, `on_settings` and `on_accounts`.
+`on_trimmed` (the queue index), `on_groups`, `on_group_put`, `on_deleted`, `on_members`, `on_settings` and
+`on_accounts`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from broker.metadata import ops
 from broker.metadata.accounts import AccountDel, AccountPut, Accounts
@@ -41,7 +42,7 @@ from broker.store.queue_index import Block, Blocks
 if TYPE_CHECKING:
     from trimq.message.record import RecordHead
 
-__all__ = ["SNAPSHOT_FORMAT", "UNIQ_KEY", "GroupState", "run_of", "uncovered"]
+__all__ = ["SNAPSHOT_FORMAT", "UNIQ_KEY", "Deleted", "GroupState", "run_of", "uncovered"]
 
 SNAPSHOT_FORMAT = 1
 SNAPSHOT_WITH_ACCOUNTS = 2
@@ -53,6 +54,13 @@ UNIQ_KEY = b"UNIQ_KEY"
 _TOPIC_OPS = (ops.TopicPut, ops.TopicDel)
 _GROUP_OPS = (ops.GroupPut, ops.GroupDel)
 _ACCOUNT_OPS = (AccountPut, AccountDel)
+
+
+class Deleted(NamedTuple):
+    """The names and ids of what one entry has deleted."""
+
+    topics: dict[str, int]
+    groups: dict[str, int]
 
 
 class GroupState:
@@ -88,6 +96,7 @@ class GroupState:
         """Called with a queue key and its new first offset."""
         self.on_groups: list[Callable[[], None]] = []
         self.on_group_put: list[Callable[[ops.GroupPut], None]] = []
+        self.on_deleted: list[Callable[[Deleted], None]] = []
         self.on_members: list[Callable[[int], None]] = []
         self.on_settings: list[Callable[[], None]] = []
         self.on_accounts: list[Callable[[], None]] = []
@@ -156,6 +165,7 @@ class GroupState:
             return
         log_time, changes = ops.decode_payload(payload)
         self.log_time = max(self.log_time, log_time)
+        deleted: Deleted | None = None
         for op in changes:
             if type(op) is ops.ProducersPut:
                 self._runs = op.runs
@@ -166,8 +176,20 @@ class GroupState:
             else:
                 if type(op) in TIMED_OPS:
                     self.change_times.apply(op, self.tables, log_time)
+                if type(op) is ops.TopicDel or type(op) is ops.GroupDel:
+                    deleted = deleted or Deleted({}, {})
+                    self._note_deletion(op, deleted)
                 self.tables.apply(op, log_time, entry.position)
                 self._note(entry, op)
+        if deleted is not None:
+            self._callbacks.extend(partial(callback, deleted) for callback in self.on_deleted)
+
+    def _note_deletion(self, op: ops.TopicDel | ops.GroupDel, deleted: Deleted) -> None:
+        if isinstance(op, ops.GroupDel):
+            if (group := self.groups.by_id.get(op.gid)) is not None:
+                deleted.groups[group.name] = op.gid
+        elif (topic := self.topics.by_id.get(op.tid)) is not None:
+            deleted.topics[topic.name] = op.tid
 
     def _enter_block(self, entry: Entry, op: ops.Compacted) -> None:
         key = ops.key_of(op.tid, op.queue)
@@ -225,8 +247,9 @@ class GroupState:
             if isinstance(op, ops.TopicDel):
                 self.topics.forget_old_deletions()
                 self._callbacks.extend(partial(callback, op.tid) for callback in self.on_topic_removed)
-                for key in [key for key in self.compacted if ops.tid_of(key) == op.tid]:
-                    del self.compacted[key]
+                for key in range(ops.key_of(op.tid, 0), ops.key_of(op.tid + 1, 0)):
+                    if self.compacted.pop(key, None) is None:  # a topic's keys are consecutive
+                        break
             elif isinstance(op, ops.CompactedTopicPut):
                 for queue in range(max(op.read_queues, op.write_queues)):
                     self.compacted.setdefault(ops.key_of(op.tid, queue), Blocks())

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from dataclasses import dataclass, fields, replace
 from typing import Any, ClassVar
 
+from broker.index import Index
 from broker.metadata.groups import PRIORITY_FACTOR, GroupInfo
 from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, TopicPut, key_of
 from broker.metadata.queue_mapping import QueueMapping, uid_of
@@ -255,10 +256,30 @@ def retried_topic(record: Record | RecordHead) -> bytes:
     return properties.get(record.properties, b"RETRY_TOPIC") or b""
 
 
+def _outer_parts(name: str) -> Sequence[str]:
+    """Return a retry topic's group and topic. If its name is ambiguous, return the first and the last word instead."""
+    if not name.startswith(names.RETRY_PREFIX):
+        return ()
+    rest = name.removeprefix(names.RETRY_PREFIX)
+    parts = rest.split("+", 1) if "+" in rest else rest.split("_")
+    return parts[0], parts[-1]
+
+
 class Topics:
     """Every topic, by name and by id."""
 
-    __slots__ = ("_recent", "by_id", "by_name", "changes", "deleted", "highest", "logical")
+    __slots__ = (
+        "_base",
+        "_recent",
+        "_retries",
+        "by_id",
+        "by_name",
+        "changes",
+        "deleted",
+        "highest",
+        "last_deleted",
+        "logical",
+    )
 
     def __init__(
         self,
@@ -266,13 +287,20 @@ class Topics:
         by_id: MutableMapping[int, Topic] | None = None,
         highest: int = 0,
         deleted: MutableMapping[bytes, int] | None = None,
+        base: Topics | None = None,
     ) -> None:
+        """In the leader's view, the mappings are overlays of those of `base`."""
+        self._base = base
+        self._retries: Index[str, str] = Index()
+        """The names of the retry topics, by `_outer_parts`."""
         self.by_name: MutableMapping[bytes, Topic] = {} if by_name is None else by_name
         self.by_id: MutableMapping[int, Topic] = {} if by_id is None else by_id
         self.highest = highest
         """The highest topic id ever assigned."""
         self.deleted: MutableMapping[bytes, int] = {} if deleted is None else deleted
         """Name → position of the entry that last deleted a topic of that name, oldest first."""
+        self.last_deleted = 0
+        """The newest of those positions. Only for the applied state."""
         self.logical: dict[str, LogicalTopic] = {}
         """The topics with logical queues. Complete only in the applied state."""
         self.changes = 0
@@ -288,6 +316,14 @@ class Topics:
 
     def all(self) -> Iterable[Topic]:
         return self.by_id.values()
+
+    def retries_naming(self, owner: str) -> list[Topic]:
+        """Return the retry topics whose names may refer to a consumer group or topic, sorted by id."""
+        words, prefix = owner.split("_"), names.RETRY_PREFIX + owner
+        indexes = [self._retries] if self._base is None else [self._base._retries, self._retries]
+        near = {name for index in indexes for part in {owner, words[0], words[-1]} for name in index.get(part)}
+        found = [self.get(name.encode()) for name in near if name.startswith(prefix) or name.endswith(owner)]
+        return sorted(filter(None, found), key=lambda topic: topic.tid)
 
     def deleted_after(self, name: bytes, position: int) -> bool:
         """Return whether a topic of this name was deleted after the record at `position` was stored."""
@@ -318,6 +354,8 @@ class Topics:
             raise ValueError(f"topic id {info.tid} belongs to {known.name!r} and cannot be assigned to {info.name!r}")
         self.by_name[info.name.encode()] = info
         self.by_id[info.tid] = info
+        for part in _outer_parts(info.name):
+            self._retries.add(part, info.name)
         if isinstance(info, LogicalTopic):
             self.logical[info.name] = info
         self.highest = max(self.highest, info.tid)
@@ -333,7 +371,9 @@ class Topics:
         name = info.name.encode()
         del self.by_name[name]
         self.deleted.pop(name, None)
-        self.deleted[name] = position
+        self.deleted[name] = self.last_deleted = position
+        for part in _outer_parts(info.name):
+            self._retries.discard(part, info.name)
         self._changed(info.name)
         return info
 
@@ -355,11 +395,13 @@ class Topics:
         self.by_name.clear()
         self.by_id.clear()
         self.logical.clear()
+        self._retries.clear()
         self.highest = 0
         for row in data["topics"]:
             self.put(_BY_FIELD_COUNT.get(len(row), TopicPut).read(row))
         self.highest = data["highest"]
         self.deleted.clear()
         self.deleted.update(data.get("deleted", ()))
+        self.last_deleted = max(self.deleted.values(), default=0)
         self.changes += 1
         self._recent.clear()

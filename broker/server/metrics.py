@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from broker.histogram import Histogram, Latencies
+from broker.metadata.state import Deleted
 from trimq.escape import escape
 from trimq.message.names import is_system_group, is_system_topic
 
@@ -70,6 +71,8 @@ class Counters:
 
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
     """Counter name → (topic, consumer group) → count."""
+    forgotten: dict[str, int] = field(default_factory=dict)
+    """Counter name → the sum of the series that were deleted."""
     latencies: Latencies = field(default_factory=Latencies, compare=False)
 
     def add(self, name: str, count: int, topic: str, group: str = "") -> None:
@@ -80,6 +83,13 @@ class Counters:
             shares[key] += count
         elif len(shares) < LABELLED_MAX and len(topic) + len(group) <= _LABELS_MAX:
             shares[key] = count
+
+    def forget(self, deleted: Deleted) -> None:
+        """Drop the series of deleted topics and consumer groups, which makes room for others."""
+        topics, groups = deleted
+        for name, shares in self.by_topic.items():
+            for key in [key for key in shares if key[0] in topics or key[1] in groups]:
+                self.forgotten[name] = self.forgotten.get(name, 0) + shares.pop(key)
 
     def took(self, count: int, size: int, topic: str) -> None:
         self.add("put_messages", count, topic)
@@ -138,9 +148,10 @@ def counted(counters: Counters) -> list[Family]:
 
 
 def _series(counters: Counters, name: str) -> list[tuple[Mapping[str, str], float]]:
-    """Return a counter's series. The unlabelled one holds the remainder, so they add up to the counter."""
+    """Return a counter's series. The unlabelled one holds what never had labels, so a deletion does not raise it."""
     shares = counters.by_topic.get(name, {})
-    series: list[tuple[Mapping[str, str], float]] = [({}, getattr(counters, name) - sum(shares.values()))]
+    rest = getattr(counters, name) - sum(shares.values()) - counters.forgotten.get(name, 0)
+    series: list[tuple[Mapping[str, str], float]] = [({}, rest)]
     for (topic, group), count in shares.items():
         labels = {"topic": topic, "is_system": str(is_system_topic(topic) or is_system_group(group)).lower()}
         series.append(({**labels, "consumer_group": group} if group else labels, count))

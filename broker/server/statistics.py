@@ -85,6 +85,7 @@ class Statistics(Component):
         self._state = state
         self._queues = queues
         self._counters = counters
+        state.on_deleted.append(counters.forget)
         self._items: dict[tuple[str, str], _Item] = {}
         self._sized: dict[int, dict[int, int]] = {}
         """Reader → queue → the offset up to which sizes have been summed."""

@@ -34,6 +34,7 @@ from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
+from broker.index import Index
 from broker.store.errors import StoreBroken, StoreError, StoreRefused, TierDamaged
 from broker.store.fs import FileSystem, offload, pack_column, read_whole, unpack_column, write_whole
 from broker.store.index_merge import MERGE_FILES, find_mergeable
@@ -333,6 +334,7 @@ class QueueIndex:
         self._fs = fs
         self.repair: Callable[[IndexDamaged | TierDamaged], Awaitable[None]] | None = None
         """Rebuilds a damaged file that a read found, or raises `OSError`. The read is then retried once."""
+        self._keys_by_topic: Index[int, int] = Index()
         self._queues: dict[int, _Queue] = {}
         self._segments: list[IndexSegment] = []
         self._sealed_to = 0
@@ -528,6 +530,7 @@ class QueueIndex:
             if offset:
                 raise StoreBroken(f"queue {key:x} starts at offset {offset}, so an earlier message is missing")
             queue = self._queues[key] = _Queue(0)
+            self._keys_by_topic.add(key >> 16, key)
         words = queue.words
         end = queue.base + len(words) // UNIT_WORDS
         if offset == end:
@@ -550,7 +553,7 @@ class QueueIndex:
 
     def drop_topic(self, tid: int) -> None:
         """Drop all queues of a topic. Their units in sealed files are deleted with those files."""
-        for key in [key for key in self._queues if key >> 16 == tid]:
+        for key in self._keys_by_topic.pop(tid):
             del self._queues[key]
 
     # -- sealing and merging -------------------------------------------------------------------------------------------
@@ -637,8 +640,10 @@ class QueueIndex:
     def _set_bounds(self, keys: array[int], lows: array[int], ends: array[int], index: int) -> None:
         self._sealed_to = index
         self._queues.clear()
+        self._keys_by_topic.clear()
         for key, low, end in zip(keys, lows, ends, strict=True):
             queue = self._queues[key] = _Queue(end)
+            self._keys_by_topic.add(key >> 16, key)
             queue.low = low
 
     def _check_cover(self) -> None:
@@ -685,6 +690,7 @@ class QueueIndex:
     async def clear(self, *, keep_to: int = 0) -> None:
         """Clear the in-memory state, and delete the sealed files that extend past entry `keep_to`."""
         self._queues.clear()
+        self._keys_by_topic.clear()
         self._segments.clear()
         self._sealed_to = 0
         await self._fs.mkdir(INDEX_DIR)

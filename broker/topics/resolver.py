@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
+from broker.index import Index
 from broker.log.requests import Refused
 from broker.metadata.ops import key_of, queue_of, tid_of
 from broker.metadata.topics import LogicalTopic, Topic
@@ -34,6 +35,7 @@ class Queues:
         self._context = context
         self._state = state = context.state
         self._cache: dict[int, Queue] = {}
+        self._keys_by_topic: Index[int, int] = Index()
         self._logical: dict[int, LogicalTopic] = {}
         """The applied topics with logical queues, by id."""
         state.on_touched.append(self._touched)
@@ -95,6 +97,7 @@ class Queues:
         if queue is None or queue.topic is not topic:
             queue = LocalQueue(self._context, topic, number)
             self._cache[queue.key] = queue
+            self._keys_by_topic.add(tid_of(queue.key), queue.key)
         return queue
 
     def chained(self, topic: Topic, number: int) -> ChainedQueue | None:
@@ -111,6 +114,7 @@ class Queues:
         if not isinstance(queue, ChainedQueue) or queue.topic is not applied:
             queue = ChainedQueue(self._context, self.owners, applied, number)
             self._cache[queue.key] = queue
+            self._keys_by_topic.add(tid_of(queue.key), queue.key)
         return queue
 
     async def sealed_times(self, topic: Topic) -> dict[int, int]:
@@ -160,7 +164,7 @@ class Queues:
 
     def _topic_removed(self, tid: int) -> None:
         self.requested.discard(tid)
-        removed = {key: 0 for key in self._cache if tid_of(key) == tid}
+        removed = dict.fromkeys(self._keys_by_topic.pop(tid), 0)
         for key in removed:
             del self._cache[key]
         self.notify(removed)  # waiting requests must not miss the messages of a recreated topic
