@@ -17,12 +17,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from msgspec import structs
 
+from broker.consuming.cursor import LeaseCount
 from broker.consuming.filter_counts import FilterCount, FilterCounts, RecordFilter, ScanBudget
 from broker.filter.selection import FilterCache, FilterError
 from broker.metadata import retry_topics
 from broker.metadata.row_kinds import REDRIVEN
 from broker.metadata.subscriptions import Subscription
 from broker.metadata.topics import retried_topic
+from broker.slices import Sliced
 from trimq.message import names, properties
 
 if TYPE_CHECKING:
@@ -133,7 +135,7 @@ class Backlog:
         subscription, by_pattern = self._subscription(group, topic)
         wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
         found: list[QueueBacklog] = []
-        for queue in self._queues.served(topic):
+        async for queue in Sliced(self._queues.served(topic)):
             start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
             found.append(await self._of_queue(group, queue, wanted, start, queue.bounds(), budget))
         if found and topic.name == names.retry_topic(group.name):
@@ -219,7 +221,8 @@ class Backlog:
         first, end = max(span[0], queue.bounds()[0]), span[1]
         offset = max(start, first)
         cursor = self._cursors.applied(group.gid, queue.key)
-        delivered, (unfinished, ready) = max(offset, cursor.next), cursor.backlog(first, end)
+        delivered, leased = max(offset, cursor.next), cursor.count_backlog(first, end)
+        copies, ready = cursor.backlog(first, end) if wanted is not None and queue.topic.holds_copies else ([], [])
         if wanted is None and (marks := self._redriven(group, queue)):
             unread = _unmarked(marks, delivered, end)
         else:
@@ -228,20 +231,14 @@ class Backlog:
             unread = FilterCount(
                 sum(gap.messages for gap in gaps), next((gap.first for gap in gaps if gap.messages), end)
             )
-        if unfinished and wanted is not None and queue.topic.holds_copies:  # their topics may have been deleted since
-            unfinished = await self._counts.select(group.name, queue, wanted, unfinished, budget)
-            ready = sorted({*ready}.intersection(unfinished))
-        oldest = unfinished[0] if unfinished else unread.first
-        return QueueBacklog(
-            queue,
-            min([offset, *unfinished[:1]]),
-            delivered,
-            end,
-            len(unfinished) + unread.messages,
-            oldest,
-            len(unfinished) - len(ready),
-            min(ready, default=-1),
-        )
+        if copies and wanted is not None:  # their topics may have been deleted since
+            copies = await self._counts.select(group.name, queue, wanted, copies, budget)
+            leased = LeaseCount.of(copies, sorted({*ready}.intersection(copies)))
+        oldest = unread.first
+        if leased.unfinished:
+            offset, oldest = min(offset, leased.first), leased.first
+        pending, in_flight = leased.unfinished + unread.messages, leased.unfinished - leased.ready
+        return QueueBacklog(queue, offset, delivered, end, pending, oldest, in_flight, leased.first_ready)
 
     async def _count(
         self, group: GroupInfo, queue: Queue, wanted: RecordFilter | None, span: tuple[int, int], budget: ScanBudget

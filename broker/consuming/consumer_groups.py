@@ -260,6 +260,7 @@ class GroupMembers(Component):
     def expire_queries(self) -> None:
         """Drop the members that no longer request their assignment. Called periodically."""
         now = trio.current_time()
+        self._reported = {group: until for group, until in self._reported.items() if until > now}
         for group, requesting in list(self._requesting.items()):
             if silent := [each for each, until in requesting.items() if until <= now]:
                 self.changed([group], gone=silent)
@@ -273,7 +274,8 @@ class GroupMembers(Component):
         """
         left = set(gone)
         for group in groups:
-            self._dirty[group] = None
+            if self._silence is not None or self._replicator.admitting:  # a new term marks all groups
+                self._dirty[group] = None
             if left and (inherited := self._inherited.get(group)) is not None:
                 inherited -= left
             for client_id in left:
@@ -322,10 +324,9 @@ class GroupMembers(Component):
             for group in [each for each in self._unnotified if self._reported.get(each, 0.0) <= now]:
                 self._notify(group)
             if self._unnotified:
-                await trio.sleep_until(min(self._reported[each] for each in self._unnotified))
+                await trio.sleep_until(min(self._reported.get(group, now) for group in self._unnotified))
             else:
                 self._wait = trio.Event()
-                self._reported = {group: until for group, until in self._reported.items() if until > now}
 
     def _notify(self, group: str) -> None:
         self._unnotified.pop(group, None)
@@ -436,7 +437,7 @@ class GroupMembers(Component):
             if info is not None and logged:
                 self._inherited[info.name] = set(logged) - left.get(info.name, set())
                 self._dirty[info.name] = None
-        for name in self._clients.consumer_groups():
+        for name in *self._clients.consumer_groups(), *self._requesting:
             self._dirty[name] = None
         self._wake.set()
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise, takewhile
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -40,12 +40,28 @@ if TYPE_CHECKING:
     from broker.metadata.tables import Tables
     from broker.topics.resolver import Queues
 
-__all__ = ["Change", "Cursor", "Cursors"]
+__all__ = ["Change", "Cursor", "Cursors", "LeaseCount"]
 
 ADOPT_MAX: Final = 1_024
 """The maximum number of messages in one queue that are adopted but not copied yet."""
 _NO_LEASES: Final = LeaseTable(0)
 _UNDELIVERED: Final = Lease(LeaseState.READY, 0, 0)
+
+
+class LeaseCount(NamedTuple):
+    """The number of messages with a lease and of the ready ones among them, and the first offset of each, or -1."""
+
+    unfinished: int
+    ready: int
+    first: int
+    first_ready: int
+
+    @classmethod
+    def of(cls, unfinished: Sequence[int], ready: Sequence[int]) -> LeaseCount:
+        return cls(len(unfinished), len(ready), min(unfinished, default=-1), min(ready, default=-1))
+
+
+_NO_COUNT: Final = LeaseCount.of((), ())
 
 
 @dataclass(slots=True)
@@ -96,6 +112,9 @@ class Cursors(Component):
         """Return the cursors that have leases."""
         tables = self._admission.state.tables if applied else self._admission.view.tables
         return [Cursor(self, tables, gid, key) for gid, key in sorted(tables.pop.places())]
+
+    def has_leases(self, gid: int) -> bool:
+        return bool(self._admission.view.tables.pop.places_of(gid))
 
     @property
     def has_states(self) -> bool:
@@ -349,6 +368,15 @@ class Cursor:
         leases, consumed = self._leases, self._pushed_in_batch()
         unfinished = [offset for offset in leases.offsets() if first <= offset < end and offset not in consumed]
         return unfinished, [at for at in leases.ready_offsets() if first <= at < end and at not in consumed]
+
+    def count_backlog(self, first: int, end: int) -> LeaseCount:
+        """Count the result of `backlog`, usually without listing it."""
+        leases = self._leases
+        if not leases:
+            return _NO_COUNT
+        if leases.ordered or leases.floor < first or end < leases.next:
+            return LeaseCount.of(*self.backlog(first, end))
+        return LeaseCount(len(leases), leases.ready, leases.floor, next(leases.ready_offsets(), -1))
 
     def _pushed_in_batch(self) -> set[int]:
         """Return the offsets of an ordered pop's leases whose messages a member that pulls has finished since."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, Generic, TypeVar
 
 import trio
@@ -171,12 +172,13 @@ class HeldRequests(Component, Generic[H]):
             await self._some.wait()
         await trio.sleep(SLOT_S)
 
-    def due(self, now: float) -> list[H]:
+    def due(self, now: float, most: int | None = None) -> list[H]:
         """Remove and return the requests whose deadline has passed, in slot order."""
         last = int(now / SLOT_S)
         if self._next_slot is None or self._next_slot > last:
             return []
-        found = [held for slot in sorted(slot for slot in self._wheel if slot <= last) for held in self._wheel[slot]]
+        slots = sorted(slot for slot in self._wheel if slot <= last)
+        found = list(islice((held for slot in slots for held in self._wheel[slot]), most))
         self._release_all(found)
         self._next_slot = min(self._wheel, default=None)
         return found

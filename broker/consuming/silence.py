@@ -42,6 +42,10 @@ class Silence:
         self._uncleared = set(inherited)
         """The clients of which a later leader may find a row."""
 
+    @property
+    def has_rows(self) -> bool:
+        return bool(self._logged_s)
+
     def seconds(self, client: Client) -> float:
         """Return the whole silence of an inherited client that has not shown up in this term."""
         return self.earlier_s.get(client, 0.0) + trio.current_time() - self._began

@@ -11,6 +11,7 @@ Of the occurrences that are more than a minute late, only the newest is delivere
 from __future__ import annotations
 
 import hashlib
+import heapq
 import logging
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -28,9 +29,9 @@ from broker.deferred.delay import IDLE_S, DeliveryLoop, addressed, transit_topic
 from broker.deferred.quarantine import Copier
 from broker.log.admission import Admission
 from broker.log.requests import NO_HOST, PutMessage
-from broker.metadata.ops import LEVEL_4, Op
+from broker.metadata.ops import LEVEL_4, LEVEL_7, Op
 from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE, CronSchedule
-from broker.metadata.state import GroupState
+from broker.metadata.state import Deleted, GroupState
 from broker.metadata.tables import Tables
 from broker.metadata.topic_rules import Use, conflict
 from broker.metadata.topics import Topic
@@ -55,6 +56,11 @@ log = logging.getLogger(__name__)
 
 LATE_MS: Final = 60_000
 SCHEDULES_MAX: Final = 1_000
+"""The limit for one topic."""
+SHARED_MAX: Final = 10_000
+RESERVED: Final = 10
+"""When the replica group has `SHARED_MAX` schedules, a topic may still have this many."""
+SLICE: Final = 256
 MESSAGE_BYTES_MAX: Final = 16 << 10
 """The size limit for body and properties together, which are kept in memory and in every snapshot."""
 CRON_MAX: Final = 256
@@ -135,6 +141,11 @@ class CronSchedules(DeliveryLoop):
         self._peers = peers
         self._stuck: set[tuple[int, str]] = set()  # membership only
         """The schedules whose failure to send has already been logged."""
+        self._due: list[tuple[int, tuple[int, str]]] = []
+        """A heap of when to look at each schedule. It may include cancelled schedules, and earlier declarations."""
+        self._reload_at = 0
+        """The size at which the heap is built again from the rows."""
+        state.on_deleted.append(self._deleted)
 
     # --- requests
 
@@ -151,18 +162,30 @@ class CronSchedules(DeliveryLoop):
         tables, tid = self._admission.view.tables, self._topic(header.topic).tid
         key = tid, header.name
         known = tables.rows.get(SCHEDULES, key)
-        if known is None and len(tables.rows.all(SCHEDULES_DUE)) >= SCHEDULES_MAX:
-            raise _bad(
-                f"{self._config.broker_name} has reached the limit of {SCHEDULES_MAX} schedules: cancel some first"
-            )
+        if known is None:
+            self._check_room(header.topic, tid)
         # Store the expanded form, because an older broker that becomes leader cannot parse shorthands.
         wanted = CronSchedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
         ops = [SCHEDULES.put(key, wanted)]
         if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
             ops.append(SCHEDULES_DUE.put(key, occurrence(wanted.cron, wanted.zone, self._admission.log_time())))
-        await self._admission.apply(ops)
-        self._wake.set()
+        try:
+            await self._admission.apply(ops)
+        finally:  # even after an error, it may be stored
+            heapq.heappush(self._due, (0, key))
+            self._wake.set()
         return request.success()
+
+    def _check_room(self, topic: str, tid: int) -> None:
+        rows = self._admission.view.tables.rows
+        count = rows.count(SCHEDULES_DUE, tid=tid)
+        if count >= SCHEDULES_MAX:
+            raise _bad(f"topic {topic} has reached the limit of {SCHEDULES_MAX} schedules: cancel some first")
+        if count >= RESERVED and rows.count(SCHEDULES_DUE) >= SHARED_MAX:
+            raise _bad(
+                f"{self._config.broker_name} has reached the limit of {SHARED_MAX} schedules, so topic {topic} may "
+                f"have only {RESERVED}: cancel some first"
+            )
 
     def _check(self, header: _ScheduleHeader, size: int) -> None:
         if not self._config.timers:
@@ -233,32 +256,61 @@ class CronSchedules(DeliveryLoop):
 
     def _begin(self, topic: Topic) -> None:
         self._stuck.clear()
+        self._reload_at = 0
+
+    def _deleted(self, deleted: Deleted) -> None:
+        if deleted.topics and self._state.settings.feature_level < LEVEL_7:
+            self._reload_at = 0
+
+    async def _reload(self) -> None:
+        rows = self._admission.view.tables.rows
+        self._due, self._reload_at = [], 2 * rows.count(SCHEDULES_DUE) + SLICE
+        for number, key in enumerate(rows.keys(SCHEDULES_DUE), 1):
+            heapq.heappush(self._due, (0, key))
+            if number % SLICE == 0:
+                await trio.lowlevel.checkpoint()
 
     async def _deliver_due(self) -> float:
-        tables, soonest = self._admission.view.tables, self._clock.wall_ms() + int(IDLE_S * 1000)
-        for key, due in tables.rows.all(SCHEDULES_DUE).items():
-            tid, name = key
-            if tid not in tables.topics.by_id:  # below level 7, rows outlive their topic
-                self._log(_ending(key))
-            elif due > self._clock.wall_ms():
-                soonest = min(soonest, due)
-            else:
-                await trio.lowlevel.checkpoint()
-                await self._replicator.capacity()
-                try:
-                    soonest = min(soonest, self._deliver(key))
-                    self._stuck.discard(key)
-                except ReplicatorError:
-                    raise
-                except Exception as error:  # the schedule stays due, and the others continue
-                    if key not in self._stuck:
-                        self._stuck.add(key)
-                        self._counters.task_failures += not isinstance(error, Refused)
-                        log.warning(
-                            "cannot send a schedule's message, will retry",
-                            extra={"schedule": f"{tid}:{name}", "error": str(error)},
-                        )
-        return (soonest - self._clock.wall_ms()) / 1000
+        if len(self._due) >= self._reload_at:
+            await self._reload()
+        keys, now = dict[tuple[int, str], None](), self._clock.wall_ms()
+        while self._due and self._due[0][0] <= now and len(keys) < SLICE:
+            keys[heapq.heappop(self._due)[1]] = None
+        for key in keys:
+            if (again := await self._look_at(key)) is not None:
+                heapq.heappush(self._due, (again, key))
+        return (self._due[0][0] - self._clock.wall_ms()) / 1000 if self._due else IDLE_S
+
+    async def _look_at(self, key: tuple[int, str]) -> int | None:
+        """Deliver a schedule's message if it is due. Return when to look again, or None if the schedule has ended."""
+        tables, (tid, name) = self._admission.view.tables, key
+        due, now = tables.rows.get(SCHEDULES_DUE, key), self._clock.wall_ms()
+        retry_at = now + int(IDLE_S * 1000)
+        if due is None:
+            self._stuck.discard(key)
+            return None
+        if tid not in tables.topics.by_id:  # below level 7, rows outlive their topic
+            self._log(_ending(key))
+            return retry_at
+        if due > now:
+            return due
+        await trio.lowlevel.checkpoint()
+        await self._replicator.capacity()
+        try:
+            again = self._deliver(key)
+        except ReplicatorError:
+            raise
+        except Exception as error:  # the schedule stays due, and the others continue
+            if key not in self._stuck:
+                self._stuck.add(key)
+                self._counters.task_failures += not isinstance(error, Refused)
+                log.warning(
+                    "cannot send a schedule's message, will retry",
+                    extra={"schedule": f"{tid}:{name}", "error": str(error)},
+                )
+            return retry_at
+        self._stuck.discard(key)
+        return again
 
     def _deliver(self, key: tuple[int, str]) -> int:
         """Store one occurrence if it is still due, and return when to check again. Raises `Refused`."""

@@ -10,7 +10,7 @@ every hour for the day. All totals are read every 10 s, in slices.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -44,17 +44,18 @@ SLICE = 256
 class _Item:
     """Samples of (seconds, total), oldest first. Totals never decrease."""
 
-    minute: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=7))
-    hour: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=7))
-    day: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=25))
+    minute: list[tuple[float, int]] = field(default_factory=list)
+    hour: list[tuple[float, int]] = field(default_factory=list)
+    day: list[tuple[float, int]] = field(default_factory=list)
 
     def sample(self, now: float, total: int) -> None:
         newest = self.day[-1][1] if self.day else total
         total = max(total, self.minute[-1][1] if self.minute else newest)
-        self.minute.append((now, total))
-        for samples, period in ((self.hour, 600.0), (self.day, 3600.0)):
-            if not samples or now - samples[-1][0] >= period:
-                samples.append((now, total))
+        sample = now, total
+        for samples, period, most in (self.minute, 0.0, 7), (self.hour, 600.0, 7), (self.day, 3600.0, 25):
+            if not (samples and period) or now - samples[-1][0] >= period:
+                samples.append(sample)
+                del samples[:-most]
 
     def data(self, events: _Item) -> BrokerStatsData:
         """Return the statistics. `events` counts the messages that this item measures, and may be the item itself."""
@@ -65,7 +66,7 @@ class _Item:
         )
 
 
-_Samples = deque[tuple[float, int]]
+_Samples = list[tuple[float, int]]
 
 
 def _grown(
@@ -128,7 +129,7 @@ class Statistics(Component):
         then, highest = self._last or (now, self._state.topics.highest)
         self._last = now, self._state.topics.highest
         for info in list(self._state.topics.all()):
-            await self._turn()
+            await self._turn(info.queue_count)
             keys = [key_of(info.tid, queue) for queue in range(max(info.read_queues, info.write_queues))]
             ends = {key: self._queues.next_offset(key) for key in keys}
             if info.tid > highest:

@@ -26,6 +26,7 @@ from broker.consuming.lite.unreadable import Unreadable, name_hash
 from broker.log.requests import Refused
 from broker.metadata import lite
 from broker.metadata.leases import Lease
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from trimq.logs import ThrottledLog
 from trimq.message import names, properties
@@ -131,6 +132,8 @@ class LiteBacklog:
         self._on_ready = on_ready
         self._scans: dict[int, _Scan] = {}
         self._scanned_expiration_ms = 0
+        self._settings_from: GroupInfo | None = group
+        self._settings = lite.LiteSettings.of(group.settings)
 
     # --- queries
 
@@ -143,7 +146,15 @@ class LiteBacklog:
     @property
     def settings(self) -> lite.LiteSettings:
         group = self._admission.view.tables.groups.by_id.get(self.gid)
-        return lite.LiteSettings.of({} if group is None else group.settings)
+        if group is not self._settings_from:
+            self._settings_from = group
+            self._settings = lite.LiteSettings.of({} if group is None else group.settings)
+        return self._settings
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the group has neither subqueues nor leases."""
+        return not (any(scan.subqueues for scan in self._scans.values()) or self._cursors.has_leases(self.gid))
 
     @property
     def expiration_ms(self) -> int:
@@ -279,20 +290,20 @@ class LiteBacklog:
         for scanned in list(self._scans) if self.unreadable.hashes else ():
             self.drop(scanned)
         self.unreadable.clear()
-        for subqueue in self.subqueues():
+        async for subqueue in Sliced(self.subqueues()):
             self.refresh(subqueue)
 
     # --- scanning the queues
 
     async def scan(self) -> bool:
         """Scan the next batch of each queue. Return whether there may be more."""
+        if self._scanned_expiration_ms != self.expiration_ms:
+            self._scanned_expiration_ms = self.expiration_ms
+            async for subqueue in Sliced(self.subqueues()):
+                self.refresh(subqueue)
         queues = self.queues()
         for key in self._scans.keys() - {queue.key for queue in queues}:
             self.drop(key)
-        if self._scanned_expiration_ms != self.expiration_ms:
-            self._scanned_expiration_ms = self.expiration_ms
-            for subqueue in self.subqueues():
-                self.refresh(subqueue)
         self.full, self.failure = False, None
         return any([await self._scan(queue) for queue in queues])
 

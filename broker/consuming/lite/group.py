@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
 from typing import Final
 
 import trio
@@ -17,10 +18,11 @@ from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX, READ_ERRORS, WAITING_MAX, LiteBacklog, Subqueue
 from broker.consuming.lite.directory import LiteDirectory
-from broker.consuming.lite.members import LiteMembers, Member
+from broker.consuming.lite.members import ConnectionCounts, LiteMembers, Member
 from broker.consuming.lite.selector import LiteSelector
 from broker.consuming.pop.subscription import Subscription
 from broker.consuming.pop.waits import PopWaking
+from broker.index import Index
 from broker.log.admission import Admission
 from broker.log.requests import Refused
 from broker.metadata.groups import GroupInfo
@@ -33,16 +35,27 @@ from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.logs import ThrottledLog
 from trimq.message.lite import QUOTA
+from trimq.message.names import retry_topic
 from trimq.wire.body.lite import EARLIEST, LATEST, LiteSubscription, OffsetOption
 from trimq.wire.codes import ResponseCode
 
-__all__ = ["LiteGroup"]
+__all__ = ["LiteGroup", "LiteTerm"]
 
 log = logging.getLogger(__name__)
 
-SWEEP_S: Final = 5.0
 AGAIN_S: Final = 0.2
 """The pause after a failed read or write."""
+
+
+@dataclass(slots=True)
+class LiteTerm:
+    """What the groups of one leader term share."""
+
+    bulk_work: trio.Lock = field(default_factory=trio.Lock)
+    """Lets only one group run a slice of long work in a pass of the loop."""
+    counts: ConnectionCounts = field(default_factory=ConnectionCounts)
+    up_to_date: Index[str, LiteGroup] = field(default_factory=Index)
+    """By topic, the groups that have begun a scan since its queues last changed. The others need not be told again."""
 
 
 class LiteGroup:
@@ -58,15 +71,14 @@ class LiteGroup:
         cursors: Cursors,
         waking: PopWaking,
         directory: LiteDirectory,
-        bulk_work: trio.Lock,
+        term: LiteTerm,
         group: GroupInfo,
     ) -> None:
-        """All groups share `bulk_work`, so that only one of them runs a slice of long work in a pass of the loop."""
-        self.members = LiteMembers(group.gid, admission)
+        self.members = LiteMembers(group.gid, admission, term.counts)
         self.backlog = LiteBacklog(group, admission, queues, cursors, self._on_ready, has_tier=bool(config.tier))
         selector = LiteSelector(config, clock, queues, cursors, self.backlog, self.members, self._request_scan)
         self.subscription = Subscription(group.gid, group.name, self.backlog.topic, selector)
-        self.scope = trio.CancelScope()
+        self._scope = trio.CancelScope()
         self.loaded = trio.Event()
         """Set once the group's rows are read, or its task has ended before that."""
         self._admission = admission
@@ -74,7 +86,8 @@ class LiteGroup:
         self._clock = clock
         self._waking = waking
         self._directory = directory
-        self._bulk_work = bulk_work
+        self._term = term
+        self._topics = self.backlog.topic, retry_topic(group.name)
         self._lock = trio.Lock()
         """Held while the backlog is scanned or changed across an `await`."""
         self._wake = trio.Event()
@@ -82,7 +95,25 @@ class LiteGroup:
         """Whether the queues may have changed since the last scan began."""
         self._is_wanted = False
         """Whether a pop waits for a scan that is requested or running."""
+        self._is_sweep_due = True
         self._log = ThrottledLog(log)
+
+    def close(self) -> None:
+        """Stop serving a group that was deleted."""
+        self._scope.cancel()
+        self.members.close()
+        for topic in self._topics:
+            self._term.up_to_date.discard(topic, self)
+        self.wake_pops()
+
+    def sweep_soon(self) -> None:
+        """Have the periodic work done. An idle group has none for its task."""
+        backlog = self.backlog
+        if self.members.needs_sweep or backlog.unreadable or backlog.expiration_ms or not backlog.is_empty:
+            self._is_sweep_due = True
+            self._wake.set()
+        else:
+            self.queues_changed()
 
     def queues_changed(self) -> None:
         """Note new messages or offsets. They are scanned when a pop wants them, or at the next sweep if they expire."""
@@ -112,7 +143,7 @@ class LiteGroup:
 
     async def run(self) -> None:
         """Serve until cancelled. Raises `NotLeading`."""
-        with self.scope:
+        with self._scope:
             try:
                 await self._load()
             finally:
@@ -121,7 +152,7 @@ class LiteGroup:
 
     async def _load(self) -> None:
         """Read the subscriptions that earlier leaders stored."""
-        async with self._bulk_work:
+        async with self._term.bulk_work:
             for number, _ in enumerate(self.members.load(), 1):
                 if number % OPS_MAX == 0:
                     await trio.lowlevel.checkpoint()
@@ -131,23 +162,22 @@ class LiteGroup:
         self.members.log_silence()
         if not self.members.silent():
             return False
-        async with self._bulk_work:
+        async with self._term.bulk_work:
             self.members.remove_silent()
             await self._admission.settle()
         return True
 
     async def _scan_forever(self) -> None:
-        sweep_at = 0.0
         while True:
             self._wake = trio.Event()
             try:
                 async with self._lock:
                     more = await self._scan()
-                    if trio.current_time() >= sweep_at:
+                    if self._is_sweep_due:
                         if await self._sweep():
                             more = True
                         else:
-                            sweep_at = trio.current_time() + SWEEP_S
+                            self._is_sweep_due = False
             except (*READ_ERRORS, Overloaded) as error:
                 self._is_outdated = True
                 self._warn_of(error)
@@ -157,8 +187,7 @@ class LiteGroup:
                 await self._replicator.capacity()
                 await trio.lowlevel.checkpoint()
             else:
-                with trio.move_on_at(sweep_at):
-                    await self._wake.wait()
+                await self._wake.wait()
 
     async def _scan(self) -> bool:
         """Scan further if pops or expiration need it. Return whether there is more to scan."""
@@ -166,6 +195,8 @@ class LiteGroup:
         if not (self._is_wanted or (self._is_outdated and backlog.expiration_ms)):
             return False
         self._is_outdated = False
+        for topic in self._topics:
+            self._term.up_to_date.add(topic, self)
         if await backlog.scan():
             self._is_outdated = True
         if backlog.failure is not None:
@@ -196,7 +227,7 @@ class LiteGroup:
 
     # --- subscriptions
 
-    async def change(self, change: LiteSubscription) -> int:
+    async def change(self, change: LiteSubscription, peer: str) -> int:
         """Change a client's subscriptions. Return the time of a takeover, or 0.
 
         A seek comes first, so that nothing is delivered from the old position.
@@ -211,13 +242,13 @@ class LiteGroup:
             if settings.rewind_on_unsubscribe:
                 await self._seek(left, EARLIEST)
         elif change.action == "COMPLETE_ADD":
-            self._check_quota(len(names), settings)
+            self._check_quota(member, peer, len(names), settings)
             lost = [name for name in names - member.names if settings.exclusive and self.members.of(name)]
             member.evicted.update(dict.fromkeys(sorted(lost)))
             self._unsubscribe(member, member.names - names)
             self._subscribe(member, names - member.names - member.evicted.keys())
         else:
-            self._check_quota(len(member.names) + len(names - member.names), settings)
+            self._check_quota(member, peer, len(member.names) + len(names - member.names), settings)
             taken_ms = await self._add(change, names - member.names, settings)
         self.wake_pops()
         return taken_ms
@@ -243,14 +274,14 @@ class LiteGroup:
         self._subscribe(member, names, taken_ms)
         return taken_ms
 
-    @staticmethod
-    def _check_quota(count: int, settings: LiteSettings) -> None:
+    def _check_quota(self, member: Member, peer: str, count: int, settings: LiteSettings) -> None:
         if count > settings.quota:
             raise Refused(
                 ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
                 f"a client may subscribe to at most {settings.quota} lite topics: unsubscribe from some, or raise "
                 f"the group's {QUOTA}",
             )
+        self.members.count_for(member, peer, count)
 
     def _subscribe(self, member: Member, names: Collection[str], taken_ms: int = 0) -> None:
         try:

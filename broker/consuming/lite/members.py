@@ -18,12 +18,36 @@ import trio
 from broker.consuming.lite.backlog import OPS_MAX, Subqueue
 from broker.consuming.silence import Silence
 from broker.log.admission import Admission
+from broker.log.requests import Refused
 from broker.metadata.row_kinds import LITE_SILENCE, LITE_SUBSCRIPTIONS
+from trimq.wire.codes import ResponseCode
 
-__all__ = ["LiteMembers", "Member"]
+__all__ = ["ConnectionCounts", "LiteMembers", "Member"]
 
 SILENT_MS: Final = 180_000
 """A client that neither pops nor subscribes for this long loses its subscriptions."""
+PER_CONNECTION_MAX: Final = 100_000
+"""The limit on one connection's subscriptions, whichever consumer groups and client ids it names."""
+
+
+class ConnectionCounts:
+    """The number of subscriptions in all groups, by the address of the connection that changed their member last."""
+
+    def __init__(self) -> None:
+        self._counts: dict[str, int] = {}
+
+    def add(self, peer: str, count: int) -> None:
+        if total := self._counts.pop(peer, 0) + count:
+            self._counts[peer] = total
+
+    def check(self, peer: str, more: int) -> None:
+        """Raise `Refused` unless a connection has room for more."""
+        if more > 0 and self._counts.get(peer, 0) + more > PER_CONNECTION_MAX:
+            raise Refused(
+                ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
+                f"a connection may have at most {PER_CONNECTION_MAX} subscriptions to lite topics: unsubscribe from "
+                "some, or subscribe to all of a parent topic",
+            )
 
 
 @dataclass(slots=True, eq=False)
@@ -36,6 +60,8 @@ class Member:
     evicted: dict[str, None] = field(default_factory=dict)
     """The lite topics that another client has taken over, of which this client has not been notified yet."""
     consumed_ms: int = 0
+    peer: str = ""
+    """The connection that its subscriptions count for. Empty for an inherited member."""
 
     @property
     def silent_ms(self) -> int:
@@ -45,7 +71,8 @@ class Member:
 class LiteMembers:
     """The members of one group, for one leader term. Methods that write raise the errors of `Admission.put_ops`."""
 
-    def __init__(self, gid: int, admission: Admission) -> None:
+    def __init__(self, gid: int, admission: Admission, counts: ConnectionCounts) -> None:
+        self._counts = counts
         self.by_id: dict[str, Member] = {}
         self._by_name: dict[str, list[Member]] = {}
         self._gid = gid
@@ -72,6 +99,19 @@ class LiteMembers:
         member.seen_s = trio.current_time()
         self._unseen.discard(client_id)
         return member
+
+    def count_for(self, member: Member, peer: str, total: int) -> None:
+        """Count a member for this connection. Raises `Refused` unless it may have `total` subscriptions there."""
+        self._counts.add(member.peer, -len(member.names))
+        self._counts.add(peer, len(member.names))
+        member.peer = peer
+        self._counts.check(peer, total - len(member.names))
+
+    def close(self) -> None:
+        """Stop counting the subscriptions, because the group is deleted."""
+        for member in self.by_id.values():
+            self._counts.add(member.peer, -len(member.names))
+        self._counts = ConnectionCounts()  # a request may still be in progress
 
     def of(self, name: str) -> list[Member]:
         """Return the subscribers of a lite topic."""
@@ -105,6 +145,7 @@ class LiteMembers:
                     self._note(member, name, subscribed=subscribed)
 
     def _note(self, member: Member, name: str, *, subscribed: bool) -> None:
+        self._counts.add(member.peer, 1 if subscribed else -1)
         if subscribed:
             member.names.add(name)
             member.evicted.pop(name, None)
@@ -120,6 +161,11 @@ class LiteMembers:
         member.ready.clear()
         self.by_id.pop(member.client_id, None)
         self._unseen.discard(member.client_id)
+
+    @property
+    def needs_sweep(self) -> bool:
+        """Whether `log_silence` or `remove_silent` has anything to do."""
+        return bool(self._unseen or self._silence.has_rows or self.silent())
 
     def log_silence(self) -> None:
         """Log for how long the inherited members have been silent. Called every few seconds."""

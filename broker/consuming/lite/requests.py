@@ -6,7 +6,7 @@ A consumer group's first request binds it to the parent topic, unless an operato
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -19,7 +19,7 @@ from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
-from broker.consuming.lite.group import LiteGroup
+from broker.consuming.lite.group import LiteGroup, LiteTerm
 from broker.consuming.lite.reach import reach_fields
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
 from broker.consuming.pop.server import PopServer, hold_deadline
@@ -38,6 +38,7 @@ from broker.replication.base import NotLeading
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.slices import Sliced
 from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.errors import BadName
@@ -52,6 +53,9 @@ from trimq.wire.headers.pop import PopHeader
 __all__ = ["LiteProcessor"]
 
 CLIENT_ID_MAX: Final = 1_024
+SWEEP_S: Final = 5.0
+SLICE: Final = 8
+"""The number of groups whose tasks are started or woken in one pass of the event loop."""
 _RELAYED: Final = (RequestCode.POP_LITE_MESSAGE, RequestCode.ACK_MESSAGE, RequestCode.CHANGE_MESSAGE_INVISIBLETIME)
 
 
@@ -84,11 +88,19 @@ class LiteProcessor(Component):
         cursors.on_settled.append(self._settled)
         self._peers = peers
         self._groups: dict[int, LiteGroup] = {}
-        self._bulk_work = trio.Lock()
+        self._term = LiteTerm()
         self._tasks: trio.Nursery | None = None
         self._started = trio.Event()
         self._groups_changed = trio.Event()
-        self._state.on_groups.append(lambda: self._groups_changed.set())
+        self._changed: dict[int, None] = {}
+        """The ids of the consumer groups that have changed since `_follow_groups` last looked."""
+        state.on_group_put.append(lambda op: self._note_changes([op.gid]))
+        state.on_deleted.append(lambda deleted: self._note_changes(deleted.groups.values()))
+
+    def _note_changes(self, gids: Iterable[int]) -> None:
+        for gid in gids if self._tasks is not None else ():
+            self._changed[gid] = None
+            self._groups_changed.set()
 
     # --- the leader's task
 
@@ -97,6 +109,8 @@ class LiteProcessor(Component):
         try:
             async with trio.open_nursery() as self._tasks:
                 self._started.set()
+                self._tasks.start_soon(self._start_groups)
+                self._tasks.start_soon(self._sweep_groups)
                 await self._follow_groups()
         except* NotLeading:
             self._tasks = None
@@ -104,27 +118,46 @@ class LiteProcessor(Component):
         finally:
             self._tasks, self._started = None, trio.Event()
             self._groups.clear()
+            self._term = LiteTerm()
             self.directory.clear()
 
     async def _follow_groups(self) -> None:
         while True:
             self._groups_changed = trio.Event()
             groups = self._admission.view.tables.groups
-            for gid in [gid for gid in self._groups if not lite.bound_topic(groups.by_id.get(gid))]:
-                group = self._groups.pop(gid)
-                group.scope.cancel()
-                group.wake_pops()
-            if self._state.settings.feature_level >= LEVEL_6:
-                for name in [each.name for each in groups.all() if BIND_TOPIC in each.settings]:
-                    self._group(name)
+            changed, self._changed = self._changed, {}
+            for gid in changed:
+                self._follow(gid)
             if not self._cursors.has_states:
                 orphans = lite.orphaned_rows(self._state.rows, groups)
                 while ops := list(islice(orphans, OPS_MAX)):
                     self._admission.put_ops(ops)
                     await self._admission.settle()
+            await self._groups_changed.wait()
+
+    def _follow(self, gid: int) -> None:
+        """Start or stop a group's task, according to its binding."""
+        info = self._admission.view.tables.groups.by_id.get(gid)
+        if info is None or not lite.bound_topic(info):
+            if gid in self._groups:
+                self._groups.pop(gid).close()
+        elif self._state.settings.feature_level >= LEVEL_6:
+            self._group(info.name)
+
+    async def _start_groups(self) -> None:
+        """Start the groups that were bound before this term, or before the feature level allowed lite topics."""
+        while True:
+            bound = [info.gid for info in self._state.groups.all() if BIND_TOPIC in info.settings]
+            async for gid in Sliced(bound, SLICE):
+                self._follow(gid)
             self.directory.drop_unused()
-            with trio.move_on_after(KEEP_S):
-                await self._groups_changed.wait()
+            await trio.sleep(KEEP_S)
+
+    async def _sweep_groups(self) -> None:
+        while True:
+            await trio.sleep(SWEEP_S)
+            async for group in Sliced(self._groups.values(), SLICE):
+                group.sweep_soon()
 
     def _group(self, name: str) -> LiteGroup:
         info = self._admission.view.group(name)
@@ -140,7 +173,7 @@ class LiteProcessor(Component):
                 self._cursors,
                 self._server.waking,
                 self.directory,
-                self._bulk_work,
+                self._term,
                 info,
             )
             self._groups[info.gid] = group
@@ -162,11 +195,9 @@ class LiteProcessor(Component):
 
     @on_queues_changed
     def queues_changed(self, touched: Mapping[int, int]) -> None:
-        if self._groups:
-            topics = self._state.topics.by_id
-            changed = {topic.name for key in touched if (topic := topics.get(tid_of(key))) is not None}
-            for group in self._groups.values():
-                if group.backlog.topic in changed or names.retry_topic(group.backlog.group) in changed:
+        for tid in dict.fromkeys(map(tid_of, touched)) if self._groups else ():
+            if (topic := self._state.topics.by_id.get(tid)) is not None:
+                for group in self._term.up_to_date.pop(topic.name):
                     group.queues_changed()
 
     # --- requests
@@ -238,12 +269,12 @@ class LiteProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
         for change in changes:
             _validate(change)
-        taken_ms = 0
+        taken_ms, peer = 0, request.reply.peer
         for change in changes:
             if change.action != "COMPLETE_REMOVE":
-                taken_ms = await (await self._bind(change.group, change.topic, change.clientId)).change(change)
+                taken_ms = await (await self._bind(change.group, change.topic, change.clientId)).change(change, peer)
             elif lite.bound_topic(self._admission.view.group(change.group)):
-                await (await self.group(change.group)).change(change)
+                await (await self.group(change.group)).change(change, peer)
         await self._admission.settle()
         fields = reach_fields(self._state.tables, changes)
         if taken_ms:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
+
+import trio
 
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
@@ -196,6 +198,13 @@ class LiteSelector:
             part.offsets.append(offset)
             self._selected.append(subqueue)
         return Gathered(list(by_key.values()), refusal=response.refusal)
+
+    def alike(self, wait: PopWait) -> Hashable:
+        """The pops of all members are alike while they have nothing to receive or report, and time to wait."""
+        member = self._members.by_id.get(wait.client_id)
+        if (member is not None and member.evicted) or self._ready(wait) or trio.current_time() >= wait.deadline:
+            return wait.subscription, wait.client_id
+        return wait.subscription
 
     def taken(self, wait: PopWait, parts: Sequence[Part]) -> None:
         """Note that the subqueues of these parts have a message in flight."""

@@ -15,7 +15,8 @@ lower queue while a higher one has more messages, even if those must be read fro
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
 
@@ -30,10 +31,12 @@ from broker.consuming.pop.subscription import Pair, PopWait, Subscription
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.filter.selection import ALL, Selection
 from broker.hooks import Component, on_role_change
+from broker.index import Index
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
 from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import pop_retries
+from broker.metadata.state import Deleted
 from broker.replication.base import RoleEvent
 from broker.server.metrics import Counters
 from broker.server.request import Refused
@@ -105,20 +108,36 @@ class PopSelector(Component):
         """The (gid, queue key) pairs that reached `IN_FLIGHT_MAX` and have not dropped to half of it since."""
         self._skipped: dict[tuple[int, int, str], tuple[int, int]] = {}
         """The offset ranges that a filter did not match. They are not logged, so at worst they are scanned again."""
-        self._cached: dict[Pair, Subscription] = {}
+        self._cached: OrderedDict[Pair, Subscription] = OrderedDict()
         """The least recently used comes first."""
+        self._cached_by_name: Index[str, Pair] = Index()
+        admission.state.on_deleted.append(self._deleted)
 
     def subscription(self, group: str, topic: str) -> Subscription:
         """Return a subscription, and create its consumer group if necessary. Raises `Refused`."""
-        found, known = self._cached.pop((group, topic), None), self._admission.view.group(group)
+        found, known = self._cached.get((group, topic)), self._admission.view.group(group)
         if found is None or known is None or found.gid != known.gid:
             check_group_name(group)
             check_readable(self._config, self._admission.view, topic)
             found = Subscription(self._admission.ensure_group(group).gid, group, topic, self)
-        self._cached[group, topic] = found
+            self._cached[group, topic] = found
+            for name in group, topic:
+                self._cached_by_name.add(name, (group, topic))
+        self._cached.move_to_end((group, topic))
         if len(self._cached) > CACHED_MAX:
-            del self._cached[next(iter(self._cached))]
+            self._uncache(next(iter(self._cached)))
         return found
+
+    def _uncache(self, pair: Pair) -> None:
+        del self._cached[pair]
+        for name in pair:
+            self._cached_by_name.discard(name, pair)
+
+    def _deleted(self, deleted: Deleted) -> None:
+        for name in *deleted.groups, *deleted.topics:
+            for group, topic in self._cached_by_name.get(name):
+                if group in deleted.groups or topic in deleted.topics:
+                    self._uncache((group, topic))
 
     def queues(self, wait: PopWait) -> Iterator[tuple[int, Queue]]:
         """Yield (retry flag, queue) in read order, starting at a different queue each time so that none starves.
@@ -153,8 +172,10 @@ class PopSelector(Component):
         first, end = queue.bounds()
         if cursor.committed is not None:
             return max(first, cursor.next)
+        if wait.init == INIT_MIN:
+            return first
         start = self._subscriptions.start(wait.group, queue.topic, queue.number)
-        if wait.init == INIT_MIN or start == 0:
+        if start == 0:
             return first
         young = queue.young()
         if young is None:
@@ -193,20 +214,18 @@ class PopSelector(Component):
 
     def _gather(self, wait: PopWait) -> Gathered:
         gid, got, cold = wait.subscription.gid, Gathered(), None
-        capacity = self._config.hot_bytes
+        capacity, left, used = self._config.hot_bytes, wait.count, 0
         for flag, queue in self.queues(wait):
             cursor = self._cursors.at(gid, queue.key)
             if not wait.ordered and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
                 continue
-            left = wait.count - got.count
             part = self.part(wait, flag, cursor, queue, left)
             if part is None:
                 continue
             if left <= 0 or capacity <= 0 or part.key in wait.subscription.reading:
                 got.rest += part.rest
             elif part.returned or part.start < queue.bounds()[1]:
-                used = sum(earlier.expanded for earlier in got.parts)
                 in_memory = self._read(wait, part, self.allowance(part, left), capacity, used)
                 if not in_memory:
                     cold = cold or part
@@ -220,6 +239,8 @@ class PopSelector(Component):
                 capacity = 0
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
+                left -= len(part.offsets)
+                used += part.expanded
         if cold is not None and wait.query_only:
             got.more = True
         elif cold is not None:
@@ -370,10 +391,24 @@ class PopSelector(Component):
         for part in parts:
             self._skipped.pop((part.gid, part.key, wait.filter.expression), None)
 
+    def alike(self, wait: PopWait) -> Hashable:
+        return (
+            wait.subscription,
+            wait.queue,
+            wait.own,
+            wait.own_retries,
+            wait.forwarded,
+            wait.ordered,
+            wait.attempt,
+            wait.filter.expression,
+            wait.query_only,
+        )
+
     @on_role_change
     def role_changed(self, event: RoleEvent) -> None:
         if not self._admission.admitting:
             self._cached.clear()
+            self._cached_by_name.clear()
             self._skipped.clear()
             self._full.clear()
 

@@ -116,7 +116,6 @@ class PopServer(Component):
             self._respond(wait, ResponseCode.POLLING_FULL, self.waits.full)
             return False
         self._counters.pops_held += 1
-        self.waking.watch(wait)
         return True
 
     def _take(self, wait: PopWait, got: Gathered) -> bool:

@@ -7,7 +7,7 @@ This applies to a subscription that has switched to pull, and to retries that ea
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -19,8 +19,9 @@ from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, leader_task
 from broker.log.requests import PutMessage
 from broker.metadata import retry_topics
-from broker.metadata.ops import key_of
+from broker.metadata.ops import tid_of
 from broker.metadata.retry_topics import RetryOwner
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.topics.copies import retry_of
 from broker.topics.delivery import Redeliver
@@ -75,44 +76,64 @@ class StrandedRetries(Component):
         self._subscriptions = subscriptions
         self._cursors = cursors
         self._copier = copier
-        self._keys: frozenset[int] = frozenset()
-        """The queues of all topics that can hold pop retries."""
+        self._pending: dict[int, None] | None = None
+        """The ids of the retry topics to check. None while this replica is not the leader."""
+        self._topic_changes = state.topics.changes
         self._wake = trio.Event()
-        self._changed = True
-        self._state.on_topics.append(self._names_changed)
-        self._state.on_groups.append(self._names_changed)
-        self._state.on_touched.append(self._touched)
+        state.on_topics.append(self._topics_changed)
+        state.on_group_put.append(lambda op: self._owners_changed([op.name]))
+        state.on_deleted.append(lambda deleted: self._owners_changed(deleted.groups))
+        queues.on_changed.append(self._touched)
 
-    def _names_changed(self) -> None:
-        self._changed = True
-        self._wake.set()
+    def _check_soon(self, topics: Iterable[Topic | None]) -> None:
+        if self._pending is not None:
+            for topic in topics:
+                if topic is not None and topic.holds_copies and retry_topics.is_retry(topic.name):
+                    self._pending[topic.tid] = None
+                    self._wake.set()
+
+    def _topics_changed(self) -> None:
+        topics = self._state.topics
+        changed, self._topic_changes = topics.changed_since(self._topic_changes), topics.changes
+        if changed is None:
+            self._check_soon(topics.all())
+        else:
+            self._check_soon(topics.get(name.encode()) for name in changed)
+            self._owners_changed(changed)
+
+    def _owners_changed(self, owners: Iterable[str]) -> None:
+        self._check_soon(topic for owner in owners for topic in self._state.topics.retries_naming(owner))
 
     def _touched(self, touched: Mapping[int, int]) -> None:
-        if self._keys and not self._keys.isdisjoint(touched):
-            self._wake.set()
+        self._check_soon(map(self._state.topics.by_id.get, map(tid_of, touched)))
 
     @leader_task
     async def run_term(self) -> None:
         """Move retries until cancelled."""
-        topics: list[Topic] = []
-        self._changed = True
-        while True:
-            self._wake = trio.Event()
-            if self._changed:
-                self._changed = False
-                topics = [each for each in self._state.topics.all() if self._holds_pop_retries(each.name)]
-                self._keys = frozenset(
-                    key_of(each.tid, number) for each in topics for number in range(each.read_queues)
-                )
-            pauses = [pause for topic in topics if (pause := await self._check(topic)) is not None]
-            await trio.sleep(min(pauses, default=CHECK_S))
-            if not pauses:
+        self._pending = {}
+        try:
+            self._check_soon(self._state.topics.all())
+            while True:
                 await self._wake.wait()
+                pending, self._pending, self._wake = self._pending, {}, trio.Event()
+                await trio.sleep(await self._check_all(sorted(pending)))
+        finally:
+            self._pending = None
+
+    async def _check_all(self, tids: Iterable[int]) -> float:
+        """Check these topics, and return the pause until the next check."""
+        shortest = CHECK_S
+        async for tid in Sliced(tids, BATCH_MAX):
+            topic = self._state.topics.by_id.get(tid)
+            if topic is None or not self._holds_pop_retries(topic.name):
+                continue
+            if (pause := await self._check(topic)) is not None:
+                shortest = min(shortest, pause)
+                self._check_soon([topic])
+        return shortest
 
     def _holds_pop_retries(self, name: str) -> bool:
-        return retry_topics.is_retry(name) and any(
-            each.topic for each in retry_topics.possible_owners(self._state.tables, name)
-        )
+        return any(owner.topic for owner in retry_topics.possible_owners(self._state.tables, name))
 
     async def _check(self, topic: Topic) -> float | None:
         """Move a batch of a topic's stranded retries. Return the time until the next check, if one is needed."""

@@ -30,6 +30,9 @@ class Strategy(Protocol):
     def taken(self, wait: PopWait, parts: Sequence[Part]) -> None:
         """Note that gathered parts were leased."""
 
+    def alike(self, wait: PopWait) -> Hashable:
+        """Return an equivalence key. If one pop finds nothing, neither will another with an equal key."""
+
 
 @dataclass(slots=True, eq=False)
 class Subscription:
@@ -85,19 +88,3 @@ class PopWait(HeldRequest):
     @property
     def key(self) -> Pair:
         return self.pair
-
-    @property
-    def alike(self) -> object:
-        """An equivalence key. If one pop finds nothing, neither will another with an equal key."""
-        return (
-            self.subscription,
-            self.client_id,
-            self.queue,
-            self.own,
-            self.own_retries,
-            self.forwarded,
-            self.ordered,
-            self.attempt,
-            self.filter.expression,
-            self.query_only,
-        )

@@ -4,13 +4,13 @@ Pops that found nothing wait in a table. `PopWaking` wakes them when messages ar
 their timeout. An event only marks a (consumer group, topic) pair, and one task serves the marked pairs, oldest pop
 first, so a burst of events costs a single check.
 
-A pop waits for any queue of its topic and of the retry topic. Pops are therefore indexed by pair, and each queue maps
+A pop waits for any queue of its topic and of the retry topic. Pops are therefore indexed by pair, and each topic maps
 to the pairs that watch it. `broker.consuming.long_poll.HeldRequests` enforces the limits and deadlines.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 import trio
@@ -18,8 +18,9 @@ import trio
 from broker.consuming.long_poll import HeldRequests
 from broker.consuming.pop.subscription import Pair, PopWait
 from broker.hooks import Component, background_task, on_queues_changed, on_topics_changed
+from broker.index import Index
 from broker.log.admission import Admission
-from broker.metadata.ops import key_of, tid_of
+from broker.metadata.ops import tid_of
 from broker.metadata.retry_topics import subscribed_topic
 from trimq.message.names import retry_topic
 
@@ -27,36 +28,38 @@ __all__ = ["PopWaits", "PopWaking"]
 
 
 PER_LINK_MAX = 4_096
+SLICE = 32
+"""The number of pops that time out between two checkpoints."""
 
 
 class PopWaits(HeldRequests[PopWait]):
-    """The held pops of one replica, and the queues that they wait for."""
+    """The held pops of one replica, and the topics that they wait for."""
 
     def __init__(self, *, total_max: int) -> None:
         super().__init__(total_max=total_max, per_link_max=PER_LINK_MAX)
-        self._watchers: dict[int, dict[Pair, None]] = {}
-        self._keys: dict[Pair, dict[int, None]] = {}
-        """The inverse of `_watchers`."""
+        self.watchers: Index[str, Pair] = Index()
+        """By the name of a topic, which need not exist yet."""
 
     def pairs(self) -> list[Pair]:
         return [next(iter(waiting)).pair for waiting in self._by_key.values()]
 
-    def interested(self, keys: Iterable[int]) -> list[Pair]:
-        """Return the pairs that wait for any of these queues."""
-        return [pair for key in keys for pair in self._watchers.get(key, ())]
-
-    def watch(self, pair: Pair, keys: Collection[int]) -> None:
-        """Register the queues that a pair waits for. Call this again when its topics change."""
-        self._keys.setdefault(pair, {}).update(dict.fromkeys(keys))
-        for key in keys:
-            self._watchers.setdefault(key, {})[pair] = None
+    def add(self, held: PopWait) -> bool:
+        is_first = held.pair not in self
+        if not super().add(held):
+            return False
+        for name in _watched(*held.pair) if is_first else ():
+            self.watchers.add(name, held.pair)
+        return True
 
     def release(self, held: PopWait) -> None:
-        super().release(held)
-        for key in self._keys.pop(held.pair, ()) if held.pair not in self else ():
-            del self._watchers[key][held.pair]
-            if not self._watchers[key]:
-                del self._watchers[key]
+        if held.active:
+            super().release(held)
+            for name in _watched(*held.pair) if held.pair not in self else ():
+                self.watchers.discard(name, held.pair)
+
+
+def _watched(group: str, topic: str) -> tuple[str, ...]:
+    return topic, retry_topic(group, topic), retry_topic(group)
 
 
 class Attempt(Protocol):
@@ -72,6 +75,8 @@ class PopWaking(Component):
         self._waits = waits
         self._admission = admission
         self._attempt = attempt
+        self._topics = admission.state.topics
+        self._topic_changes = self._topics.changes
         self._runnable: dict[Pair, None] = {}
         self._wake = trio.Event()
         self.full: set[tuple[int, int]] = set()  # membership only
@@ -86,16 +91,22 @@ class PopWaking(Component):
     def touched(self, touched: Mapping[int, int]) -> None:
         """Mark the pairs whose queues received messages. The dispatcher calls this, so the work is deferred."""
         if len(self._waits):
-            for pair in self._waits.interested(touched):
-                self.run_soon(pair)
+            for tid in dict.fromkeys(map(tid_of, touched)):
+                if (topic := self._topics.by_id.get(tid)) is not None:
+                    self._wake_watchers(topic.name)
 
     @on_topics_changed
     def topics_changed(self) -> None:
-        """Update the watched queues, since one may have been added, typically with a new retry topic."""
-        if len(self._waits) and self._admission.admitting:
-            for pair in self._waits.pairs():
-                self.watch(self._waits.waiting(pair)[0])
-                self.run_soon(pair)
+        """Mark the pairs whose topics were created, changed or deleted."""
+        changed, self._topic_changes = self._topics.changed_since(self._topic_changes), self._topics.changes
+        if changed is None:
+            changed = {topic for _, topic in self._waits.pairs()}
+        for name in sorted(changed):
+            self._wake_watchers(name)
+
+    def _wake_watchers(self, topic: str) -> None:
+        for pair in self._waits.watchers.get(topic):
+            self.run_soon(pair)
 
     def wake(self, group: str, topic: str) -> None:
         """Wake a consumer group's pops of a topic, because messages have become visible again."""
@@ -113,15 +124,6 @@ class PopWaking(Component):
         """Schedule another attempt for the pops of this pair."""
         self._runnable[pair] = None
         self._wake.set()
-
-    def watch(self, wait: PopWait) -> None:
-        """Register the queues that a held pop waits for."""
-        view = self._admission.view
-        names = (wait.topic, retry_topic(wait.group, wait.topic), retry_topic(wait.group))
-        topics = [topic for name in names if (topic := view.topic(name.encode())) is not None]
-        self._waits.watch(
-            wait.pair, [key_of(topic.tid, queue) for topic in topics for queue in range(topic.read_count)]
-        )
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -141,11 +143,16 @@ class PopWaking(Component):
         """Serve a pair's held pops, oldest first, until no message is left for any of them."""
         found_nothing: set[object] = set()  # membership only
         for wait in self._waits.waiting(pair):
-            if wait.active and wait.alike not in found_nothing and not self._attempt(wait, may_hold=True):
-                found_nothing.add(wait.alike)
+            if not wait.active:
+                continue
+            alike = wait.subscription.strategy.alike(wait)
+            if alike not in found_nothing and not self._attempt(wait, may_hold=True):
+                found_nothing.add(alike)
 
     async def _sweep(self) -> None:
         while True:
             await self._waits.next_slot()
-            for wait in self._waits.due(trio.current_time()):
-                self._attempt(wait, may_hold=False)
+            while due := self._waits.due(trio.current_time(), SLICE):
+                for wait in due:
+                    self._attempt(wait, may_hold=False)
+                await trio.lowlevel.checkpoint()

@@ -58,7 +58,8 @@ async def test_the_longest_stall_does_not_grow_with_the_subscriptions(
 
 
 async def test_a_silent_member_is_not_offered_the_lite_topics_that_it_has_lost(autojump_clock: MockClock) -> None:
-    group = members.LiteMembers(1, SimpleNamespace(put_ops=list, view=SimpleNamespace(tables=Applied())))
+    admission = SimpleNamespace(put_ops=list, view=SimpleNamespace(tables=Applied()))
+    group = members.LiteMembers(1, admission, members.ConnectionCounts())
     member = group.seen("client")
     group.change(member, [f"chat-{number:04}" for number in range(members.OPS_MAX + 1)], subscribed=True)
     for name in (min(member.names), max(member.names)):
