@@ -118,8 +118,8 @@ class ReplyProcessor(Component):
             response = await self._reach.request(client_id, command, within_s=PUSH_S)
         except ClientUnknown as error:
             return f"push reply message fail, channel of <{client_id}> not found: {error}"
-        except ClientSilent:
-            return f"push reply message to <{client_id}> fail: no response within {PUSH_S:g} s"
+        except ClientSilent as error:
+            return f"push reply message to <{client_id}> fail: no response within the limits: {error}"
         if response.code != ResponseCode.SUCCESS:
             return f"push reply message to <{client_id}> fail: {response.remark or response.code}"
         return ""

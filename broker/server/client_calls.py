@@ -2,8 +2,8 @@
 
 **On the client's own connection** (`ClientCalls`). A connection carries requests in both directions, and each side
 numbers its own. A response is recognised by the response bit, and belongs to the broker's request with that number on
-that connection. The request that triggered the call waits in a separate pool, so an unresponsive client only occupies
-one of its workers for `within_s`. Any replica can call its own clients, whatever its role, because clients send
+that connection. The request that triggered the call gives up its place in its pool while it waits, so an unresponsive
+client delays no other. Any replica can call its own clients, whatever its role, because clients send
 heartbeats to every replica. This is used for codes 307 and 309 (an admin tool's queries about a consumer). RocketMQ's
 counterpart is Broker2Client.
 
@@ -18,7 +18,9 @@ without the right is treated as not connected.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import trio
@@ -28,6 +30,7 @@ from broker.hooks import Component, on_connection_closed
 from broker.metadata.clients import ClientLink, ClientTable
 from broker.replication.relay import RESPONDED, SILENT, UNKNOWN, PeerRelay, RelayRequest, RelayResponse
 from broker.server.access import Access
+from broker.server.worker_pool import outside_pool
 from trimq.errors import ProtocolError
 from trimq.wire.command import FLAG_ONEWAY, Command, decode, encode
 
@@ -36,6 +39,12 @@ __all__ = ["ClientCalls", "ClientReach", "ClientSilent", "ClientUnknown"]
 
 ANY_PRODUCER = ""
 """A client id that matches any producer of the group."""
+CALL_BYTES = 8 << 10
+"""The memory of a waiting request, apart from its body."""
+CLIENT_BYTES_MAX = 32 << 20
+"""Further requests for a client fail at once while this much waits for it."""
+WAITING_BYTES_MAX = 128 << 20
+"""While this much waits for all clients together, further requests keep their places in their pools."""
 
 
 class ClientSilent(Exception):
@@ -99,6 +108,8 @@ class ClientReach:
         self._clients = clients
         self._calls = calls
         self._relay = relay
+        self._waiting = Counter[str]()
+        self._waiting_bytes = 0
         relay.serve = self._on_request
 
     def producers(self, group: str, command: Command) -> list[ClientLink]:
@@ -125,6 +136,21 @@ class ClientReach:
         """
         if self._is_ambiguous(client_id, group):
             raise ClientUnknown(f"another account also uses the client id {client_id}")
+        if self._waiting[client_id] >= CLIENT_BYTES_MAX:
+            raise ClientSilent(f"client {client_id} has not responded to {CLIENT_BYTES_MAX >> 20} MiB of requests")
+        size = CALL_BYTES + len(command.body)
+        self._waiting[client_id] += size
+        self._waiting_bytes += size
+        try:
+            with outside_pool() if self._waiting_bytes <= WAITING_BYTES_MAX else nullcontext():
+                return await self._call(client_id, command, group, within_s)
+        finally:
+            self._waiting_bytes -= size
+            self._waiting[client_id] -= size
+            if not self._waiting[client_id]:
+                del self._waiting[client_id]
+
+    async def _call(self, client_id: str, command: Command, group: str, within_s: float) -> Command:
         link = self._link(client_id, group, command)
         if link is not None:
             return await self._calls.request(link, command, within_s=within_s)

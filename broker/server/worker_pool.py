@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 
 import trio
 
 from broker.hooks import Component, background_task
 
-__all__ = ["Work", "WorkerPool", "WorkerPools"]
+__all__ = ["Work", "WorkerPool", "WorkerPools", "outside_pool"]
 
 log = logging.getLogger(__name__)
 
@@ -24,6 +26,19 @@ MIB = 1 << 20
 
 Work = Callable[[], Awaitable[None]]
 """Serves one request, including sending its response."""
+
+_worker: ContextVar[tuple[WorkerPool, trio.Nursery] | None] = ContextVar("worker", default=None)
+
+
+@contextmanager
+def outside_pool() -> Iterator[None]:
+    """If this task is a worker, give its place to another during a long wait. The caller bounds such waits."""
+    pool, nursery = _worker.get() or (None, None)
+    if pool is None or nursery is None or trio.lowlevel.current_task().parent_nursery is not nursery:
+        yield
+        return
+    with pool.one_more_worker(nursery):
+        yield
 
 
 class WorkerPool(Component):
@@ -75,7 +90,18 @@ class WorkerPool(Component):
         self._idle += 1
         nursery.start_soon(self._work, nursery)
 
+    @contextmanager
+    def one_more_worker(self, nursery: trio.Nursery) -> Iterator[None]:
+        self._workers_max += 1
+        if not self._idle and self._workers < self._workers_max:
+            self._add_worker(nursery)
+        try:
+            yield
+        finally:
+            self._workers_max -= 1
+
     async def _work(self, nursery: trio.Nursery) -> None:
+        _worker.set((self, nursery))
         while True:
             work, size = await self._receive.receive()
             self._idle -= 1
@@ -89,6 +115,9 @@ class WorkerPool(Component):
                 # One failed request must not stop the pool.
                 log.exception("request failed", extra={"pool": self.name})
             del work  # an idle worker must not keep its last request
+            if self._workers > self._workers_max:
+                self._workers -= 1
+                return
             self._idle += 1
 
 

@@ -137,3 +137,17 @@ async def test_a_reply_reaches_its_client_through_a_failover(autojump_clock: Moc
             assert {push.body for push in pushed} == {b"42"}
             stored = messages(await replier.pull(TOPIC, 0, 0, hold_ms=5_000))
             assert [message.body for message in stored] == [b"42"]
+
+
+async def test_a_silent_requester_delays_only_its_own_replies(autojump_clock: MockClock, monkeypatch) -> None:
+    monkeypatch.setattr("broker.server.client_calls.CLIENT_BYTES_MAX", 1 << 20)
+    async with open_local() as (replica, user, world), open_asker(world, replica.address, code=-1) as pushed:
+        for _ in range(2):
+            pushed.clear()
+            async with trio.open_nursery() as nursery:
+                for _ in range(128):
+                    nursery.start_soon(reply, user)
+                with trio.fail_after(1):
+                    await until(lambda: len(pushed) == 128)
+                    assert "not found" in (await reply(user, REPLY_TO_CLIENT="another")).remark
+                    assert "1 MiB of requests" in (await reply(user)).remark
