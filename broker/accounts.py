@@ -14,9 +14,12 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final
+
+from trimq.message.names import is_percent_encoded
+from trimq.wire.body.account import encoded_names_of
 
 __all__ = [
     "ALL",
@@ -100,6 +103,10 @@ class Policy:
         where = f" from {', '.join(self.addresses)}" if self.addresses else ""
         return f"{'may' if self.allow else 'may not'} {'|'.join(self.actions)} {self.resource}{where}"
 
+    @property
+    def grants_namespace(self) -> bool:
+        return self.allow and self.resource.startswith(NAMESPACE)
+
     def check(self) -> Policy:
         """Validate the policy and return it. Raises `ValueError` if it is invalid."""
         found = _RESOURCE.fullmatch(self.resource)
@@ -168,7 +175,11 @@ class Account:
         for fallback in (False, True):
             best, exactness = None, -1
             for policy in self.policies:
-                if policy.fallback is not fallback or not policy.covers(action, address):
+                if (
+                    policy.fallback is not fallback
+                    or not policy.covers(action, address)
+                    or self._excludes(policy, name)
+                ):
                     continue
                 exact = policy.exactness(kind, name)
                 if exact > exactness or (exact == exactness and exact >= 0 and not policy.allow):
@@ -176,6 +187,17 @@ class Account:
             if best is not None:
                 return best
         return None
+
+    def _excludes(self, policy: Policy, name: str) -> bool:
+        """Return whether `policy` grants a namespace without its encoded names, and this is one."""
+        if not (policy.grants_namespace and is_percent_encoded(name)):
+            return False
+        return any(other.resource == encoded_names_of(policy.resource) and not other.allow for other in self.policies)
+
+    def at_best(self) -> Account:
+        """Return the account as if it were enabled, with every right that it has from any address."""
+        policies = [replace(policy, addresses=()) for policy in self.policies if policy.allow or not policy.addresses]
+        return replace(self, disabled=False, policies=tuple(policies))
 
     def may(self, kind: str, name: str, actions: Iterable[str], address: str = "") -> bool:
         """Return whether the account may perform at least one of `actions` on the resource."""
@@ -188,6 +210,13 @@ class Account:
 
 
 def merged(old: Sequence[Policy], new: Sequence[Policy]) -> tuple[Policy, ...]:
-    """Merge two policy lists. A `new` policy replaces the `old` ones for the same resource."""
+    """Merge two policy lists. A `new` policy replaces the `old` ones for the same resource.
+
+    A namespace that is granted for the first time is granted without the encoded names that begin like it.
+    """
+    known = {policy.resource for policy in old if policy.allow}
+    first = [policy.resource for policy in new if policy.grants_namespace and policy.resource not in known]
+    excluded = set(map(encoded_names_of, first)) - {policy.resource for policy in new}
+    new = [*new, *(Policy(resource, (ALL,), allow=False) for resource in sorted(excluded))]
     replaced = {(policy.resource, policy.fallback) for policy in new}
     return (*(policy for policy in old if (policy.resource, policy.fallback) not in replaced), *new)

@@ -189,7 +189,7 @@ class Wiring:
             context, self.registration.request, self.client.invoke, lambda: access.on and not config.inner_account
         )
         self.queues = Queues(context, owners)
-        self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues))
+        self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues, access))
 
     def _add(self, component: C) -> C:
         self._components.append(component)
@@ -484,7 +484,7 @@ class Wiring:
         lite = add(
             LiteProcessor(config, state, admission, replicator, clock, queues, subscriptions, cursors, pops, peers)
         )
-        add(LiteAdmin(state, admission, clock, queues, lite))
+        add(LiteAdmin(state, admission, clock, queues, lite, self.access))
         delays = DelayRouter(config, admission, clock, Wheel(config.timer_roll_s * 1000))
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
         queue_holds = QueueHolds(

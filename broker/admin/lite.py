@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from broker.accounts import TOPIC
 from broker.auth.rights import INSPECT, SEE_PARENT, SEE_TOPIC, see_group
 from broker.consuming.lite.backlog import Subqueue
 from broker.consuming.lite.group import LiteGroup
@@ -17,6 +18,7 @@ from broker.metadata.lite import bound_topic
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
+from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.topics.resolver import Queues
@@ -47,8 +49,9 @@ class LiteAdmin(Component):
     """Reports on the lite topics of one replica group."""
 
     def __init__(
-        self, state: GroupState, admission: Admission, clock: Clock, queues: Queues, lite: LiteProcessor
+        self, state: GroupState, admission: Admission, clock: Clock, queues: Queues, lite: LiteProcessor, access: Access
     ) -> None:
+        self._access = access
         self._state = state
         self._admission = admission
         self._clock = clock
@@ -141,6 +144,8 @@ class LiteAdmin(Component):
         header = LiteGroupHeader.from_ext(request.ext)
         group = await self._group(header.group)
         topic = self._lite.parent(group.backlog.topic)
+        if not self._access.sees(request, TOPIC, topic.name):
+            raise Refused(ResponseCode.NO_PERMISSION, f"this account may not see {topic.name}, the group's topic")
         await group.scan_all()
         stored = await self._stored(topic, header.lite_topic) if header.lite_topic else []
         counts, firsts = defaultdict[str, int](int), defaultdict[int, list[tuple[int, str]]](list)

@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from broker.accounts import CLUSTER, GET, GROUP, MANAGE, NAMESPACE, PUB, SEE, SUB, TOPIC, Account, Policy
+from broker.accounts import ALL, CLUSTER, GET, GROUP, MANAGE, NAMESPACE, PUB, SEE, SUB, TOPIC, Account, Policy
 from broker.metadata import retry_topics
 from broker.metadata.retry_topics import RetryOwner, is_retry
 from broker.metadata.tables import Tables
+from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import (
+    ANONYMOUS,
     DLQ_PREFIX,
+    MAX_GROUP_BYTES,
     QUARANTINE_GROUP,
     is_reserved,
     is_system_group,
@@ -23,13 +26,14 @@ from trimq.message.names import (
     reply_topic,
     retry_topic,
 )
+from trimq.wire.codes import RequestCode as Code
 
 __all__ = ["Decider", "Decision"]
 
-READERS: Final = "TRIMQ_PULL"
-"""The consumer group used by clients that read without one. They need only the right on the topic."""
-REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
-"""The offsets of the consumer group `REDRIVE_PREFIX + name` record which dead letters of `name` were redriven."""
+_ANONYMOUS_CODES: Final = frozenset(
+    {Code.PULL_MESSAGE, Code.LITE_PULL_MESSAGE, Code.PEEK_MESSAGE, Code.CHECK_CLIENT_CONFIG}
+)
+_REPLY_CODES: Final = frozenset({Code.SEND_REPLY_MESSAGE, Code.SEND_REPLY_MESSAGE_V2})
 _QUARANTINE: Final = frozenset({QUARANTINE_GROUP, REDRIVE_PREFIX + QUARANTINE_GROUP})
 
 
@@ -46,7 +50,14 @@ class Decider:
     def __init__(self, cluster: str, trace_topic: str, tables: Tables | None) -> None:
         self._tables = tables
         self._cluster = cluster
+        self._trace_topic = trace_topic
         self._open_topics = {trace_topic, reply_topic(cluster)}
+
+    def is_exempt(self, account: Account, code: int, kind: str, name: str) -> bool:
+        """Return whether a request uses a name that all accounts share for its one purpose, and so needs no policy."""
+        if kind == GROUP:
+            return name == ANONYMOUS and code in _ANONYMOUS_CODES
+        return code in _REPLY_CODES and name == reply_topic(self._cluster) and _handles_messages(account)
 
     def decide(
         self, account: Account, kind: str, name: str, actions: Sequence[str], address: str, group: str = ""
@@ -81,7 +92,7 @@ class Decider:
     def _belongs_to_system(self, kind: str, name: str) -> bool:
         if kind == TOPIC:
             return is_system_topic(name) or name in self._open_topics
-        return kind != GROUP or name == READERS or is_system_group(name)
+        return kind != GROUP or name == ANONYMOUS or is_system_group(name)
 
     def _mixes_topics(self, topic: str) -> bool:
         """Return whether the topic can contain messages of any other topic. `*` means that no topic is named."""
@@ -100,18 +111,18 @@ class Decider:
         return [] if self._tables is None else retry_topics.owners(self._tables, topic)
 
     def _use_group(self, account: Account, group: str, address: str) -> Decision:
-        if group == READERS:
-            return Decision(True, "every account may read without a consumer group")
+        if group == ANONYMOUS:
+            return Decision(False, "this name is reserved for reading without a consumer group")
         policy = account.deciding(GROUP, group, SUB, address)
         if policy is None and group.startswith(REDRIVE_PREFIX):
-            return _of(account.deciding(GROUP, group.removeprefix(REDRIVE_PREFIX), SUB, address))
+            return _redrive(account, group, address)
         decision = _of(policy)
         # A consumer group is created on first use, and then owns the retry topic named after it.
         return self._retries(account, retry_topic(group), SUB, address, "") if decision.allowed else decision
 
     def _topic(self, account: Account, topic: str, action: str, address: str, group: str) -> Decision:
-        if action == PUB and topic in self._open_topics:
-            return Decision(True, "every account may send traces and replies")
+        if action == PUB and topic == self._trace_topic and _handles_messages(account):
+            return Decision(True, "every account that sends or reads messages may send traces")
         policy = account.deciding(TOPIC, topic, action, address)
         if action == SUB and self._mixes_topics(topic) and not _names_exactly(policy, topic):
             return _read_all(account, address)
@@ -131,14 +142,32 @@ class Decider:
         """
         owners, decision = self._owners(name), _of(None)
         for owner in owners or [retry_topics.named_owner(name, group)]:
-            if not (owner.topic and owner.group == READERS):
-                decision = _of(account.deciding(GROUP, owner.group, action, address))
-            if owner.topic and (decision.allowed or owner.group == READERS):
+            decision = _of(account.deciding(GROUP, owner.group, action, address))
+            if owner.topic and decision.allowed:
                 decision = self._topic(account, owner.topic, action, address, "")
             if not decision.allowed:
                 reason = f"{name} is the retry topic of {owner}"
                 return Decision(False, reason, conflict=True) if owners and owner.group != group else decision
         return decision
+
+
+def _handles_messages(account: Account) -> bool:
+    """Return whether an account may send to or read any topic at all."""
+    granted = [policy for policy in account.policies if policy.allow and {ALL, PUB, SUB}.intersection(policy.actions)]
+    return any(not policy.resource.startswith((GROUP, CLUSTER)) for policy in granted)
+
+
+def _redrive(account: Account, group: str, address: str) -> Decision:
+    """Authorize a redrive group by the consumer groups that it serves. A name that was cut short serves several.
+
+    Their progress stays apart, because it is stored by dead-letter topic and needs the right on that too.
+    """
+    owners = [group.removeprefix(REDRIVE_PREFIX)]
+    if len(group) == MAX_GROUP_BYTES:
+        named = [policy.resource.removeprefix(f"{GROUP}:") for policy in account.policies]
+        owners += [name for name in named if name.startswith(owners[0])]
+    decisions = [_of(account.deciding(GROUP, owner, SUB, address)) for owner in owners]
+    return max(decisions, key=lambda decision: decision.allowed)
 
 
 def _names_exactly(policy: Policy | None, topic: str) -> bool:

@@ -16,6 +16,7 @@ from broker.accounts import CLUSTER, CREATE, DELETE, GET, GROUP, MANAGE, PUB, SE
 from broker.metadata.retry_topics import subscribed_topic
 from trimq.errors import RecordError
 from trimq.message.batch import iter_batch
+from trimq.message.lite import BIND_TOPIC
 from trimq.message.names import is_derived
 from trimq.message.record import unpack_record
 from trimq.wire.body.atomic import decode_atomic
@@ -198,19 +199,30 @@ def _configured_topics(command: Command) -> Iterable[str]:
     return [each.topicName for each in decode_body(command.body, CreateTopicList).topicConfigList]
 
 
-def _configured_group(command: Command) -> Iterable[str]:
-    return [SubscriptionGroupConfig.from_json(command.body).groupName]
+def _group_configs(command: Command) -> Sequence[SubscriptionGroupConfig]:
+    if command.code == Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST:
+        return decode_body(command.body, SubscriptionGroupList).groupConfigList
+    return [SubscriptionGroupConfig.from_json(command.body)]
 
 
 def _configured_groups(command: Command) -> Iterable[str]:
-    return [each.groupName for each in decode_body(command.body, SubscriptionGroupList).groupConfigList]
+    return [config.groupName for config in _group_configs(command)]
+
+
+def _bound_parents(command: Command) -> Iterable[str]:
+    changes = [change for config in _group_configs(command) for change in config.attributes.items()]
+    return {parent for key, parent in changes if parent and key.lstrip("+-") == BIND_TOPIC}
 
 
 CREATE_TOPIC: Final[Right] = (Need(TOPIC, (CREATE,), ("topic",)),)
 """As in RocketMQ, `Create` also allows changing the configuration, since one request does both."""
 CREATE_TOPICS: Final[Right] = (Need(TOPIC, (CREATE,), _configured_topics),)
-CREATE_GROUP: Final[Right] = (Need(GROUP, (CREATE,), _configured_group),)
-CREATE_GROUPS: Final[Right] = (Need(GROUP, (CREATE,), _configured_groups),)
+CREATE_GROUP: Final[Right] = (
+    Need(GROUP, (CREATE,), _configured_groups),
+    Need(TOPIC, (SUB, CREATE), _bound_parents, optional=True),
+)
+"""Binding a group to the lite topics of a parent needs the right to read that topic, or to configure it."""
+CREATE_GROUPS: Final[Right] = CREATE_GROUP
 DELETE_TOPIC: Final[Right] = (Need(TOPIC, (DELETE,), ("topic",)),)
 DELETE_GROUP: Final[Right] = (Need(GROUP, (DELETE,), ("groupName",)),)
 RESET_OFFSETS: Final[Right] = (Need(GROUP, (UPDATE,), ("group",)), Need(TOPIC, (UPDATE,), ("topic",)))

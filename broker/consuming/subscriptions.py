@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from broker.metadata.state import GroupState
     from broker.metadata.tables import Tables
     from broker.metadata.topics import Topic
+    from broker.server.access import Access
     from broker.topics.resolver import Queues
 
 __all__ = ["SubscriptionRegistry", "Usage", "check_binding"]
@@ -61,7 +62,8 @@ class Usage(NamedTuple):
 class SubscriptionRegistry(Component):
     """The subscriptions of one replica group. Methods that write raise the same errors as `Admission.put_ops`."""
 
-    def __init__(self, config: BrokerConfig, admission: Admission, queues: Queues) -> None:
+    def __init__(self, config: BrokerConfig, admission: Admission, queues: Queues, access: Access) -> None:
+        self._access = access
         self._config = config
         self._admission = admission
         self._state = admission.state
@@ -85,6 +87,8 @@ class SubscriptionRegistry(Component):
 
     def get(self, group: GroupInfo, topic: Topic) -> Subscription | None:
         """Return a group's subscription to a topic, whether stored or implied by its offsets."""
+        if group.name == names.ANONYMOUS:
+            return None
         tables = self._tables
         found = tables.subscriptions.get(group.gid, topic.name)
         if found is None:
@@ -140,8 +144,14 @@ class SubscriptionRegistry(Component):
 
     def by_pattern(self, group: GroupInfo, topic: str) -> Subscription | None:
         """Return the group's oldest pattern subscription that matches a topic."""
-        found = [each for pattern, each in self._patterns(group).items() if fnmatchcase(topic, pattern)]
-        return min(found, key=lambda each: each.since_ms) if found and self.is_matchable(topic) else None
+        found = [record for pattern, record in self._patterns(group).items() if self._covers(pattern, record, topic)]
+        return min(found, key=lambda record: record.since_ms, default=None)
+
+    def _covers(self, pattern: str, record: Subscription, topic: str) -> bool:
+        """Return whether a pattern's subscribers would get the messages of a topic."""
+        if not (fnmatchcase(topic, pattern) and self.is_matchable(topic)):
+            return False
+        return not record.readers or any(self._access.could_read(name, topic) for name in record.readers)
 
     def is_matchable(self, topic: str) -> bool:
         """Return whether patterns can match a topic."""
@@ -153,8 +163,8 @@ class SubscriptionRegistry(Component):
         topics = self._state.topics
         found = [topics.by_id.get(tid) for tid in {tid_of(key) for key in self._state.offsets.of_group(group.gid)}]
         found += [topics.get(name.encode()) for name in self._state.tables.subscriptions.topics(group.gid)]
-        for pattern in patterns_of(group.settings):
-            found += [each for each in topics.all() if fnmatchcase(each.name, pattern) and self.is_matchable(each.name)]
+        for pattern, record in self._patterns(group).items():
+            found += [topic for topic in topics.all() if self._covers(pattern, record, topic.name)]
         by_id = {each.tid: each for each in found if each is not None}
         return [by_id[tid] for tid in sorted(by_id)]
 
@@ -168,7 +178,7 @@ class SubscriptionRegistry(Component):
 
     @staticmethod
     def _is_tracked(group: str, topic: str) -> bool:
-        return not (names.is_derived(topic) or names.is_system_group(group))
+        return not (names.is_derived(topic) or names.is_system_group(group) or group == names.ANONYMOUS)
 
     # --- tracking consumers
 
@@ -210,7 +220,7 @@ class SubscriptionRegistry(Component):
 
     def check_unbound(self, group: str) -> None:
         """Raise `Refused` if the group is bound to lite topics, whose order an ordinary consumer would break."""
-        if parent := bound_topic(self._tables.groups.get(group)):
+        if group != names.ANONYMOUS and (parent := bound_topic(self._tables.groups.get(group))):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
                 f"consumer group {group} is bound to the lite topics of {parent}: use a lite consumer or another group",
@@ -274,6 +284,8 @@ class SubscriptionRegistry(Component):
                 ResponseCode.INVALID_PARAMETER,
                 f"consumer group {group} has reached the limit of {PATTERNS_MAX} patterns: use another group",
             )
+        if (stored := self._tables.subscriptions.get(info.gid, pattern)) is not None:
+            wanted = wanted.read_by(*stored.readers)
         await self._admission.apply([replace(info, settings=settings), wanted.op(info.gid, pattern)])
         return since_ms
 
@@ -298,6 +310,7 @@ class SubscriptionRegistry(Component):
                     expression=each.expression,
                     expressionType=each.expression_type,
                     retryTopics=() if retries is None else (retries.name,),
+                    readers=each.readers,
                 )
 
     async def merge(self, records: Sequence[SubscriptionRecord]) -> None:
@@ -326,7 +339,9 @@ class SubscriptionRegistry(Component):
         if "*" in record.topic:
             known = self.pattern(self._admission.ensure_group(record.group), record.topic)
             if known is None or record.sinceMs < known.since_ms:
-                await self.subscribe_pattern(record.group, record.topic, merged)
+                await self.subscribe_pattern(record.group, record.topic, merged.read_by(*record.readers))
+            elif (shared := known.read_by(*record.readers)) != known:
+                await self.subscribe_pattern(record.group, record.topic, shared)
             return
         if self._merged_op(record, merged) is None:
             return
@@ -357,6 +372,8 @@ def check_binding(state: GroupState, group: GroupInfo, topic: str) -> None:
     if topic == bound:
         return
     others = {*state.tables.subscriptions.topics(group.gid)} - {topic}
+    if group.name == names.ANONYMOUS:
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"{group.name} is reserved for reading without a consumer group")
     if bound:
         reason = f"is bound to the lite topics of {bound}"
     elif others or pop_retries(state.tables, group.name, topic) is not None:

@@ -82,6 +82,9 @@ def create_topic(
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic!r} does not exist, so it has no retries")
         return _new(tables, text, 1, _READ_WRITE, UNIT_RETRY if unit else 0)
     if text.startswith(_DEAD):
+        group = text.removeprefix(_DEAD)
+        if not rules.auto_create_group and tables.groups.get(group) is None:
+            raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
         return _new(tables, text, 1, _READ_WRITE)
     template = tables.topics.get(default_topic or TEMPLATE_TOPIC)
     usable = default_topic in (b"", TEMPLATE_TOPIC) if template is None else bool(template.perm & _INHERIT)

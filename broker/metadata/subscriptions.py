@@ -34,11 +34,17 @@ class Subscription(msgspec.Struct, frozen=True, omit_defaults=True):
     expression_type: str = "TAG"
     max_attempts: int = 0
     """The limit of the pop consumer that read last, if it is above the group's default. Otherwise 0."""
+    readers: tuple[str, ...] = ()
+    """For a pattern, the accounts that have used it. It covers the topics that they may read, or all if it has none."""
 
     def start_of(self, queue: int) -> int | None:
         """Return the start offset in a queue, or None if the client chooses it."""
         end = self.ends[queue] if 0 <= queue < len(self.ends) else 0
         return None if end and self.start == "client" else end
+
+    def read_by(self, *accounts: str) -> Subscription:
+        """Return this subscription with more `readers`."""
+        return msgspec.structs.replace(self, readers=tuple(sorted({*self.readers, *accounts})))
 
     def op(self, gid: int, topic: str) -> ProgressPut:
         """Return the op that stores this subscription."""

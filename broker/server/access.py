@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.accounts import CLUSTER, DELETE, GET, GROUP, MANAGE, PUB, SEE, SUB, TOPIC, Account, Login
+from broker.accounts import CLUSTER, CREATE, DELETE, GET, GROUP, MANAGE, PUB, SEE, SUB, TOPIC, Account, Login
 from broker.auth.decisions import Decider
 from broker.auth.rights import ADMIN, INSPECT, OPEN, SET_UP_CODES, TO_CLIENTS, Need, Right
 from broker.log.requests import Refused
@@ -34,6 +34,7 @@ from broker.store.entry import EntryKind
 from broker.store.errors import StoreError
 from trimq.errors import ProtocolError, RecordError
 from trimq.logs import ThrottledLog
+from trimq.message.names import ANONYMOUS
 from trimq.remoting.listening import host_of
 from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import RequestCode, ResponseCode, code_name
@@ -101,6 +102,8 @@ class Access:
         """Lets extensions check the account and client address of every request. Raises `Refused`."""
         decider = Decider(cluster, trace_topic, tables)
         self.decide, self.is_stable = decider.decide, decider.is_stable
+        self._is_exempt = decider.is_exempt
+        self._at_best: dict[str, Account] = {}
         self._decisions: dict[_Query, bool] = {}
         self._known: dict[str, dict[bytes, fast_login.Key]] = {}
         """Client address → `read_signed` key of an admitted request → the account's newest secret."""
@@ -113,6 +116,7 @@ class Access:
     def changed(self) -> None:
         """Clear the caches after an account or a consumer group was created, changed or deleted."""
         self.on = self._required or self.locked or self.has_accounts()
+        self._at_best.clear()
         self._decisions.clear()
         self._known.clear()
         self._known_count = 0
@@ -258,6 +262,8 @@ class Access:
         elif not names and not need.optional:
             names = ("*",)  # no name means all resources, which only a wildcard pattern matches
         for name in names:
+            if self._is_exempt(account, command.code, need.kind, name):
+                continue
             if not self._may(account, need.kind, name, need.actions, address, group):
                 decision = self.decide(account, need.kind, name, need.actions, address, group)
                 if decision.conflict:
@@ -327,6 +333,14 @@ class Access:
         account = self.account_of(request.command)
         return account is not None and self._may(account, kind, name, actions, host_of(request.reply.peer), "")
 
+    def could_read(self, name: str, topic: str) -> bool:
+        """Return whether an account's policies let it read a topic from some address, even if it is disabled now."""
+        if name not in self._accounts:
+            return not self._accounts
+        if name not in self._at_best:
+            self._at_best[name] = self._accounts[name].at_best()
+        return self.decide(self._at_best[name], TOPIC, topic, (SUB,), "").allowed
+
     def require(self, request: Request, action: str, topic: str) -> None:
         """Raise `Refused` unless the sender of an admitted request may do `PUB`, `SUB` or `DELETE` on the topic."""
         peer = request.reply.peer
@@ -387,6 +401,7 @@ def _lacks_right(text: str) -> Refused:
 _WORDS: Final[Mapping[tuple[str, ...], tuple[str, str]]] = {
     (TOPIC, PUB): ("send to topic", "--send"),
     (TOPIC, SUB): ("read topic", "--read"),
+    (TOPIC, SUB, CREATE): ("read topic", "--read"),
     (GROUP, SUB): ("use group", "--use"),
 }
 
@@ -395,6 +410,8 @@ def _explain(account: Account, need: Need, name: str, address: str) -> str:
     remedy = f"to allow it, run as an admin: trimq account grant {account.name}"
     if need.kind == CLUSTER:
         return f"{account.name} may not see the state of the cluster; {remedy} --look"
+    if (need.kind, name) == (GROUP, ANONYMOUS):
+        return f"{name} is reserved for reading without a consumer group: use another group"
     word, option = _WORDS.get((need.kind, *need.actions), (f"see {need.kind.lower()}", "--look"))
     more = "" if option == "--look" else f" {name}"
     return f"{account.name} may not {word} {name} from {address}; {remedy} {option}{more}"

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
 from trimq.admin.catalog import catalog_at
+from trimq.admin.rules import Rule, group_overlaps
 from trimq.admin.session import ELECTION_S, POLL_S, ChangeFailed, Changes, Outcome, Session
 from trimq.errors import BadRequest, BrokerError, ConnectFailed, Denied, Disconnected, TrimqError
 from trimq.logs import library_log
@@ -35,12 +36,14 @@ __all__ = [
     "RotationUnconfirmed",
     "Rule",
     "Secret",
+    "accounts_at",
     "change_rights",
     "current_secret",
     "may_be_applied",
     "new_secret",
     "rights_of",
     "rights_text",
+    "rules_in_force",
 ]
 
 log = library_log(__name__)
@@ -57,24 +60,6 @@ RIGHTS: Final = {
 
 Rights = list[tuple[str, str]]
 """A list of (resource, action) pairs."""
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class Rule:
-    """A rule that allows or denies actions on a resource, such as `Pub` on `Topic:orders`."""
-
-    resource: str
-    actions: tuple[str, ...]
-    allow: bool
-    sources: tuple[str, ...]
-    """The client addresses that the rule applies to, or empty for all."""
-    default: bool
-    """Whether the rule applies only when no other rule matches."""
-
-    def __str__(self) -> str:
-        sources = f" from {','.join(self.sources)}" if self.sources else ""
-        denial, fallback = "" if self.allow else "not ", " (else)" if self.default else ""
-        return f"{denial}{'|'.join(self.actions)} {self.resource}{sources}{fallback}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,21 +131,7 @@ class AccountAdmin(AdminBase):
 
     async def accounts(self, *, broker: str | None = None) -> list[Account]:
         """Return all accounts, sorted by name. With `broker`, read only that replica group."""
-
-        async def read(target: str) -> tuple[list[UserInfo], list[AclInfo]]:
-            users = await self.session.request(target, RequestCode.AUTH_LIST_USER)
-            acls = await self.session.request(target, RequestCode.AUTH_LIST_ACL)
-            return decode_body(users.body or b"[]", list[UserInfo]), decode_body(acls.body or b"[]", list[AclInfo])
-
-        found = await self.session.read_each(read, await self._selected(None, broker))
-        copies: dict[str, dict[str, UserInfo]] = {}
-        rules: dict[str | None, list[Rule]] = {}
-        for group, (users, acls) in found.items():
-            for user in users:
-                copies.setdefault(user.username or "", {})[group] = user
-            for acl in acls:
-                rules.setdefault(acl.subject, []).extend(_rules(acl))
-        return [_account(each, rules.get(f"User:{name}", ()), found) for name, each in sorted(copies.items())]
+        return await accounts_at(self.session, await self._selected(None, broker))
 
     async def account(self, name: str, *, broker: str | None = None) -> Account | None:
         """Return an account, or None if it does not exist."""
@@ -219,7 +190,21 @@ class AccountAdmin(AdminBase):
 
         # If the name is taken, a replica group that has it refuses before any other is changed.
         await self._in_turn(create, targets if resumes else holders or targets, stop_early=True, new_secret=True)
+        await self._warn_of_overlaps(name, rights or [], broker)
         return chosen
+
+    async def _warn_of_overlaps(self, name: str, rights: Sequence[tuple[str, str]], broker: str | None = None) -> None:
+        """Log a warning if new rights make an account share consumer groups with another by a default grant."""
+        if not any(resource.startswith(f"Group:{name}") for resource, _ in rights):
+            return
+        try:
+            overlaps = group_overlaps(rules_in_force(await self.accounts(broker=broker)))
+        except TrimqError as error:
+            log.warning("warning: cannot compare the rights of %s with others, run trimq doctor: %s", name, error)
+            return
+        for overlap in overlaps:
+            if name in overlap.accounts:
+                log.warning("warning: %s: %s. To fix it, %s", overlap.what, overlap.why, overlap.remedy)
 
     async def _unfinished_creation(
         self, name: str, rights: Rights, admin: bool, holders: Mapping[str, str], targets: Mapping[str, str]
@@ -252,7 +237,9 @@ class AccountAdmin(AdminBase):
 
     async def grant(self, name: str, rights: Rights) -> list[Outcome]:
         """Grant rights to an account. Use `rights_of` to build them."""
-        return await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights)))
+        outcomes = await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights)))
+        await self._warn_of_overlaps(name, rights)
+        return outcomes
 
     async def revoke(self, name: str, rights: Rights) -> list[Outcome]:
         """Revoke rights from an account.
@@ -416,6 +403,7 @@ class AccountAdmin(AdminBase):
             await self._update(UserInfo(username=step.name, userType="Super" if step.admin else "Normal"), step.broker)
         else:
             await change_rights(self.session, step.broker, step.name, list(step.rights), take=step.action == "revoke")
+            await self._warn_of_overlaps(step.name, step.rights, step.broker)
 
     async def import_accounts(self, accounts: Sequence[Mapping[str, str]]) -> list[str]:
         """Create or replace the accounts returned by `trimq.plain_acl.read_accounts`.
@@ -493,6 +481,30 @@ class AccountAdmin(AdminBase):
         if errors:
             raise ChangeFailed(outcomes) from next(iter(errors.values()))
         return outcomes
+
+
+async def accounts_at(session: Session, targets: Mapping[str, str]) -> list[Account]:
+    """Return the accounts of these replica groups, sorted by name."""
+
+    async def read(target: str) -> tuple[list[UserInfo], list[AclInfo]]:
+        users = await session.request(target, RequestCode.AUTH_LIST_USER)
+        acls = await session.request(target, RequestCode.AUTH_LIST_ACL)
+        return decode_body(users.body or b"[]", list[UserInfo]), decode_body(acls.body or b"[]", list[AclInfo])
+
+    found = await session.read_each(read, targets)
+    copies: dict[str, dict[str, UserInfo]] = {}
+    rules: dict[str | None, list[Rule]] = {}
+    for group, (users, acls) in found.items():
+        for user in users:
+            copies.setdefault(user.username or "", {})[group] = user
+        for acl in acls:
+            rules.setdefault(acl.subject, []).extend(_rules(acl))
+    return [_account(each, rules.get(f"User:{name}", ()), found) for name, each in sorted(copies.items())]
+
+
+def rules_in_force(accounts: Iterable[Account]) -> dict[str, Sequence[Rule]]:
+    """Return the rules by account, without admins, to whom none apply."""
+    return {account.name: account.rules for account in accounts if not account.admin}
 
 
 def may_be_applied(error: TrimqError) -> bool:

@@ -326,7 +326,7 @@ class GroupAdmin(AdminBase):
 
         async def delete(target: str) -> None:
             doomed = {name: offsets}
-            if await settings_at(self.session, redrive_group(name), target):
+            if await _owns_redrive_group(self.session, name, target):
                 doomed[redrive_group(name)] = True
             for group, clean in doomed.items():
                 flags = dict.fromkeys(("cleanOffset", "removeOffset"), str(clean).lower())  # RocketMQ 5 and 4
@@ -556,8 +556,22 @@ async def _has_remains(session: Session, group: str, address: str) -> bool:
         for topic in (retry_topic(group), dlq_topic(group)):
             if await queue_offsets(session, topic, address) is not None:
                 return True
-        return bool(await settings_at(session, redrive_group(group), address))
+        return await _owns_redrive_group(session, group, address)
     return False
+
+
+async def _owns_redrive_group(session: Session, group: str, address: str) -> bool:
+    """Return whether a broker has a redrive group that serves only `group`.
+
+    Long names that begin alike share one. Its progress is stored by dead-letter topic, and is deleted with that.
+    """
+    name = redrive_group(group)
+    if not await settings_at(session, name, address):
+        return False
+    if len(name) < MAX_GROUP_BYTES:
+        return True
+    prefix = dlq_topic(name.removeprefix(REDRIVE_PREFIX))
+    return all(topic == dlq_topic(group) for topic in await session.topics() if topic.startswith(prefix))
 
 
 def _queue(mq: MQ) -> Queue:

@@ -15,12 +15,14 @@ from shlex import quote
 from statistics import median
 from typing import Literal
 
+from trimq.admin.accounts import accounts_at, rules_in_force
 from trimq.admin.catalog import NAMED_MAX, Difference, differences, kind_conflicts, read_catalogs, topic_tables
 from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of, progress_at, summaries, whole_progress
 from trimq.admin.dead_letters import open_since
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.placement import reopened_topics
 from trimq.admin.replica_groups import GroupReport, statuses
+from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.admin.topics import counted
 from trimq.env import Clock
@@ -127,6 +129,7 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     if trimq_groups := [group for group in groups if group.leader is not None]:
         for cluster in sorted({group.cluster for group in trimq_groups}):
             members = {group.name: group.addresses[0] for group in trimq_groups if group.cluster == cluster}
+            found += await _checked("rights", _of_grants(session, members))
             if len(members) > 1:
                 found += await _checked("the catalog", _of_catalogs(session, clock, cluster, members))
         addresses = [address for group in trimq_groups for address in group.addresses]
@@ -466,6 +469,17 @@ def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
         if group.behind and not group.consumers:
             waiting = f"its backlog is {plural(group.behind, 'message')}"
             yield Finding(f"consumer group {group.group} has no consumers", waiting, f"start a consumer; {command}")
+
+
+async def _of_grants(session: Session, leaders: Mapping[str, str]) -> list[Finding]:
+    """Check for grants that cover another team's names. Only an admin can list them."""
+    ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+    users = await session.request(next(iter(leaders.values())), RequestCode.AUTH_LIST_USER, ok=ok)
+    if users.code != ResponseCode.SUCCESS or users.body in (b"", b"[]"):
+        return []
+    accounts = rules_in_force(await accounts_at(session, leaders))
+    overlaps = [*group_overlaps(accounts), *namespace_overlaps(accounts, await session.topics())]
+    return [Finding(overlap.what, overlap.why, overlap.remedy) for overlap in overlaps]
 
 
 async def _of_listeners(session: Session, addresses: Sequence[str], leader: str) -> list[Finding]:

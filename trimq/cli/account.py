@@ -28,6 +28,7 @@ from trimq.admin.accounts import (
 )
 from trimq.admin.api import Admin
 from trimq.admin.inner_account import REMEDY, find_stranded
+from trimq.admin.rules import default_groups
 from trimq.admin.session import ChangeFailed
 from trimq.admin.times import utc
 from trimq.cli import OrderedGroup
@@ -116,7 +117,7 @@ async def create(
 
     With --read but no --use, the account may use the consumer groups NAME and NAME-*.
     """
-    rights = rights_of(send, read, (name, f"{name}-*") if read and not use else use, look)
+    rights = rights_of(send, read, default_groups(name) if read and not use else use, look)
     may_be_first = admin and not library.session.logged_in
     if may_be_first:  # without its secret nobody could log in, so that is printed whenever it may have been stored
         secret = secret or new_secret()
@@ -420,7 +421,7 @@ def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: unvalidated T
     known = {"send": list, "read": list, "use": list, "look": bool, "admin": bool}
     if not isinstance(table, dict) or any(type(table[key]) is not known.get(key) for key in table):
         raise ValueError(f"[{name}] may contain only the lists send, read and use, and the booleans look and admin")
-    use = table.get("use", [name, f"{name}-*"] if table.get("read") else [])
+    use = table.get("use", default_groups(name) if table.get("read") else [])
     rights = rights_of(table.get("send", ()), table.get("read", ()), use, bool(table.get("look")))
     return bool(table.get("admin")), rights
 

@@ -24,7 +24,7 @@ from trimq.client.routes import DEFAULT_TOPIC, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.logs import library_log
-from trimq.message.names import retry_topic
+from trimq.message.names import ANONYMOUS, retry_topic
 from trimq.message.pop import (
     Handle,
 )
@@ -57,8 +57,6 @@ log = library_log(__name__)
 SPELLING_CHECKS_MAX = 10
 """The limit on missing topics checked for misspellings. Each check compares a name with every topic in the cluster."""
 
-ANONYMOUS = "TRIMQ_PULL"
-"""The consumer group named in the pulls of a consumer that has none. It never commits."""
 
 HOLD_MARGIN_S = 5.0
 """The time that a pull or pop may take beyond its long polling timeout, before it counts as failed."""

@@ -13,6 +13,7 @@ from typing import Final
 from trimq.errors import BadName
 
 __all__ = [
+    "ANONYMOUS",
     "DEFAULT_TOPIC",
     "DLQ_PREFIX",
     "LOGICAL_GROUP",
@@ -31,6 +32,7 @@ __all__ = [
     "group_of_retry",
     "holds_work",
     "is_derived",
+    "is_percent_encoded",
     "is_reserved",
     "is_system_group",
     "is_system_topic",
@@ -48,6 +50,8 @@ TRANSIT_TOPIC: Final = "rmq_sys_transit"
 QUARANTINE_GROUP: Final = "TRIMQ_QUARANTINE"
 """A consumer group without consumers. Its dead letters are the messages that a broker could not deliver to their topic.
 """
+ANONYMOUS: Final = "TRIMQ_PULL"
+"""The consumer group named in the pulls of a consumer that has none. It has no members and no subscriptions."""
 RETRY_PREFIX: Final = "%RETRY%"
 DLQ_PREFIX: Final = "%DLQ%"
 DEFAULT_TOPIC: Final = "TBW102"
@@ -87,6 +91,7 @@ _SYSTEM_GROUPS: Final[frozenset[str]] = frozenset(
 )
 
 _LEGAL: Final = re.compile(r"[%|a-zA-Z0-9_-]+", re.ASCII)
+_FIRST_ESCAPE: Final = re.compile(r"[^%]+%(2[ABCEF]|3[A-F]|[57][B-E]|[C-F][0-9A-F]%|(2\d|40|60)(?!\d))")
 
 
 def check_topic(name: str) -> str:
@@ -131,6 +136,14 @@ def _check(name: str, what: str, limit: int) -> str:
 def is_derived(topic: str) -> bool:
     """Return whether this is a consumer group's retry or dead-letter topic."""
     return topic.startswith((RETRY_PREFIX, DLQ_PREFIX))
+
+
+def is_percent_encoded(name: str) -> bool:
+    """Return whether the first `%` encodes punctuation or a non-ASCII character, as in Celery's `mail%2Ehigh`.
+
+    Before three digits, as in `live%2024`, it is taken for the end of a namespace.
+    """
+    return _FIRST_ESCAPE.match(name) is not None
 
 
 def is_reserved(topic: str) -> bool:

@@ -7,7 +7,16 @@ from __future__ import annotations
 
 from trimq.wire.body.base import I64, UNSET, Body, Optional
 
-__all__ = ["IN_USE_S", "AclInfo", "AuditLine", "PolicyEntry", "PolicyInfo", "SecretInfo", "UserInfo"]
+__all__ = [
+    "IN_USE_S",
+    "AclInfo",
+    "AuditLine",
+    "PolicyEntry",
+    "PolicyInfo",
+    "SecretInfo",
+    "UserInfo",
+    "encoded_names_of",
+]
 
 IN_USE_S = 3_600.0
 """An older secret counts as in use for this long after a request that was signed with it."""
@@ -68,3 +77,11 @@ class AuditLine(Body, frozen=True, kw_only=True):
     account: str = ""
     address: str = ""
     what: str = ""
+
+
+def encoded_names_of(namespace: str) -> str:
+    """Return the resource whose denial keeps percent-encoded names out of a `Namespace:` resource.
+
+    No name contains a dot, so it matches nothing itself, and earlier releases store it without effect.
+    """
+    return f"{namespace.removesuffix('*')}.*"

@@ -33,3 +33,5 @@ class SubscriptionRecord(Body, frozen=True, kw_only=True):
     expressionType: str = "TAG"
     retryTopics: tuple[str, ...] = ()
     """The pop retry topics that the subscription owns in the replica group that listed it."""
+    readers: tuple[str, ...] = ()
+    """For a pattern, the accounts that have used it."""
