@@ -11,10 +11,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import click
+import trio
 
 from bench import compare as comparing
 from bench import scale
 from bench.goals import BROKERS, GOALS, Goal, publish, report
+from bench.growth import measure as growing
+from bench.growth.churn import churn
+from bench.growth.kinds import KINDS
 from bench.loads import LOADS, ROOT, SideBySide, side_by_side
 
 _PAGE = ROOT / "docs" / "performance.md"
@@ -31,6 +35,17 @@ _COMPARED = ("1 KiB, 256 in flight", "1 KiB, one by one")
     "--scale", "at_scale", is_flag=True, help="Measure memory and latency with a large backlog. Included in --all."
 )
 @click.option(
+    "--growth", is_flag=True, help="Measure costs with ten times the usual objects; update docs/performance.md."
+)
+@click.option("--kind", multiple=True, type=click.Choice(list(KINDS)), help="With --growth: only print these kinds.")
+@click.option(
+    "--churn",
+    "minutes",
+    type=click.FloatRange(0.1),
+    metavar="MINUTES",
+    help="Measure memory while objects come and go.",
+)
+@click.option(
     "--compare",
     nargs=2,
     metavar="A B",
@@ -45,6 +60,9 @@ def main(
     row: tuple[str, ...],
     peer: tuple[str, ...],
     at_scale: bool,
+    growth: bool,
+    kind: tuple[str, ...],
+    minutes: float | None,
     compare: tuple[str, str] | None,
     rounds: int,
     seconds: float,
@@ -56,11 +74,17 @@ def main(
         loads = [load for load in LOADS if _has(load, row)] if row else _COMPARED
         click.echo(comparing.table(list(brokers), side_by_side(brokers, loads, rounds=rounds, seconds=seconds)))
         return
+    if growth:
+        sys.exit(not _measure_growth(_facts(), kind))
+    if minutes:
+        text, is_level = trio.run(churn, minutes)
+        click.echo(text)
+        sys.exit(not is_level)
     if at_scale:
         click.echo(_measure_scale(_facts()))
         return
     if not (everything or row or peer):
-        raise click.UsageError("pass --all, --row, --peer, --scale or --compare")
+        raise click.UsageError("pass --all, --row, --peer, --scale, --growth, --churn or --compare")
     goals = [goal for goal in GOALS if _has(goal.load, row) and _has(goal.peer, peer)]
     if not goals:
         raise click.UsageError(f"no row matches; loads: {'; '.join(LOADS)}; brokers: {'; '.join(BROKERS)}")
@@ -82,6 +106,15 @@ def _measure_scale(facts: str) -> str:
         print(f"  {name}: {result}", file=sys.stderr)
         rows.append((name, result))
     return f"{facts}\n\n{scale.table(rows)}"
+
+
+def _measure_growth(facts: str, kinds: tuple[str, ...]) -> bool:
+    """Return whether all figures are within their bounds."""
+    results = {kind: trio.run(growing.measure, kind) for kind in kinds or KINDS}
+    click.echo(text := f"{facts}\n\n{growing.report(results)}")
+    if not kinds:
+        publish(_PAGE, text, "growth")
+    return not any(growing.misses(results))
 
 
 def _has(name: str, words: tuple[str, ...]) -> bool:
