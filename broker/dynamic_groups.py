@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from broker.cluster.accounts import ClusterAccounts
+from broker.cluster.catalog.account_lock import ClusterAccounts
 from broker.config import BrokerConfig, ConfigError, Strategy, peers_parser
 from broker.env import Env
 from broker.log.requests import Refused

@@ -25,10 +25,13 @@ from broker.admin.query import QueryProcessor
 from broker.admin.replication import Hosting, MasterSlaveAdmin, ReplicationAdmin
 from broker.admin.store_metrics import StoreMetrics
 from broker.admin.topics import TopicAdmin
-from broker.cluster.accounts import ClusterAccounts
+from broker.cluster.catalog.account_lock import ClusterAccounts
 from broker.cluster.catalog.copying import CatalogCopier
 from broker.cluster.catalog.entries import Catalog
+from broker.cluster.catalog.feed import ChangeFeed
+from broker.cluster.catalog.reconciling import LoginGuard, Reconciler
 from broker.cluster.catalog.requests import CatalogRequests
+from broker.cluster.catalog.sources import CatalogSources
 from broker.cluster.catalog.topic_kinds import TopicKinds
 from broker.cluster.joining import InSyncRecorder
 from broker.cluster.live_config import LiveConfig
@@ -289,26 +292,16 @@ class Wiring:
         config, state, admission, replicator = self.config, self.state, self.admission, self.replicator
         access = self.access
         add, registration = self._add, self.registration
-        cluster_accounts = add(
-            ClusterAccounts(
-                config, state, self.store, replicator, access, self.hosting.hosted if self.hosting else [], registration
-            )
-        )
-        add(SystemTopics(config, admission))
         kinds = TopicKinds(config, admission, registration)
         catalog = Catalog(config, state, admission, replicator, self.subscriptions, peers, kinds)
+        rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "catalog")
+        feed = ChangeFeed(state, catalog, rng)
+        hosted = self.hosting.hosted if self.hosting else []
+        lock = add(ClusterAccounts(config, state, self.store, replicator, access, hosted, registration, feed))
+        add(SystemTopics(config, admission))
+        sources = CatalogSources(config, state, self.clock, rng, access, lock, registration, self.client.invoke)
         copier = CatalogCopier(
-            config,
-            state,
-            admission,
-            self.clock,
-            access,
-            self.subscriptions,
-            catalog,
-            kinds,
-            cluster_accounts,
-            registration,
-            self.client.invoke,
+            config, state, admission, access, self.subscriptions, catalog, kinds, lock, registration, sources
         )
         accounts = add(
             AccountAdmin(
@@ -317,7 +310,9 @@ class Wiring:
         )
         add(kinds)
         add(copier)
-        add(CatalogRequests(config, state, admission, replicator, access, catalog))
+        add(CatalogRequests(config, state, admission, replicator, access, feed))
+        add(Reconciler(admission, replicator, access, catalog, sources, copier.may_serve))
+        add(LoginGuard(state, replicator, access, sources))
         return accounts
 
     def _producing(self, peers: Peers, reach: ClientReach) -> _Producing:

@@ -20,6 +20,7 @@ import trio
 from broker.accounts import Account, Policy, Secret, merged
 from broker.auth.plain_acl import read_plain_files, updated_policies
 from broker.auth.rights import ACCOUNT_CODES, LOGIN, is_administrative
+from broker.cluster.catalog.shared_accounts import require_admin_remains, version_op
 from broker.config import BrokerConfig
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
@@ -39,6 +40,7 @@ from trimq.remoting.listening import host_of
 from trimq.typed_text import decode
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
 from trimq.wire.body.base import encode_body
+from trimq.wire.body.catalog import CLUSTER_WIDE
 from trimq.wire.codes import RequestCode, ResponseCode, code_name
 from trimq.wire.paging import Page
 from trimq.wire.signature import check_name, check_secret
@@ -53,6 +55,7 @@ CREATE_RETRY_S = 1.0
 
 SETTINGS_MAX = 200
 """The maximum number of characters of changed settings in one audit record."""
+_SELF_AUDITED = ACCOUNT_CODES | {RequestCode.GET_CATALOG_CHANGES}
 _NAMED = (
     "topic",
     "groupName",
@@ -289,7 +292,7 @@ class AccountAdmin(Component):
     def audited(self, routes: Mapping[int, RequestRoute]) -> dict[int, RequestRoute]:
         """Wrap the administrative routes so that they write audit records. Account requests write their own."""
         return {
-            code: self._audited(each) if is_administrative(each.right) and code not in ACCOUNT_CODES else each
+            code: self._audited(each) if is_administrative(each.right) and code not in _SELF_AUDITED else each
             for code, each in routes.items()
         }
 
@@ -325,8 +328,7 @@ class AccountAdmin(Component):
             if not account.admin or account.disabled:
                 raise _bad("the first account must be an enabled admin, because creating it turns on authentication")
             await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
-        self._require_admin_remains(account.name, account)
-        await self._apply(AccountPut(account), request, what)
+        await self._apply(account.name, account, request, what)
 
     @leader_task
     async def first(self) -> None:
@@ -382,22 +384,20 @@ class AccountAdmin(Component):
 
     async def _delete(self, request: Request, name: str) -> bytes:
         account = self._existing(name)
-        self._require_admin_remains(account.name, None)
-        await self._apply(AccountDel(account.name), request, f"deleted {account.name}")
+        await self._apply(account.name, None, request, f"deleted {account.name}")
         return request.success()
 
-    async def _apply(self, op: Op, request: Request | None, what: str) -> None:
+    async def _apply(self, name: str, account: Account | None, request: Request | None, what: str) -> None:
+        """Store an account, or delete it if `account` is None."""
+        tables = self._admission.view.tables
+        require_admin_remains(tables, name, account)
+        ops: list[Op] = [AccountDel(name) if account is None else AccountPut(account)]
+        if request is not None and CLUSTER_WIDE in request.ext:
+            ops.append(version_op(tables, name, account))
         who = self._access.account_of(request.command) if request else None
         address = request.reply.peer if request else self._config.node_id
-        await self._admission.apply([op, Audited(who.name if who else "", address, what)])
+        await self._admission.apply([*ops, Audited(who.name if who else "", address, what)])
         log.info("accounts changed", extra={"by": who.name if who else "", "peer": address, "what": what})
-
-    def _require_admin_remains(self, name: str, now: Account | None) -> None:
-        """Raise `Refused` if the change would leave accounts but no enabled admin to manage them."""
-        others = [each for each in self._admission.view.tables.accounts.by_name.values() if each.name != name]
-        left = [*others, now] if now is not None else others
-        if left and not any(each.admin and not each.disabled for each in left):
-            raise _bad(f"{name} is the last admin: create another admin first")
 
     def _unused(self, account: Account, *, forced: bool) -> None:
         for secret in account.secrets[1:]:

@@ -24,14 +24,15 @@ from broker.auth.rights import (
     see_group,
     see_progress,
 )
-from broker.cluster.group_settings import check_config, config_ops
+from broker.cluster.catalog import shared_groups
+from broker.cluster.group_settings import check_config, config_ops, deletion_ops
 from broker.cluster.wire_forms import data_version, group_config
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.offset_resets import OffsetResets
 from broker.hooks import Component
 from broker.metadata.groups import GroupInfo
-from broker.metadata.ops import GroupDel, queue_of, tid_of
-from broker.metadata.retry_topics import deletions_with_group, is_retry, owners
+from broker.metadata.ops import queue_of, tid_of
+from broker.metadata.retry_topics import is_retry, owners
 from broker.metadata.topics import Topic
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
@@ -43,6 +44,7 @@ from trimq.errors import ProtocolError, RecordError
 from trimq.message.ids import parse_offset_message_id
 from trimq.message.record import unpack_record
 from trimq.wire.body.base import decode_body, encode_body
+from trimq.wire.body.catalog import CLUSTER_WIDE
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList, SubscriptionGroupTable
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
 from trimq.wire.body.running import consumer_table_body, read_queue_table, reset_body
@@ -73,6 +75,8 @@ from trimq.wire.reasons import Reason
 
 __all__ = ["ClientAdmin", "GroupAdmin", "OffsetAdmin"]
 
+TOKEN_MAX = 32
+
 
 class GroupAdmin(Component):
     """Administers the consumer groups of one replica group."""
@@ -98,7 +102,11 @@ class GroupAdmin(Component):
         """Create or update a consumer group."""
         config = SubscriptionGroupConfig.from_json(request.command.body)
         check_config(config)
-        await self._admission.apply(config_ops(self._admission, config))
+        if CLUSTER_WIDE in request.ext:
+            ops = shared_groups.edit_ops(self._admission, config, request.ext[CLUSTER_WIDE].split(","))
+        else:
+            ops = config_ops(self._admission, config)
+        await self._admission.apply(ops)
         return request.success()
 
     @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, right=CREATE_GROUPS)
@@ -142,11 +150,11 @@ class GroupAdmin(Component):
         """
         name = request.ext.get("groupName", "")
         clean = (request.ext.get("cleanOffset") or request.ext.get("removeOffset") or "").lower() in ("true", "1")
-        info = self._admission.view.group(name)
-        if info is not None:
-            await self._admission.apply(
-                [*deletions_with_group(self._admission.view.tables, name), GroupDel(info.gid, clean)]
-            )
+        ops = deletion_ops(self._admission.view.tables, name, drop_offsets=clean)
+        if token := request.ext.get(CLUSTER_WIDE, "")[:TOKEN_MAX]:
+            ops.append(shared_groups.tombstone_op(self._admission, name, token, drop_offsets=clean))
+        if ops:
+            await self._admission.apply(ops)
         return request.success()
 
     @route(RequestCode.GET_CONSUMER_CONNECTION_LIST, needs=Needs.NOTHING, right=see_group("consumerGroup"))

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
-from broker.cluster.accounts import ClusterAccounts
+from broker.cluster.catalog.account_lock import ClusterAccounts
 from broker.config import BrokerConfig
 from broker.hooks import Component
 from broker.metadata.state import GroupState

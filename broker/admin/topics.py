@@ -39,6 +39,7 @@ from trimq.message.keys import COMPACTED_FLAG
 from trimq.message.lite import EXPIRATION, EXPIRATION_MAX_MINUTES
 from trimq.typed_values import ConfigError
 from trimq.wire.body.base import UNSET, decode_body, encode_body
+from trimq.wire.body.catalog import CLUSTER_WIDE, kind_conflict, topic_kind
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicList, TopicRouteData
 from trimq.wire.body.stats import TopicOffset, TopicStatsTable, TopicTotals
@@ -76,6 +77,9 @@ from trimq.wire.paging import Page
 __all__ = ["TopicAdmin"]
 
 log = logging.getLogger(__name__)
+
+KINDS_DELAY_S = 1.0
+"""The time that it may take to learn of a topic's deletion in another replica group."""
 
 QUEUES_MAX = 65_536
 """The maximum number of queues in a topic. A queue key has 16 bits for the queue number."""
@@ -141,6 +145,8 @@ class TopicAdmin(Component):
         _check_new(header, least=0 if known is not None and not known.write_queues else 1)
         await self._check_limits(request, header)
         name = header.topic.encode()
+        if CLUSTER_WIDE in request.ext:
+            await self._check_one_kind(header)
         if not header.auto:
             await self._check_hides_nothing(header)
             await self._check_moves_no_keys(header)
@@ -184,6 +190,18 @@ class TopicAdmin(Component):
             await self._admission.apply(self._change(header, request))
         await self._registration.published()
         return request.success()
+
+    async def _check_one_kind(self, header: CreateTopicHeader) -> None:
+        """Raise `Refused` if a new topic is of another kind in some replica group, even one that is down."""
+        wanted = topic_kind(_attributes(None, header.attributes), logical=False)
+        deadline = trio.current_time() + KINDS_DELAY_S
+        while self._admission.view.topic(header.topic.encode()) is None:
+            problem = kind_conflict(header.topic, wanted, kinds_elsewhere(self._admission.view.tables, header.topic))
+            if not problem:
+                return
+            if trio.current_time() >= deadline:
+                raise Refused(ResponseCode.INVALID_PARAMETER, problem)
+            await trio.sleep(KINDS_DELAY_S / 10)
 
     async def _check_moves_no_keys(self, header: CreateTopicHeader) -> None:
         """Raise `Refused` if this new topic is compacted and has keys elsewhere, which more queues would remap."""

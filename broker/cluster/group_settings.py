@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from broker.cluster.wire_forms import ATTRIBUTES, group_scalars
 from broker.consuming.subscriptions import check_binding
 from broker.log.admission import Admission
-from broker.metadata.groups import PRIORITY_FACTOR
-from broker.metadata.lite import attribute_error
-from broker.metadata.ops import Op
+from broker.metadata.groups import PRIORITY_FACTOR, SINCE, settings_of
+from broker.metadata.lite import attribute_error, bound_topic
+from broker.metadata.ops import GroupDel, Op, Scalar
+from broker.metadata.retry_topics import deletions_with_group
+from broker.metadata.tables import Tables
 from broker.server.request import Refused
 from trimq.errors import BadName, BadRequest
 from trimq.message import names
@@ -17,24 +20,53 @@ from trimq.message.lite import BIND_TOPIC
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import ResponseCode
 
-__all__ = ["check_config", "config_ops"]
+__all__ = ["check_config", "config_ops", "copied_settings", "deletion_ops", "settings_ops"]
 
 QUEUES_MAX = 65_536
 
 
 def config_ops(admission: Admission, config: SubscriptionGroupConfig) -> list[Op]:
-    """Return the ops that create or update a consumer group with these settings."""
-    queues = max(0, config.retryQueueNums)
-    known = admission.view.group(config.groupName)
-    settings = group_scalars(config, known)
-    if known is not None:
+    """Return the ops that create or update a consumer group as a request describes it."""
+    return settings_ops(admission, config.groupName, group_scalars(config, admission.view.group(config.groupName)))
+
+
+def settings_ops(admission: Admission, name: str, settings: Mapping[str, Scalar]) -> list[Op]:
+    """Return the ops that create or update a consumer group with these stored settings. Raises `Refused`."""
+    queues = settings_of(settings).retry_queue_nums
+    if (known := admission.view.group(name)) is not None:
         check_binding(admission.state, known, str(settings.get(BIND_TOPIC, "")))
-    ops = admission.group_ops(config.groupName, settings, retry_queues=queues)
-    retry = admission.view.topic(names.retry_topic(config.groupName).encode())
+    ops = admission.group_ops(name, settings, retry_queues=queues)
+    retry = admission.view.topic(names.retry_topic(name).encode())
     if retry is not None and retry.read_queues < queues:
         # Only add queues, because the existing ones may hold messages.
         ops.append(replace(retry.op, read_queues=queues, write_queues=queues))
     return ops
+
+
+def copied_settings(admission: Admission, name: str, settings: Mapping[str, Scalar]) -> dict[str, Scalar]:
+    """Return the settings to store when a consumer group takes over those of another replica group.
+
+    What its consumers have established here stays: its patterns, and whether it reads lite topics or ordinary ones.
+    """
+    known = admission.view.group(name)
+    if known is None:
+        return dict(settings)
+    copied = {**settings, **{key: value for key, value in known.settings.items() if key.startswith(SINCE)}}
+    try:
+        check_binding(admission.state, known, str(settings.get(BIND_TOPIC, "")))
+    except Refused:
+        copied.pop(BIND_TOPIC, None)
+        if parent := bound_topic(known):
+            copied[BIND_TOPIC] = parent
+    return copied
+
+
+def deletion_ops(tables: Tables, name: str, *, drop_offsets: bool) -> list[Op]:
+    """Return the ops that delete a consumer group and its pop retry topics, if it exists."""
+    group = tables.groups.get(name)
+    if group is None:
+        return []
+    return [*deletions_with_group(tables, name), GroupDel(group.gid, drop_offsets)]
 
 
 def check_config(config: SubscriptionGroupConfig) -> None:

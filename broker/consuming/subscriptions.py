@@ -151,7 +151,7 @@ class SubscriptionRegistry(Component):
         """Return whether a pattern's subscribers would get the messages of a topic."""
         if not (fnmatchcase(topic, pattern) and self.is_matchable(topic)):
             return False
-        return not record.readers or any(self._access.could_read(name, topic) for name in record.readers)
+        return self._access.could_read(record.readers, topic)
 
     def is_matchable(self, topic: str) -> bool:
         """Return whether patterns can match a topic."""

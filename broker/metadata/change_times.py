@@ -1,8 +1,8 @@
-"""The times at which accounts and consumer groups last changed, and at which they and topics were last deleted.
+"""The times at which accounts and consumer groups last changed or were deleted, and at which groups were last used.
 
-Catalog entries are copied between replica groups. These times decide which of two entries is newer, and whether one has
-since been deleted. They are derived from ops that every version writes. Anything older than a snapshot without this
-table has time 0.
+Changes that are addressed to one broker have no version (`catalog_versions.py`). When a new replica group copies the
+catalog, these times decide which of two such entries is newer, and whether one has since been deleted. They are derived
+from ops that every release writes. Anything older than a snapshot without this table has time 0.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.metadata.accounts import AccountDel, AccountPut
 from broker.metadata.groups import SINCE
-from broker.metadata.ops import GroupDel, GroupPut, Op, Scalar, TopicDel
-from trimq.wire.body.catalog import ACCOUNT, CONSUMER_GROUP, TOPIC
+from broker.metadata.ops import GroupDel, GroupPut, LeasePut, OffsetsPut, Op, OrderTake, PopTake, Reset, Scalar
+from trimq.wire.body.catalog import ACCOUNT, CONSUMER_GROUP
 
 if TYPE_CHECKING:
     from broker.metadata.tables import Tables
 
 __all__ = ["DELETIONS_MAX", "TIMED_OPS", "ChangeTimes", "configured"]
 
-TIMED_OPS: Final = frozenset({AccountPut, AccountDel, GroupPut, GroupDel, TopicDel})
+TIMED_OPS: Final = frozenset(
+    {AccountPut, AccountDel, GroupPut, GroupDel, OffsetsPut, Reset, LeasePut, PopTake, OrderTake}
+)
 DELETIONS_MAX: Final = 10_000
 """The number of deletions to keep for each kind. Older ones are dropped."""
 
@@ -33,17 +35,27 @@ def configured(settings: Mapping[str, Scalar]) -> dict[str, Scalar]:
 class ChangeTimes:
     """Log times in milliseconds, by kind and name."""
 
-    __slots__ = ("changed", "deleted")
+    __slots__ = ("changed", "deleted", "used")
 
     def __init__(self) -> None:
         self.changed: dict[str, dict[str, int]] = {ACCOUNT: {}, CONSUMER_GROUP: {}}
-        self.deleted: dict[str, dict[str, int]] = {ACCOUNT: {}, CONSUMER_GROUP: {}, TOPIC: {}}
+        self.deleted: dict[str, dict[str, int]] = {ACCOUNT: {}, CONSUMER_GROUP: {}}
         """Oldest first. A name is kept when it is reused, because other replica groups may still have the old object.
         """
+        self.used: dict[int, int] = {}
+        """By group id, the time of the last commit, reset or pop of new messages."""
 
     def apply(self, op: Op, tables: Tables, log_time: int) -> None:
         """Record one of `TIMED_OPS`. Call this before the op is applied to `tables`."""
         match op:
+            case LeasePut() | PopTake() | OrderTake():
+                if op.next:
+                    self.used[op.gid] = log_time
+            case OffsetsPut(offsets=rows):
+                for row in rows:
+                    self.used[row[0]] = log_time
+            case Reset(gid=gid):
+                self.used[gid] = log_time
             case AccountPut(account=account):
                 self._change(ACCOUNT, account.name, log_time)
             case AccountDel(name=name):
@@ -54,8 +66,7 @@ class ChangeTimes:
                     self._change(CONSUMER_GROUP, name, log_time)
             case GroupDel(gid=gid) if gid in tables.groups.by_id:
                 self._delete(CONSUMER_GROUP, tables.groups.by_id[gid].name, log_time)
-            case TopicDel(tid=tid) if tid in tables.topics.by_id:
-                self._delete(TOPIC, tables.topics.by_id[tid].name, log_time)
+                self.used.pop(gid, None)
 
     def _change(self, kind: str, name: str, log_time: int) -> None:
         self.changed[kind][name] = max(log_time, self.deleted[kind].get(name, 0) + 1)
@@ -63,7 +74,7 @@ class ChangeTimes:
     def _delete(self, kind: str, name: str, log_time: int) -> None:
         deleted = self.deleted[kind]
         deleted.pop(name, None)
-        deleted[name] = max(log_time, self.changed.get(kind, {}).pop(name, 0))
+        deleted[name] = max(log_time, self.changed[kind].pop(name, 0))
         if len(deleted) > DELETIONS_MAX:
             del deleted[next(iter(deleted))]
 
@@ -71,9 +82,11 @@ class ChangeTimes:
         return {
             "changed": {kind: dict(times) for kind, times in self.changed.items()},
             "deleted": {kind: list(times.items()) for kind, times in self.deleted.items()},
+            "used": dict(self.used),
         }
 
     def restore(self, data: Mapping[str, Any]) -> None:
         for part, table in (("changed", self.changed), ("deleted", self.deleted)):
             for kind in table:
                 table[kind] = dict(data.get(part, {}).get(kind, ()))
+        self.used = dict(data.get("used", ()))

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 import cbor2
 import msgspec
 
+from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
@@ -187,6 +188,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     SENT_BACK,
     SUBSCRIPTIONS,
     TRIMMED,
+    VERSIONS,
     WRITABLE_UNTIL,
 )
 SINGLE_ROWS: Final = (CATALOG_STATE, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC)

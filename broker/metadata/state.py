@@ -100,6 +100,9 @@ class GroupState:
         self.on_members: list[Callable[[int], None]] = []
         self.on_settings: list[Callable[[], None]] = []
         self.on_accounts: list[Callable[[], None]] = []
+        self.on_row_put: dict[str, list[Callable[[int | str], None]]] = {}
+        """By the name of a kind of row. Called with the stored key."""
+        self.on_restored: list[Callable[[], None]] = []
 
         self._runs: Sequence[ops.ProducerRun] = ()
         self._own: Sequence[tuple[int, int]] = ()
@@ -267,6 +270,8 @@ class GroupState:
             self._once(self.on_settings)
         elif isinstance(op, _ACCOUNT_OPS):
             self._once(self.on_accounts)
+        elif isinstance(op, ops.ProgressPut):
+            self._callbacks.extend(partial(callback, op.key) for callback in self.on_row_put.get(op.kind, ()))
         elif isinstance(op, ops.MembersPut):
             self._callbacks.extend(partial(callback, op.gid) for callback in self.on_members)
 
@@ -346,7 +351,7 @@ class GroupState:
         except (KeyError, TypeError, ValueError) as problem:
             raise ops.ControlError(f"state snapshot is malformed: {problem!r}") from problem
         self._runs, self._own, self._callbacks = (), (), []
-        for callback in (*self.on_topics, *self.on_groups, *self.on_accounts):
+        for callback in (*self.on_restored, *self.on_topics, *self.on_groups, *self.on_accounts):
             callback()
 
     def _by_name(self) -> dict[str, Any]:  # Any: tables share `restore` only

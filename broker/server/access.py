@@ -91,9 +91,11 @@ class Access:
         self.expected = False
         """Whether the log has accounts that may not be applied to the table yet."""
         self.locked = False
-        """Whether the cluster has accounts but this group has none yet (`broker.cluster.accounts`)."""
+        """Whether the cluster has accounts but this group has none yet (`broker.cluster.catalog.account_lock`)."""
         self.neighbour: Callable[[], Access | None] = lambda: None
         """Returns another replica in this process that has the cluster's accounts, if any."""
+        self.is_suspended: Callable[[str], bool] = lambda name: False
+        """Returns whether another replica group has a change to this account that is still to be applied here."""
         self.refused = 0
         self._accounts = accounts
         self._cluster = cluster
@@ -238,6 +240,8 @@ class Access:
                 "the request is not signed, but accounts are enabled: give the client an access key and secret "
                 "(Java: AclClientRPCHook; trimq: user and secret, or TRIMQ_USER and TRIMQ_SECRET)"
             )
+        if self.is_suspended(name):
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this replica is catching up on accounts: try again")
         account = self._accounts.get(name)
         if account is not None and not account.disabled:
             for number, secret in enumerate(account.secrets):
@@ -333,10 +337,15 @@ class Access:
         account = self.account_of(request.command)
         return account is not None and self._may(account, kind, name, actions, host_of(request.reply.peer), "")
 
-    def could_read(self, name: str, topic: str) -> bool:
-        """Return whether an account's policies let it read a topic from some address, even if it is disabled now."""
-        if name not in self._accounts:
-            return not self._accounts
+    def could_read(self, names: Iterable[str], topic: str) -> bool:
+        """Return whether any of these accounts may read a topic from some address, even if it is disabled now.
+
+        If none of them exists, their successor is unknown, and might.
+        """
+        existing = [name for name in names if name in self._accounts]
+        return not existing or any(self._could_read(name, topic) for name in existing)
+
+    def _could_read(self, name: str, topic: str) -> bool:
         if name not in self._at_best:
             self._at_best[name] = self._accounts[name].at_best()
         return self.decide(self._at_best[name], TOPIC, topic, (SUB,), "").allowed
@@ -356,7 +365,7 @@ class Access:
     def may_inspect(self, user: str, secret: str, peer: str) -> bool:
         """Return whether `secret`, in plain text, is valid for `user` and the account may view the cluster's state."""
         account = self._accounts.get(user)
-        if account is None:
+        if account is None or self.is_suspended(user):
             return False
         known = any(hmac.compare_digest(each.text.encode(), secret.encode()) for each in account.secrets)
         if known and self._before_login is not None:

@@ -27,8 +27,12 @@ async def site(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> As
 
 
 async def findings(site: Site, environment: Mapping[str, str | None] | None = None) -> list[str]:
-    """Return only the findings about the catalog, since the site always has a group without consumers."""
+    """Return only the findings about the catalog, since the site always has a group without consumers.
+
+    Its brokers have no login either, so only commands copy the catalog.
+    """
     found = [each["what"] for each in json.loads((await site.run("doctor --json", environment)).stdout)]
+    found = [what for what in found if "does not catch up" not in what]
     return [
         what for what in found if not what.startswith(("consumer group g has no consumers", "anyone who can reach"))
     ]

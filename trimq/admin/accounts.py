@@ -1,4 +1,7 @@
-"""Accounts and their rights. Each replica group keeps its own copy, so a change goes to all of them."""
+"""Accounts and their rights. Each replica group keeps its own copy, so a change goes to all of them.
+
+One that misses it gets it from the others, possibly before the request arrives. So every step must be safe to repeat.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from trimq.errors import BadRequest, BrokerError, ConnectFailed, Denied, Disconn
 from trimq.logs import library_log
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
 from trimq.wire.body.base import convert_body, decode_body
-from trimq.wire.body.catalog import ACCOUNT, AccountRecord, CatalogEntry, combine
+from trimq.wire.body.catalog import ACCOUNT, AccountRecord, CatalogEntry, combine, scope
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -51,6 +54,7 @@ log = library_log(__name__)
 T = TypeVar("T")
 
 SECRET_LENGTH: Final = 32
+_EVERYWHERE: Final = scope(None)
 RIGHTS: Final = {
     "send": ("Topic", "Pub"),
     "read": ("Topic", "Sub"),
@@ -181,12 +185,12 @@ class AccountAdmin(AdminBase):
         async def create(target: str) -> None:
             if target not in created:
                 try:
-                    await self._create(target, name, chosen, admin=admin, log_in=log_in)
+                    await self._create(target, name, chosen, admin=admin, log_in=log_in, broker=broker)
                 except BrokerError:  # a request that was resent after a timeout meets its own account
                     if (holders and not resumes) or not await is_own(target):
                         raise
             if rights:
-                await change_rights(self.session, target, name, rights)
+                await change_rights(self.session, target, name, rights, broker=broker)
 
         # If the name is taken, a replica group that has it refuses before any other is changed.
         await self._in_turn(create, targets if resumes else holders or targets, stop_early=True, new_secret=True)
@@ -222,15 +226,18 @@ class AccountAdmin(AdminBase):
         unchanged = all(record.admin == admin and not record.disabled for record in records)
         return secrets.pop() if unchanged and len(secrets) == 1 else None
 
-    async def _create(self, target: str, name: str, secret: str, *, admin: bool, log_in: bool = True) -> None:
+    async def _create(
+        self, target: str, name: str, secret: str, *, admin: bool, log_in: bool = True, broker: str | None = None
+    ) -> None:
         user = UserInfo(username=name, password=secret, userType="Super" if admin else "Normal")
-        await self.session.request(target, RequestCode.AUTH_CREATE_USER, {"username": name}, user.to_json())
+        ext = {"username": name, **scope(broker)}
+        await self.session.request(target, RequestCode.AUTH_CREATE_USER, ext, user.to_json())
         if admin and log_in and not self.session.logged_in:
             self.session.log_in(name, secret)
 
     async def delete_account(self, name: str) -> list[Outcome]:
         """Delete an account and its rights."""
-        ext = {"username": name}
+        ext = {"username": name, **_EVERYWHERE}
         return await self._withdraw(
             name, lambda target: self.session.request(target, RequestCode.AUTH_DELETE_USER, ext)
         )
@@ -261,6 +268,7 @@ class AccountAdmin(AdminBase):
     async def delete_rule(self, name: str, resource: str, *, default: bool = False) -> list[Outcome]:
         """Delete an account's rules for a resource, whether they allow or deny."""
         ext = {"subject": f"User:{name}", "resource": resource, "policyType": "Default" if default else "Custom"}
+        ext |= _EVERYWHERE
         return await self._withdraw(name, lambda target: self.session.request(target, RequestCode.AUTH_DELETE_ACL, ext))
 
     async def enable_account(self, name: str, enabled: bool = True) -> list[Outcome]:
@@ -347,7 +355,7 @@ class AccountAdmin(AdminBase):
         return await self._in_turn(finish, targets, is_done=is_finished, stop_early=True)
 
     async def _update(self, user: UserInfo, target: str) -> None:
-        ext = {"username": user.username or ""}
+        ext = {"username": user.username or "", **_EVERYWHERE}
         await self.session.request(target, RequestCode.AUTH_UPDATE_USER, ext, user.to_json())
 
     async def check_access(self, name: str, action: str, resource: str = "*", *, address: str = "") -> list[Access]:
@@ -398,7 +406,11 @@ class AccountAdmin(AdminBase):
         `secret` is used if the step creates the account. Pass the same one for every replica group.
         """
         if step.action == "create":
-            await self._create(step.broker, step.name, secret, admin=step.admin)
+            try:
+                await self._create(step.broker, step.name, secret, admin=step.admin)
+            except BrokerError:
+                if await self._newest_secret(step.broker, step.name) != secret:
+                    raise
         elif step.action == "set admin":
             await self._update(UserInfo(username=step.name, userType="Super" if step.admin else "Normal"), step.broker)
         else:
@@ -411,7 +423,8 @@ class AccountAdmin(AdminBase):
         Returns the names of the cluster's other accounts.
         """
         session, code = self.session, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG
-        ordered = sorted(accounts, key=lambda each: each["admin"] != "true")  # the first account must be an admin
+        ordered = [{**account, **_EVERYWHERE} for account in accounts]
+        ordered.sort(key=lambda each: each["admin"] != "true")  # the first account must be an admin
         own = session.credentials.user if session.credentials else None
         others: set[str] = set()
 
@@ -628,12 +641,14 @@ def new_secret() -> str:
     return "".join(random.SystemRandom().choices(string.ascii_letters + string.digits, k=SECRET_LENGTH))
 
 
-async def change_rights(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> Rights:
+async def change_rights(
+    session: Session, leader: str, name: str, rights: Rights, *, take: bool = False, broker: str | None = None
+) -> Rights:
     """Add rights to an account's policies, or remove them if `take` is true.
 
-    Returns those of `rights` that the account had before.
+    Returns those of `rights` that the account had before. With `broker`, the change stays in that replica group.
     """
-    subject = {"subject": f"User:{name}"}
+    subject = {"subject": f"User:{name}", **scope(broker)}
     before = await acl_of(session, leader, name)
     known = allowed_actions(before)
     for resource in dict.fromkeys(resource for resource, _ in rights):

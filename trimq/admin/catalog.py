@@ -7,15 +7,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
-from trimq.admin.session import Session, in_parallel
+from msgspec import structs
+
+from trimq.admin.session import Session, if_supported, in_parallel
 from trimq.admin.topics import topic_table
 from trimq.errors import BrokerError
+from trimq.message.lite import BIND_TOPIC
 from trimq.remoting.catalog import merge_catalog, read_catalog
 from trimq.remoting.system import SystemClock
+from trimq.wire.body.base import decode_body
 from trimq.wire.body.catalog import ACCOUNT, CONSUMER_GROUP, SUBSCRIPTION, TOPIC, CatalogEntry, combine, topic_kind
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.topic_config import TopicConfigTable
-from trimq.wire.codes import ResponseCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.reasons import Reason
 
@@ -27,6 +31,7 @@ __all__ = [
     "differences",
     "kind_conflicts",
     "merge_at",
+    "problems_at",
     "read_catalogs",
     "summary",
     "topic_tables",
@@ -139,7 +144,7 @@ class Difference:
 
 def differences(catalogs: Catalogs, topics: Mapping[str, TopicConfigTable], now_ms: int) -> Iterator[Difference]:
     """Compare all entries except topic kinds. An entry for a topic counts only where the topic has queues."""
-    values = {group: _values(entries) for group, entries in sorted(catalogs.items())}
+    values = {group: _values(list(map(_unbound, entries))) for group, entries in sorted(catalogs.items())}
     alive = _values(combine(entry for catalog in catalogs.values() for entry in catalog))
     for key in sorted({key for each in values.values() for key in each if key[0] != TOPIC}):
         topic = key[2]
@@ -155,6 +160,20 @@ def differences(catalogs: Catalogs, topics: Mapping[str, TopicConfigTable], now_
             yield Difference(subject, "missing" if key in alive else "deleted", tuple(having), lacking)
         elif outdated and newest.kind != SUBSCRIPTION:
             yield Difference(subject, "unequal", tuple(group for group in having if group not in outdated), outdated)
+
+
+def _unbound(entry: CatalogEntry) -> CatalogEntry:
+    """Remove a group's binding to lite topics, which its consumers establish only where the parent topic is."""
+    if entry.kind != CONSUMER_GROUP or entry.value is None:
+        return entry
+    attributes = {name: value for name, value in entry.value.get("attributes", {}).items() if name != BIND_TOPIC}
+    return structs.replace(entry, value={**entry.value, "attributes": attributes})
+
+
+async def problems_at(session: Session, address: str) -> dict[str, str]:
+    """Return the replica groups whose changes do not reach this one, each with the reason."""
+    response = await if_supported(session.request(address, RequestCode.GET_CATALOG_PROBLEMS))
+    return {} if response is None else decode_body(response.body, dict[str, str])
 
 
 def _has_queues(table: TopicConfigTable, topic: str) -> bool:

@@ -35,6 +35,7 @@ from trimq.message.names import (
 from trimq.message.retry import RetryPolicy
 from trimq.remoting.progress import complete_progress
 from trimq.wire.body.base import Body, convert_body, decode_body, encode_body
+from trimq.wire.body.catalog import scope
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.pop import RequestModeTable, SetRequestModeRequest
@@ -67,6 +68,7 @@ __all__ = [
     "all_progress_at",
     "completed",
     "connected",
+    "copy_changes",
     "counted",
     "group_table",
     "groups_by_broker",
@@ -310,7 +312,7 @@ class GroupAdmin(AdminBase):
         targets = await leaders(self.session, cluster, broker)
         if not create:
             await self._copies(name, targets)
-        return await self.session.apply(partial(_change_group, self.session, name, wanted), targets)
+        return await self.session.apply(partial(_change_group, self.session, name, wanted, broker=broker), targets)
 
     async def delete_group(
         self, name: str, *, offsets: bool = True, cluster: str | None = None, broker: str | None = None
@@ -324,17 +326,22 @@ class GroupAdmin(AdminBase):
             remains = await self.session.read_each(partial(_has_remains, self.session, name), targets)
             knowing = [group for group in targets if remains[group]] or list(await self._copies(name, targets))
 
+        tombstone = scope(broker, f"{self._instance.rng.getrandbits(64):x}")
+
         async def delete(target: str) -> None:
             doomed = {name: offsets}
             if await _owns_redrive_group(self.session, name, target):
                 doomed[redrive_group(name)] = True
             for group, clean in doomed.items():
                 flags = dict.fromkeys(("cleanOffset", "removeOffset"), str(clean).lower())  # RocketMQ 5 and 4
+                if group == name:
+                    flags |= tombstone
                 await self.session.request(target, RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group, **flags})
                 await delete_at(self.session, retry_topic(group), target)
             await delete_at(self.session, dlq_topic(name), target)
 
-        return await self.session.apply(delete, {group: targets[group] for group in knowing})
+        # The others store the tombstone now, so that it cannot reach them after a new group of this name.
+        return [outcome for outcome in await self.session.apply(delete, targets) if outcome.broker in knowing]
 
     async def lag(self, group: str, topic: str = "") -> Lag:
         """Return a consumer group's lag in every queue of its topics (or of `topic`) and their retry topics."""
@@ -709,13 +716,29 @@ async def settings_at(session: Session, group: str, address: str) -> Settings:
     return (await group_table(session, address)).get(group, {})
 
 
-async def _change_group(session: Session, group: str, wanted: Settings, address: str) -> Changes:
+async def _change_group(
+    session: Session, group: str, wanted: Settings, address: str, broker: str | None = None
+) -> Changes:
     before = await settings_at(session, group, address)
     known = before or to_builtins(SubscriptionGroupConfig(groupName=group))
-    await put_group(session, address, {**known, "attributes": {}, **wanted})  # in a request, attributes are edits
+    body = encode_body({**known, "attributes": {}, **wanted})  # in a request, attributes are edits
+    ext = scope(broker, ",".join(["groupName", *wanted]))
+    await session.request(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, ext, body)
     if "attributes" in wanted:
         wanted = {**wanted, "attributes": (await settings_at(session, group, address)).get("attributes", {})}
     return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now and key != _LIMIT_SET}
+
+
+async def copy_changes(session: Session, group: str, before: Settings, after: Settings, address: str) -> None:
+    """Change those of a consumer group's settings at one broker that differ between two configurations."""
+    unset = {"groupRetryPolicy": to_builtins(GroupRetryPolicy.of(RetryPolicy())), _LIMIT_SET: False}
+    before, after = {**unset, **before}, {**unset, **after}
+    wanted = {key: value for key, value in after.items() if before.get(key) != value}
+    if "attributes" in wanted:
+        old, new = before.get("attributes") or {}, after["attributes"] or {}
+        wanted["attributes"] = {f"-{name}": "" for name in old if name not in new}
+        wanted["attributes"] |= {f"+{name}": value for name, value in new.items() if old.get(name) != value}
+    await _change_group(session, group, wanted, address, broker=address)
 
 
 async def put_group(session: Session, address: str, settings: Settings) -> None:

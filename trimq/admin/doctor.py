@@ -16,7 +16,15 @@ from statistics import median
 from typing import Literal
 
 from trimq.admin.accounts import accounts_at, rules_in_force
-from trimq.admin.catalog import NAMED_MAX, Difference, differences, kind_conflicts, read_catalogs, topic_tables
+from trimq.admin.catalog import (
+    NAMED_MAX,
+    Difference,
+    differences,
+    kind_conflicts,
+    problems_at,
+    read_catalogs,
+    topic_tables,
+)
 from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of, progress_at, summaries, whole_progress
 from trimq.admin.dead_letters import open_since
 from trimq.admin.inner_account import REMEDY, stranded_groups
@@ -180,6 +188,11 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
     if catalogs and (older := ", ".join(sorted(leaders.keys() - catalogs.keys()))):
         seen = "this broker version does not expose its catalog"
         found.append(Finding(f"the catalog of {older} could not be checked", seen, "upgrade the brokers", "unknown"))
+    for group, problems in (await session.read_each(partial(problems_at, session), leaders)).items():
+        if problems:
+            seen = "; ".join(dict.fromkeys(problems.values()))
+            advice = "if it cannot log in, set innerClientAuthenticationCredentials to an admin on every broker"
+            found.append(Finding(f"{group} does not catch up on changes from {', '.join(problems)}", seen, advice))
     alike: dict[Difference, list[str]] = {}
     for each in differences(catalogs, topics, clock.wall_ms()):
         alike.setdefault(replace(each, subject=""), []).append(each.subject)

@@ -15,7 +15,7 @@ import anyio
 from trimq.admin.catalog import copy_catalog, summary
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
-from trimq.admin.topics import queue_offsets
+from trimq.admin.topics import not_drained, queue_offsets
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
@@ -58,19 +58,6 @@ async def _leaders(session: Session) -> dict[str, str]:
     """Return an address for every replica group: the leader's, or else that of a replica, which waits for a leader."""
     groups = sorted((await session.cluster()).brokerAddrTable.items())
     return {name: leader_of(each) or min(each.brokerAddrs.values()) for name, each in groups}
-
-
-async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
-    """Return the replica groups that are not drained.
-
-    Every replica group has a topic of its own name, which is read-only if the group is drained.
-    """
-    routes = {group: await session.route(group) for group in sorted(groups)}
-    return [
-        group
-        for group, route in routes.items()
-        if route is None or not any(each.perm & (_READ | _WRITE) == _READ for each in route.queueDatas)
-    ]
 
 
 def reopened_topics(table: TopicConfigTable, cluster: str, group: str) -> list[str]:

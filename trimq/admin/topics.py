@@ -20,6 +20,7 @@ from trimq.client.routes import PERM_READ, PERM_WRITE, Route
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic
 from trimq.plural import plural
+from trimq.wire.body import catalog
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicList, TopicRouteData
@@ -49,6 +50,7 @@ __all__ = [
     "delete_at",
     "forget_topic",
     "known_route",
+    "not_drained",
     "permission_text",
     "put_config",
     "queue_offsets",
@@ -189,7 +191,7 @@ class TopicAdmin(AdminBase):
         compacted: bool = False,
         lite: bool = False,
     ) -> Topic:
-        """Create or update a topic with `queues` queues in each replica group, or only in `groups`.
+        """Create or update a topic with `queues` queues in each replica group that is not drained, or in `groups`.
 
         - `priority`: the queues hold the priorities 0 to `queues` - 1, and pop consumers receive the highest first.
         - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never
@@ -209,13 +211,15 @@ class TopicAdmin(AdminBase):
                 f"no such replica group: {', '.join(unknown) or 'none is registered'}",
                 advice=f"available: {', '.join(sorted(known))}" if known else "start a broker",
             )
+        if groups is None and len(chosen) > 1:
+            chosen = await not_drained(self._routed, chosen) or chosen
         if kept := await self._groups_with_keys(name):
             if groups is not None and not kept >= set(chosen):
                 raise BadRequest(
                     f"topic {name} is compacted, so its keys cannot move out of {', '.join(sorted(kept))}",
                     advice="copy it to a new topic",
                 )
-            chosen = sorted(kept.intersection(chosen))
+            chosen = sorted(kept.intersection(groups or known))
         if lite and priority:
             raise BadRequest("a topic cannot have both priorities and lite topics")
         attributes = {
@@ -230,9 +234,25 @@ class TopicAdmin(AdminBase):
             perm=READ_WRITE,
             attributes=",".join(attribute for attribute, wanted in attributes.items() if wanted),
         )
-        for group in chosen:
-            await self._routed.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+        route = await self._routed.route(name) if len(known) > 1 else None
+        holders = [] if route is None else [found.brokerName for found in route.queueDatas]
+        if header.attributes:
+            await self._check_one_kind(header, [group for group in holders if group not in chosen])
+        ext = {**header.to_ext(), catalog.CLUSTER_WIDE: "true"}
+        # A replica group that has the topic refuses another kind before any other gets it.
+        for group in sorted(chosen, key=lambda group: group not in holders):
+            await self._routed.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
         return Topic(name, dict.fromkeys(chosen, queues))
+
+    async def _check_one_kind(self, header: CreateTopicHeader, others: Sequence[str]) -> None:
+        """Raise `BadRequest` if the topic has another kind in these replica groups. Brokers miss a plain one."""
+        wanted = dict(edit.removeprefix("+").split("=") for edit in header.attributes.split(","))
+        kinds: dict[str, str] = {}
+        for group in others:
+            if config := (await topic_table(self._routed, group)).topicConfigTable.get(header.topic):
+                kinds[group] = catalog.topic_kind(config.attributes, logical=False)
+        if problem := catalog.kind_conflict(header.topic, catalog.topic_kind(wanted, logical=False), kinds):
+            raise BadRequest(problem, advice="")
 
     async def _groups_with_keys(self, name: str) -> set[str]:
         """Return the replica groups of a non-empty compacted topic. Adding one would map its keys to other queues."""
@@ -379,7 +399,8 @@ class TopicAdmin(AdminBase):
         )
 
         async def put(target: str) -> None:
-            await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+            ext = {**header.to_ext(), **catalog.scope(broker)}
+            await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
 
         return await self.session.apply(put, await leaders(self.session, cluster, broker))
 
@@ -484,6 +505,19 @@ class TopicAdmin(AdminBase):
         if required and not holders:
             raise _no_topic(f"{topic} on {', '.join(targets)}")
         return holders
+
+
+async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
+    """Return the replica groups that are not drained.
+
+    Every replica group has a topic of its own name, which is read-only if the group is drained.
+    """
+    routes = {group: await session.route(group) for group in sorted(groups)}
+    return [
+        group
+        for group, route in routes.items()
+        if route is None or not any(each.perm & READ_WRITE == PERM_READ for each in route.queueDatas)
+    ]
 
 
 def _no_topic(name: str) -> NoRoute:

@@ -126,7 +126,7 @@ async def read_entries(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], le
         if found is None and await is_trimq(mq.admin.session, group):
             left_out.add(SUBSCRIPTIONS)
         entries += found or ()
-    saved = SavedCatalog(entries=[each for each in combine(entries) if each.kind not in (ACCOUNT, TOPIC)])
+    saved = SavedCatalog(entries=[each for each in _portable(entries) if each.kind not in (ACCOUNT, TOPIC)])
     topics = {topic for broker in brokers.values() for topic in broker.topics}
     return saved.restricted(topics, {group for broker in brokers.values() for group in broker.groups}).entries
 
@@ -175,7 +175,12 @@ async def read_accounts(mq: trimq.Client, groups: Collection[str]) -> list[Catal
         if found is None:
             raise BadRequest(f"{group} does not support exporting accounts", advice="upgrade it, or omit --accounts")
         entries += found
-    return [each for each in combine(entries) if each.kind == ACCOUNT]
+    return [each for each in _portable(entries) if each.kind == ACCOUNT]
+
+
+def _portable(entries: Sequence[CatalogEntry]) -> list[CatalogEntry]:
+    """Combine the catalogs of a cluster into one that is valid in any cluster."""
+    return [msgspec.structs.replace(entry, generation=None) for entry in combine(entries)]
 
 
 # --- writing

@@ -25,6 +25,7 @@ import anyio.to_thread
 import msgspec
 
 import trimq
+from trimq.admin.consumers import Settings, copy_changes
 from trimq.admin.waiting import Waiting
 from trimq.backup.catalog import ACCOUNTS, put_entries, put_savepoint, put_schedules, read_entries, read_saved
 from trimq.backup.cluster import (
@@ -36,6 +37,7 @@ from trimq.backup.cluster import (
     describe,
     has_members,
     replica_groups,
+    replica_groups_of,
     restrict,
     set_offsets,
     spans,
@@ -112,6 +114,8 @@ class Tracks(msgspec.Struct, kw_only=True):
     expired: int = 0
     committed: dict[str, dict[str, int]] = {}
     """Consumer group → destination queue → the last offset that the mirror committed."""
+    settings: dict[str, dict[str, Settings]] = {}
+    """Source broker → consumer group → its settings there when they were last copied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +256,19 @@ class Mirror:
             copier = producers.copier(target, compacted=brokers[span.broker].is_compacted(span.topic))
             tasks.start_soon(self._follow, reader, there, copier, span)
         await self._sync_offsets(brokers)
+        await self._sync_settings(brokers)
+
+    async def _sync_settings(self, brokers: Mapping[str, BrokerLayout]) -> None:
+        """Copy the settings that have changed at the source, for the groups that have not moved to the destination."""
+        session = self._target.admin.session
+        for name, broker in brokers.items():
+            # The first run leaves the settings of the destination's own groups alone.
+            copied = self._tracks.settings.setdefault(name, {} if self._resumed else dict(broker.groups))
+            for group, settings in broker.groups.items():
+                if group not in self._tracks.moved and settings != copied.get(group):
+                    for target in await replica_groups_of(self._target, self._pairs[name]):
+                        await copy_changes(session, group, copied.get(group, {}), settings, target)
+                    copied[group] = settings
 
     async def _merge(self, entries: Sequence[CatalogEntry]) -> None:
         new = [entry for entry in entries if entry.key not in self._merged]
@@ -288,6 +305,7 @@ class Mirror:
         catalog = catalog.restricted(topics, {group for broker in brokers.values() for group in broker.groups})
         self._left_out.update(catalog.left_out)
         await self._merge(catalog.entries)
+        await self._sync_settings(brokers)
         await copy_request_modes(self._source, self._target, self._pairs, topics)
         if await loses_lite_positions(self._source, self._target, self._pairs, brokers):
             self._left_out.add(LITE_POSITIONS)

@@ -62,7 +62,7 @@ class Admin:
         lite: bool = False,
         timeout: float | None = None,
     ) -> Topic:
-        """Create or update a topic with `queues` queues in each replica group, or only in `groups`.
+        """Create or update a topic with `queues` queues in each replica group that is not drained, or in `groups`.
 
         - `priority`: the queues hold the priorities 0 to `queues` - 1, and pop consumers receive the highest first.
         - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never

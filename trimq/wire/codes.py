@@ -218,6 +218,10 @@ class RequestCode(IntEnum):
     """Get one cron schedule with its message."""
     RESTORE_CUT = 9074
     """Create a savepoint with given end offsets."""
+    GET_CATALOG_CHANGES = 9075
+    """Read the cluster-wide changes that a replica group has, for another replica group."""
+    GET_CATALOG_PROBLEMS = 9076
+    """List the replica groups whose changes a leader cannot follow."""
     MARK_REDRIVEN = 9080
     """Mark dead letters as individually redriven, and list all that are marked."""
     LIST_TOPIC_TOTALS = 9081

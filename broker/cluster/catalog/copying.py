@@ -8,24 +8,22 @@ incomplete, and continues in the background, copying only what was set before it
 none of its messages. The same happens for all topics when a term starts, since the replica group may have been down,
 and for a topic in which a consumer group without a subscription requests its start offset.
 
-**A locked replica group** (`broker.cluster.accounts`) copies the accounts of its neighbours.
+**A locked replica group** (`broker.cluster.catalog.account_lock`) copies the accounts of its neighbours.
 
-Another replica group is read from a replica in this process, or through its leader with the account of
-`innerClientAuthenticationCredentials` or `initAuthenticationUser`. If neither is possible, an operator must run `trimq
-broker sync`.
+Copying only adds. Later changes and deletions arrive through `reconciling.py`.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection
-from functools import partial
+from collections.abc import Collection
 
 import trio
 
-from broker.cluster.accounts import ClusterAccounts
+from broker.cluster.catalog.account_lock import ClusterAccounts
 from broker.cluster.catalog.entries import Catalog
+from broker.cluster.catalog.sources import CatalogSources
 from broker.cluster.catalog.topic_kinds import TopicKinds
 from broker.cluster.registration import Registration, catalog_state
 from broker.config import BrokerConfig
@@ -37,21 +35,14 @@ from broker.metadata.state import GroupState
 from broker.replication.base import Overloaded
 from broker.server.access import Access
 from broker.server.request import Refused
-from trimq.env import Clock
-from trimq.errors import BrokerError, TrimqError
+from trimq.errors import TrimqError
 from trimq.message.names import is_users_topic
-from trimq.remoting.catalog import read_catalog
 from trimq.wire.body.catalog import ACCOUNT, CatalogEntry
-from trimq.wire.body.route import ClusterInfo
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
-from trimq.wire.headers.route import ClusterInfoHeader
 
 __all__ = ["CatalogCopier"]
 
 log = logging.getLogger(__name__)
 
-READ_TIMEOUT_S = 5.0
 ATTEMPT_TIMEOUT_S = 10.0
 """The timeout for one attempt to copy, which limits how long a new leader's registration is delayed."""
 LOOKUP_TIMEOUT_S = 0.5
@@ -73,26 +64,26 @@ class CatalogCopier(Component):
         config: BrokerConfig,
         state: GroupState,
         admission: Admission,
-        clock: Clock,
         access: Access,
         subscriptions: SubscriptionRegistry,
         catalog: Catalog,
         kinds: TopicKinds,
         lock: ClusterAccounts,
         registration: Registration,
-        invoke: Callable[[str, Command], Awaitable[Command]],
+        sources: CatalogSources,
     ) -> None:
         self._config = config
         self._state = state
         self._admission = admission
-        self._clock = clock
         self._access = access
         self._subscriptions = subscriptions
         self._catalog = catalog
         self._kinds = kinds
         self._lock = lock
         self._registration = registration
-        self._invoke = invoke
+        self._sources = sources
+        self._deletions: dict[str, list[CatalogEntry]] = {}
+        """The deletions in the catalogs that a new replica group has copied, until it has copied all."""
         self._attempted = trio.Event()
         self._released = False
         self._topics_changed = trio.Event()
@@ -101,7 +92,6 @@ class CatalogCopier(Component):
         """Topic → an event that is set when the copy that a consumer is waiting for has finished."""
         self._subscriptions.fetch_remote = self._copy_subscriptions
         registration.may_lead = self.may_serve
-        lock.catalog = catalog.entries
 
     # --- a new replica group
 
@@ -134,7 +124,7 @@ class CatalogCopier(Component):
         while state != "complete":
             groups, complete = None, False
             with trio.move_on_after(ATTEMPT_TIMEOUT_S):
-                if (groups := await self._other_groups()) is not None:
+                if (groups := await self._sources.groups()) is not None:
                     await self._kinds.polled.wait()
                     before_ms = None if serving_since is None else serving_since - 1
                     copied |= await self._copy({g: a for g, a in groups.items() if g not in copied}, (), before_ms)
@@ -144,6 +134,7 @@ class CatalogCopier(Component):
                 self._registration.retry()
             self._attempted.set()
             if complete:
+                self._deletions.clear()
                 await self._admission.apply([CATALOG_STATE.put("complete")])
                 return
             if groups is not None and serving_since is None:
@@ -161,7 +152,7 @@ class CatalogCopier(Component):
             await trio.sleep(UNLOCK_AFTER_S)
         while self._access.locked:
             neighbours = filter(None, self._lock.neighbour_catalogs().values())
-            entries = [entry for read in neighbours for entry in await read(())]
+            entries = [entry for neighbour in neighbours for entry in await neighbour.catalog.entries()]
             await self._merge([entry for entry in entries if entry.kind == ACCOUNT])
             await trio.sleep(RETRY_S)
 
@@ -182,7 +173,7 @@ class CatalogCopier(Component):
             new = [t.name for t in created if t and is_users_topic(t.name, config.cluster_name, config.broker_name)]
             highest, now = topics.highest, self._admission.log_time()
             pending += [(now, new[at : at + TOPICS_MAX], set()) for at in range(0, len(new), TOPICS_MAX)]
-            if not pending or (groups := await self._other_groups()) is None:
+            if not pending or (groups := await self._sources.groups()) is None:
                 continue
             failed: set[str] = set()
             for created_ms, names, copied in reversed(pending):
@@ -202,7 +193,7 @@ class CatalogCopier(Component):
         try:
             groups = None
             with trio.move_on_after(LOOKUP_TIMEOUT_S):
-                groups = await self._other_groups()
+                groups = await self._sources.groups()
             if groups:
                 await self._copy(groups, [topic], None, timeout_s=LOOKUP_TIMEOUT_S)
         finally:
@@ -210,29 +201,16 @@ class CatalogCopier(Component):
 
     # --- reading other replica groups
 
-    async def _other_groups(self) -> dict[str, str] | None:
-        """Map the cluster's other replica groups to their leader's address or "". None if no name server responds."""
-        config, groups = self._config, dict.fromkeys(self._lock.neighbour_catalogs(), "")
-        if config.namesrv or config.address_page:
-            request = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ClusterInfoHeader(missing=True).to_ext())
-            response = await self._registration.request(request)
-            if response is None:
-                return None
-            info = ClusterInfo.from_json(response.body) if response.code == ResponseCode.SUCCESS else ClusterInfo()
-            for name, each in (info.missing | info.brokerAddrTable).items():
-                if each.cluster == config.cluster_name and name != config.broker_name:
-                    groups[name] = each.brokerAddrs.get(0, "") if name in info.brokerAddrTable else ""
-        return groups
-
     async def _copy(
         self, groups: dict[str, str], topics: Collection[str], before_ms: int | None, timeout_s: float = math.inf
     ) -> set[str]:
         """Merge the catalogs of these replica groups. Returns those that need not be read again."""
         found: dict[str, list[CatalogEntry]] = {}
+        highest_topic = self._state.topics.highest
 
         async def read(group: str) -> None:
             with trio.move_on_after(timeout_s):
-                if (entries := await self._read(group, groups[group], topics)) is not None:
+                if (entries := await self._sources.entries(group, groups[group], topics)) is not None:
                     found[group] = entries
 
         async with trio.open_nursery() as nursery:
@@ -244,6 +222,11 @@ class CatalogCopier(Component):
             for entry in found[group]
             if before_ms is None or entry.value is None or entry.timeMs <= before_ms
         ]
+        entries = self._catalog.without_topics_after(highest_topic, entries)
+        if not topics:
+            for group, catalog in found.items():
+                self._deletions[group] = [entry for entry in catalog if entry.value is None]
+            entries += [entry for deletions in self._deletions.values() for entry in deletions]
         # Merge accounts separately. They need every replica of this group to be up, and must not hold up the rest.
         merged = await self._merge([each for each in entries if each.kind == ACCOUNT])
         merged &= await self._merge([each for each in entries if each.kind != ACCOUNT])
@@ -257,43 +240,3 @@ class CatalogCopier(Component):
             log.warning("cannot copy the catalog yet", extra={"broker": self._config.broker_name, "error": str(error)})
             return False
         return True
-
-    async def _read(self, group: str, address: str, topics: Collection[str]) -> list[CatalogEntry] | None:
-        """Read another replica group's catalog. Return None if the read should be retried later."""
-        neighbours = self._lock.neighbour_catalogs()
-        neighbour = neighbours.get(group)
-        login = self._config.inner_account or self._config.first_account
-        may_log_in = login is not None or not self._access.on
-        # A neighbour may lag behind its leader and miss a subscription that was just created.
-        if neighbour is not None and not (topics and address and may_log_in):
-            return await neighbour(topics)
-        if not address or (group in neighbours and not may_log_in):
-            return None
-        reason = "accounts are enabled, but innerClientAuthenticationCredentials is not set"
-        with trio.move_on_after(READ_TIMEOUT_S) as scope:
-            try:
-                if may_log_in:
-                    secret = login.secret if login is not None and not topics else ""
-                    challenge = f"{self._config.broker_name} {self._clock.wall_ms()}"
-                    invoke = partial(self._signed, address)
-                    entries = await read_catalog(invoke, topics=topics, secret=secret, challenge=challenge)
-                    # Accept accounts only if they are sealed, which proves that the sender belongs to the cluster.
-                    return [each for each in entries or () if secret or each.kind != ACCOUNT]
-            except TrimqError as error:
-                if not isinstance(error, BrokerError) or error.code != ResponseCode.NO_PERMISSION:
-                    log.debug("cannot read the catalog", extra={"from": group, "error": str(error)})
-                    return None
-                reason = error.remark
-        if scope.cancelled_caught:
-            return None
-        if group in neighbours:
-            return await neighbour(topics) if neighbour is not None else None
-        event = "cannot read another replica group's catalog: run trimq broker sync"
-        log.log(logging.DEBUG if topics else logging.WARNING, event, extra={"from": group, "reason": reason})
-        return []
-
-    async def _signed(self, address: str, request: Command) -> Command:
-        """Send a request, signed with the first account if there is no inner account for the client to sign with."""
-        if self._config.inner_account is None and self._config.first_account is not None:
-            self._config.first_account.sign(request.ext, request.body)
-        return await self._invoke(address, request)

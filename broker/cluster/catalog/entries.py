@@ -1,12 +1,12 @@
 """Exports a replica group's tables as catalog entries, and merges entries from elsewhere into them.
 
 A merge only adds. Existing values are kept, since RocketMQ's admin requests may set them per broker. An entry is
-ignored if the replica group deleted its object after the entry was written.
+ignored if the replica group deleted its object after the entry was written, or knows of a later generation of it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -14,15 +14,18 @@ import trio
 
 from broker.accounts import Account, Policy, Secret
 from broker.cluster.catalog.topic_kinds import TopicKinds
-from broker.cluster.group_settings import check_config, config_ops
-from broker.cluster.wire_forms import group_config
+from broker.cluster.group_settings import check_config, copied_settings, settings_ops
+from broker.cluster.wire_forms import group_config, group_scalars
 from broker.config import BrokerConfig
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.log.admission import Admission
 from broker.metadata.accounts import AccountPut, Audited
+from broker.metadata.catalog_versions import VERSIONS, Version
 from broker.metadata.change_times import configured
+from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op, RequestMode
 from broker.metadata.state import GroupState
+from broker.metadata.tables import Tables
 from broker.metadata.topic_kinds import all_kinds_elsewhere, kind_of
 from broker.peers import Peers
 from broker.replication.replicator import RaftReplicator
@@ -95,12 +98,12 @@ class Catalog:
             if (not topics or info.name in readers) and configured(info.settings) and not _is_tool(info.name)
         ]
         if topics:
-            return found + [each for each in self._deletions() if each.kind != ACCOUNT]
+            return [*map(self._with_generation, found), *(gone for gone in self._deletions() if gone.kind != ACCOUNT)]
         found += [
             CatalogEntry.of(ACCOUNT, name, _record(account), changed[ACCOUNT].get(name, 0))
             for name, account in state.accounts.by_name.items()
         ]
-        return [*found, *self._topic_kinds(), *self._deletions()]
+        return [*map(self._with_generation, found), *self._topic_kinds(), *self._deletions()]
 
     async def _subscription_entries(self, topics: Collection[str]) -> list[CatalogEntry]:
         """List the subscriptions, yielding to other tasks between slices.
@@ -112,21 +115,24 @@ class Catalog:
             if work >= SLICE:
                 work = 0
                 await trio.lowlevel.checkpoint()
-            if (group := groups.by_id.get(gid)) is not None and not _is_tool(group.name):
-                for each in self._subscriptions.records(group):
-                    work += 1
-                    if not topics or each.topic in topics:
-                        found.append(CatalogEntry.of(SUBSCRIPTION, each.group, each, self._time_of(each), each.topic))
-                work += 1
+            if (group := groups.by_id.get(gid)) is not None:
+                entries = self.subscriptions_of(group)
+                found += [entry for entry in entries if not topics or entry.topic in topics]
+                work += 1 + len(entries)
         return found
 
-    def _time_of(self, record: SubscriptionRecord) -> int:
-        """Return a subscription's time. Since it exists, it postdates the local deletions, even if derived from
-        offsets.
-        """
-        deleted = self._state.change_times.deleted
-        last = max(deleted[CONSUMER_GROUP].get(record.group, -1), deleted[TOPIC].get(record.topic, -1))
-        return max(record.sinceMs, last + 1)
+    def subscriptions_of(self, group: GroupInfo) -> list[CatalogEntry]:
+        """Return a group's subscriptions. They postdate its last deletion here, even if derived from offsets."""
+        if _is_tool(group.name):
+            return []
+        earliest_ms = self._state.change_times.deleted[CONSUMER_GROUP].get(group.name, -1) + 1
+        return [
+            CatalogEntry.of(SUBSCRIPTION, record.group, record, max(record.sinceMs, earliest_ms), record.topic)
+            for record in self._subscriptions.records(group)
+        ]
+
+    def _with_generation(self, entry: CatalogEntry) -> CatalogEntry:
+        return msgspec.structs.replace(entry, generation=_version_of(self._state.tables, entry).generation)
 
     def _topic_kinds(self) -> Iterator[CatalogEntry]:
         kinds = all_kinds_elsewhere(self._state.tables)
@@ -136,30 +142,51 @@ class Catalog:
         return (CatalogEntry.of(TOPIC, topic, value) for topic, value in kinds.items())
 
     def _deletions(self) -> Iterator[CatalogEntry]:
-        """Yield the deletion entries.
-
-        A topic's deletion counts only once the topic is recreated. Until then, it may have been removed from this
-        replica group alone.
-        """
         for kind, times in self._state.change_times.deleted.items():
             for name, time_ms in times.items():
-                if kind != TOPIC or self._state.topics.get(name.encode()) is not None:
-                    yield CatalogEntry(kind=kind, name=name, timeMs=time_ms)
+                yield CatalogEntry(kind=kind, name=name, timeMs=time_ms)
+
+    def _is_deleted(self, entry: CatalogEntry) -> bool:
+        """Return whether an entry is from before the last known deletion of its account or consumer group."""
+        if entry.kind == TOPIC:
+            return False
+        kind, name = entry.owner
+        version = _version_of(self._admission.view.tables, entry)
+        is_behind = entry.generation is not None and entry.generation < version.generation
+        if is_behind and (kind == ACCOUNT or entry.timeMs <= version.since_ms):
+            return True
+        return entry.timeMs <= self._state.change_times.deleted[kind].get(name, -1)
+
+    def without_topics_after(self, highest: int, entries: Iterable[CatalogEntry]) -> list[CatalogEntry]:
+        """Drop the entries of topics with a higher id. If read before their creation, they may be a predecessor's."""
+        view = self._admission.view
+        return [
+            entry for entry in entries if (topic := view.topic(entry.topic.encode())) is None or topic.tid <= highest
+        ]
+
+    async def add_subscriptions(self, entries: Iterable[CatalogEntry]) -> None:
+        """Add those of another replica group's subscriptions that are missing here. Raises as `merge` does."""
+        wanted = [entry for entry in entries if self._lacks(entry, restore=False) and not self._is_deleted(entry)]
+        if missing := [record for record in map(_subscription, wanted) if not self._has(record)]:
+            await self._subscriptions.merge(missing)
 
     async def merge(
         self, entries: Sequence[CatalogEntry], *, by: tuple[str, str] | None = None, restore: bool = False
     ) -> list[CatalogEntry]:
         """Add the entries that are missing locally, and return them. Ignore entries of unknown kinds.
 
-        `by` is the account and address for the audit trail. With `restore`, also bring back deleted consumer groups and
-        topics. Raises `Refused` or `ProtocolError` for an invalid entry before adding any, and the errors of
-        `Admission.apply`.
+        `by` is the account and address for the audit trail. With `restore`, also bring back deleted consumer groups.
+        Raises `Refused` or `ProtocolError` for an invalid entry before adding any, and the errors of `Admission.apply`.
         """
         if any(entry.kind == ACCOUNT and entry.value is not None for entry in entries):
             await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
         await self._admission.settle()
-        deletions = [each for each in self._deletions() if each.kind == ACCOUNT or not restore]
-        missing = [each for each in combine([*entries, *deletions]) if self._lacks(each, restore=restore)]
+        current = [
+            entry
+            for entry in entries
+            if entry.value is None or (restore and entry.kind != ACCOUNT) or not self._is_deleted(entry)
+        ]
+        missing = [each for each in combine(current) if self._lacks(each, restore=restore)]
         accounts = [_account(each) for each in missing if each.kind == ACCOUNT]
         configs = [_config(each) for each in missing if each.kind == CONSUMER_GROUP]
         modes = [_mode(each) for each in missing if each.kind == REQUEST_MODE]
@@ -170,7 +197,8 @@ class Catalog:
             self._admission.put_ops(self._account_ops(accounts, by))
         for config in configs:
             await self._replicator.capacity()
-            self._admission.put_ops(config_ops(self._admission, config))
+            settings = copied_settings(self._admission, config.groupName, group_scalars(config, None))
+            self._admission.put_ops(settings_ops(self._admission, config.groupName, settings))
         for mode in modes:
             await self._replicator.capacity()
             group = mode.group
@@ -217,6 +245,10 @@ class Catalog:
             what = f"created {account.name}{' as an admin' if account.admin else ''}, {why}"
             ops += [AccountPut(account), Audited(*(by or ("", self._config.node_id)), what)]
         return ops
+
+
+def _version_of(tables: Tables, entry: CatalogEntry) -> Version:
+    return tables.rows.get(VERSIONS, entry.owner) or Version()
 
 
 def _is_tool(group: str) -> bool:

@@ -15,7 +15,7 @@ import msgspec
 
 from broker.accounts import Account
 from broker.auth.rights import INSPECT
-from broker.cluster.catalog.entries import Catalog
+from broker.cluster.catalog.feed import ChangeFeed
 from broker.config import BrokerConfig
 from broker.hooks import Component
 from broker.log.admission import Admission
@@ -46,14 +46,15 @@ class CatalogRequests(Component):
         admission: Admission,
         replicator: RaftReplicator,
         access: Access,
-        catalog: Catalog,
+        feed: ChangeFeed,
     ) -> None:
         self._config = config
         self._state = state
         self._admission = admission
         self._replicator = replicator
         self._access = access
-        self._catalog = catalog
+        self._feed = feed
+        self._catalog = feed.catalog
 
     @route(RequestCode.GET_CATALOG, right=INSPECT)
     async def get(self, request: Request) -> bytes:
@@ -67,11 +68,35 @@ class CatalogRequests(Component):
         size = 0
         for entry in sorted([*accounts, *(each for each in entries if each.kind != ACCOUNT)], key=_position):
             if size >= PAGE_BYTES:
-                return request.success(body=CatalogPage(entries=page, next=_position(page[-1])).to_json())
+                return request.success(self._now(), body=CatalogPage(entries=page, next=_position(page[-1])).to_json())
             if _position(entry) > after:
                 page.append(entry)
                 size += len(entry.to_json())
-        return request.success(body=CatalogPage(entries=page).to_json())
+        return request.success(self._now(), body=CatalogPage(entries=page).to_json())
+
+    @route(RequestCode.GET_CATALOG_CHANGES)
+    async def changes(self, request: Request) -> bytes:
+        """Return a page of the change feed. With accounts it is sealed with the secret that signed the request."""
+        who = self._access.account_of(request.command)
+        page = self._feed.page(request.ext.get("cursor", ""), only_accounts="onlyAccounts" in request.ext)
+        if who is None:
+            if self._access.on:
+                raise Refused(ResponseCode.NO_PERMISSION, "the account has been deleted")
+            return request.success(self._now(), body=encode_body(page))
+        sealed = _sealed(request, who, request.ext.get("challenge", ""), page)
+        brokers = self._config.inner_account or self._config.first_account
+        accounts = sum(change.kind == ACCOUNT and change.fields is not None for change in page.changes)
+        if accounts and (brokers is None or who.name != brokers.user):
+            await self._audit_reading(request, who, accounts)
+        return request.success({**self._now(), "sealed": "true"}, body=sealed.encode())
+
+    def _now(self) -> dict[str, str]:
+        """Return the header with which a reader converts times to its own clock."""
+        return {"now": str(self._admission.log_time())}
+
+    async def _audit_reading(self, request: Request, who: Account, count: int) -> None:
+        what = f"read {count} accounts with their secrets"
+        await self._admission.apply([Audited(who.name, request.reply.peer, what)])
 
     async def _shown(self, request: Request, entries: Sequence[CatalogEntry]) -> list[CatalogEntry]:
         """Return the account entries in the form that the requester is authorized to see."""
@@ -91,8 +116,7 @@ class CatalogRequests(Component):
         else:
             values = [{"sealed": _sealed(request, who, f"{challenge} {each.name}", each.value)} for each in live]
             if "after" not in request.ext:
-                what = f"read {len(live)} accounts with their secrets"
-                await self._admission.apply([Audited(who.name, request.reply.peer, what)])
+                await self._audit_reading(request, who, len(live))
         return deletions + [msgspec.structs.replace(each, value=v) for each, v in zip(live, values, strict=True)]
 
     @route(RequestCode.MERGE_CATALOG)

@@ -113,7 +113,7 @@ async def test_a_new_replica_group_serves_while_another_is_down_and_copies_on_it
             assert [await retries_of(b, name) for name in ("billing", "only_here")] == [3, None]
 
 
-async def test_a_new_topic_gets_its_subscriptions_but_not_those_of_its_predecessor(autojump_clock: MockClock) -> None:
+async def test_a_topic_that_is_added_or_added_again_gets_its_subscriptions(autojump_clock: MockClock) -> None:
     async with name_server() as world, running(world, "a") as a, running(world, "b") as b:
         for topic in ("grown", "recreated"):
             await create(a, topic)
@@ -124,6 +124,12 @@ async def test_a_new_topic_gets_its_subscriptions_but_not_those_of_its_predecess
         for topic in ("grown", "recreated"):
             await create(b, topic)
         await trio.sleep(0.2)
+        assert await subscriptions(b) == [("g", "grown"), ("g", "recreated")]
+        for user in (a, b):
+            await user.request(Code.DELETE_TOPIC_IN_BROKER, {"topic": "recreated"})
+        for user in (a, b):
+            await create(user, "recreated")
+        await trio.sleep(10)
         assert await subscriptions(b) == [("g", "grown")]
 
 

@@ -18,6 +18,7 @@ from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES,
 
 __all__ = [
     "ACCOUNT",
+    "CLUSTER_WIDE",
     "CONSUMER_GROUP",
     "REQUEST_MODE",
     "SUBSCRIPTION",
@@ -27,8 +28,16 @@ __all__ = [
     "CatalogPage",
     "PolicyRecord",
     "combine",
+    "kind_conflict",
+    "scope",
     "topic_kind",
 ]
+
+CLUSTER_WIDE: Final = "clusterWide"
+"""The header field of a change that is meant for every replica group. Without it, a change stays local.
+
+It lists the changed settings of a consumer group, is a random token for a group's deletion, and otherwise "true".
+"""
 
 ACCOUNT: Final = "account"
 """The value is an `AccountRecord`. A response has `{"digest": ...}` or `{"sealed": ...}` in its place."""
@@ -52,6 +61,8 @@ class CatalogEntry(Body, frozen=True, kw_only=True, omit_defaults=True):
     """The time of the last change or of the deletion, or 0 if unknown."""
     value: dict[str, Any] | None = None
     """None for a tombstone."""
+    generation: I64 | None = None
+    """The generation of the `owner` in the replica group that listed the entry. It means nothing in another cluster."""
 
     @classmethod
     def of(cls, kind: str, name: str, value: object, time_ms: int = 0, topic: str = "") -> Self:
@@ -60,6 +71,11 @@ class CatalogEntry(Body, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def key(self) -> tuple[str, str, str]:
         return self.kind, self.name, self.topic
+
+    @property
+    def owner(self) -> tuple[str, str]:
+        """The kind and name of the account or consumer group with which the entry is deleted. A topic has none."""
+        return ACCOUNT if self.kind == ACCOUNT else CONSUMER_GROUP, self.name
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}" + (f" on {self.topic}" if self.topic else "")
@@ -89,6 +105,11 @@ class AccountRecord(Body, frozen=True, kw_only=True):
     policies: list[PolicyRecord] = []
 
 
+def scope(broker: str | None, value: str = "true") -> dict[str, str]:
+    """Return the header fields of a change that is addressed to one broker, or to the cluster if there is none."""
+    return {} if broker else {CLUSTER_WIDE: value}
+
+
 def topic_kind(attributes: Mapping[str, str], *, logical: bool) -> str:
     """Return the traits that distinguish a topic from an auto-created one, such as "compacted", or an empty string."""
     traits = {
@@ -99,6 +120,17 @@ def topic_kind(attributes: Mapping[str, str], *, logical: bool) -> str:
         "limited": any(attributes.get(key, "-1") != "-1" for key in (KEEP_TIME, KEEP_BYTES)),
     }
     return ", ".join(name for name, holds in traits.items() if holds)
+
+
+def kind_conflict(topic: str, wanted: str, elsewhere: Mapping[str, str]) -> str:
+    """Return why a topic cannot be of the kind `wanted`, given its kinds by replica group, or "". Limits may differ."""
+    for group, kind in sorted(elsewhere.items()):
+        if not {*kind.split(", ")} ^ {*wanted.split(", ")} <= {"", "limited"}:
+            return (
+                f"topic {topic} is {kind or 'plain'} in replica group {group}, so it cannot be {wanted or 'plain'} in "
+                "another: create it with the same kind, or choose another name"
+            )
+    return ""
 
 
 def combine(entries: Iterable[CatalogEntry]) -> list[CatalogEntry]:
@@ -113,15 +145,6 @@ def combine(entries: Iterable[CatalogEntry]) -> list[CatalogEntry]:
             deleted[entry.kind, entry.name] = max(entry.timeMs, deleted.get((entry.kind, entry.name), 0))
     best: dict[tuple[str, str, str], CatalogEntry] = {}
     for entry in sorted(entries, key=lambda each: -each.timeMs if each.kind == SUBSCRIPTION else each.timeMs):
-        if entry.value is not None and all(entry.timeMs > deleted.get(owner, -1) for owner in _owners(entry)):
+        if entry.value is not None and (entry.kind == TOPIC or entry.timeMs > deleted.get(entry.owner, -1)):
             best[entry.key] = entry
     return [best[key] for key in sorted(best)]
-
-
-def _owners(entry: CatalogEntry) -> list[tuple[str, str]]:
-    """Return the (kind, name) of each object whose deletion also deletes this entry."""
-    if entry.kind == SUBSCRIPTION:
-        return [(CONSUMER_GROUP, entry.name), (TOPIC, entry.topic)]
-    if entry.kind == REQUEST_MODE:
-        return [(CONSUMER_GROUP, entry.name)]
-    return [] if entry.kind == TOPIC else [(entry.kind, entry.name)]

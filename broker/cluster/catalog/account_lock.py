@@ -12,10 +12,10 @@ A replica group whose last account was deleted is deliberately open. Its audit t
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection
 
 import trio
 
+from broker.cluster.catalog.feed import ChangeFeed
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.hooks import Component, background_task, before_serving
@@ -23,14 +23,10 @@ from broker.metadata.state import GroupState
 from broker.replication.replicator import RaftReplicator
 from broker.server.access import Access
 from broker.store.message_store import MessageStore
-from trimq.wire.body.catalog import CatalogEntry
 
 __all__ = ["ClusterAccounts"]
 
 log = logging.getLogger(__name__)
-
-ListEntries = Callable[[Collection[str]], Awaitable[list[CatalogEntry]]]
-"""The type of `Catalog.entries`."""
 
 
 class ClusterAccounts(Component):
@@ -45,6 +41,7 @@ class ClusterAccounts(Component):
         access: Access,
         hosted: list[ClusterAccounts],
         registration: Registration,
+        feed: ChangeFeed,
     ) -> None:
         self._config = config
         self._state = state
@@ -55,7 +52,7 @@ class ClusterAccounts(Component):
         self._registration = registration
         self._began_empty = not self._store.log.last.index
         self.was_locked = trio.Event()
-        self.catalog: ListEntries | None = None
+        self._feed = feed
         self._access.neighbour = self._neighbour_access
         self._state.on_accounts.append(self._accounts_changed)
         registration.on_cluster_accounts.append(self._lock)
@@ -80,9 +77,9 @@ class ClusterAccounts(Component):
         if not self._access.on:
             await self._registration.published()
 
-    def neighbour_catalogs(self) -> dict[str, ListEntries | None]:
+    def neighbour_catalogs(self) -> dict[str, ChangeFeed | None]:
         """Return the catalogs of the cluster's other replica groups in this process, with None for a stale one."""
-        return {each._config.broker_name: each.catalog if each._is_current() else None for each in self._of_cluster()}
+        return {each._config.broker_name: each._feed if each._is_current() else None for each in self._of_cluster()}
 
     def has_neighbour_with_accounts(self) -> bool:
         return bool(self._neighbours())

@@ -1,0 +1,180 @@
+"""The catalog converges: a few random histories, and the cases that they do not decide."""
+
+from collections import Counter
+
+import pytest
+import trio
+
+from broker.cluster.catalog import feed, reconciling
+from tests.spec.catalog import AGREE_S, explore, run_cluster
+from tests.spec.deployment import SECRET, Setup
+from trimq import Message, Queue, Start
+from trimq.admin.accounts import rights_of
+from trimq.admin.doctor import examine_with
+from trimq.admin.session import ChangeFailed
+from trimq.errors import TrimqError
+from trimq.sim.cluster import SimClock
+
+
+def in_cluster(scenario):
+    """Turn `scenario(cluster, admin's client, a, b)` into a test."""
+
+    async def connected(cluster, a, b):
+        async with cluster.connect(timeout=3) as mq:
+            await scenario(cluster, mq, a, b)
+
+    return lambda: run_cluster(connected)
+
+
+async def partly(change):
+    await trio.sleep(1)
+    with pytest.raises(ChangeFailed, match="applied in"):
+        await change
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_random_histories(seed):
+    assert explore(seed, Counter()) == ""
+
+
+def test_the_histories_notice_replica_groups_that_do_not_reconcile(monkeypatch):
+    monkeypatch.setattr(feed, "DELAY_S", 1e6)
+    assert any(explore(seed, Counter()) for seed in range(5))
+
+
+@in_cluster
+async def test_a_grant_does_not_undo_a_concurrent_revocation_or_deletion(cluster, mq, a, b):
+    for name in ("shop", "bank"):
+        await mq.admin.create_account(name, secret=SECRET, rights=rights_of(send=["orders"]))
+    await b.kill()
+    await partly(mq.admin.revoke("shop", rights_of(send=["orders"])))
+    await partly(mq.admin.delete_account("bank"))
+    await a.kill()
+    await b.boot()
+    for name in ("shop", "bank"):
+        await partly(mq.admin.grant(name, rights_of(send=["refunds"])))
+    await a.boot()
+    await trio.sleep(AGREE_S)
+    for facts in (a.facts(), b.facts()):
+        assert (facts["shop", "orders"], facts["shop", "refunds"], facts.get(("bank", "exists"))) == (False, True, None)
+
+
+@in_cluster
+async def test_a_returning_replica_group_accepts_no_login_of_a_deleted_account(cluster, mq, a, b):
+    for name in ("shop", "bank"):
+        await mq.admin.create_account(name, secret=SECRET)
+    await b.kill()
+    await partly(mq.admin.delete_account("shop"))
+    await b.start()
+    while not b.replicas():  # noqa: ASYNC110  (the first moment at which it serves)
+        await trio.sleep(0.001)
+    for _ in range(50):
+        assert not await b.logs_in("shop", SECRET)
+        await trio.sleep(0.05)
+    assert await b.logs_in("bank", SECRET)
+
+
+@in_cluster
+async def test_a_change_for_one_broker_stays_there(cluster, mq, a, b):
+    for name in ("billing", "mail"):
+        await mq.admin.update_group(name, max_retries=1)
+    await mq.admin.update_group("billing", max_retries=2, broker="broker-a")
+    await mq.admin.delete_group("mail", broker="broker-a")
+    await mq.admin.create_account("shop", broker="broker-a")
+    await mq.admin.update_group("billing", enabled=False)
+    await a.kill()
+    await a.boot()
+    await trio.sleep(AGREE_S)
+    wanted = ("billing", "retries"), ("mail", "exists"), ("shop", "exists")
+    assert [[machine.facts().get(fact) for fact in wanted] for machine in (a, b)] == [[2, None, True], [1, True, None]]
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_late_deletion_spares_a_group_that_was_used_since(is_used):
+    async def reject_one(mq):
+        await mq.send("jobs", "job")
+        async with mq.pop("jobs", group="billing", start=Start.FIRST) as jobs:
+            await (await anext(jobs)).dead_letter("no")
+
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("jobs", queues=1, groups=["broker-b"])
+        await mq.admin.update_group("billing", max_retries=1)
+        await reject_one(mq)
+        await b.kill()
+        files = b.copy()
+        await b.boot()
+        await trio.sleep(1)
+        await mq.admin.delete_group("billing")
+        await b.kill()
+        b.restore(files)
+        cluster.cut_off(b)
+        await b.boot()
+        if is_used:
+            await reject_one(mq)
+        await cluster.sim.heal()
+        await trio.sleep(AGREE_S)
+        assert b.facts().get(("billing", "retries")) == (16 if is_used else None)
+        assert sum(queue.messages for queue in await mq.admin.topic_queues("%DLQ%billing")) == (2 if is_used else 0)
+
+    in_cluster(scenario)()
+
+
+@pytest.mark.parametrize("source", ["jobs", "job*"])
+def test_a_subscription_reaches_a_replica_group_whose_clock_is_behind(source):
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_topic("jobs", queues=1)
+        await a.kill()
+        await trio.sleep(1)
+        async with mq.subscribe(source, group="billing"):
+            await trio.sleep(2)
+        cluster.cut_off(a)
+        await a.boot()
+        async with cluster.connect() as other, other.producer() as producer:
+            await producer.send(Message(topic="jobs", body=b"job"), queue=Queue("jobs", "broker-a", 0))
+        await cluster.sim.heal()
+        await trio.sleep(AGREE_S)
+        assert (await mq.admin.lag("billing")).messages == 1
+
+    in_cluster(scenario)()
+
+
+@in_cluster
+async def test_a_topic_has_one_kind(cluster, mq, a, b):
+    await mq.admin.create_topic("chats", lite=True, groups=["broker-b"])
+    await mq.admin.create_topic("plain", groups=["broker-b"])
+    with pytest.raises(TrimqError, match="is plain in replica group broker-b"):
+        await mq.admin.create_topic("plain", compacted=True, groups=["broker-a"])
+    await b.kill()
+    await trio.sleep(1)
+    with pytest.raises(TrimqError, match="is lite in replica group broker-b"):
+        await mq.admin.create_topic("chats")
+    assert not a.state.topics.get(b"chats")
+
+
+def test_doctor_names_brokers_that_cannot_log_in_to_each_other():
+    async def scenario(cluster, a, b):
+        async with cluster.connect() as mq:
+            await mq.admin.create_account("root", admin=True)
+            await trio.sleep(AGREE_S)
+            findings = {finding.what: finding.seen for finding in await examine_with(mq.admin.session, SimClock())}
+        assert "is not set" in findings["broker-a does not catch up on changes from broker-b"]
+
+    run_cluster(scenario, setup=Setup())
+
+
+def test_only_the_last_tombstones_of_groups_are_kept(monkeypatch):
+    monkeypatch.setattr(reconciling, "DELETIONS_MAX", 2)
+    monkeypatch.setattr(feed, "JOURNAL_SLACK", 2)
+    monkeypatch.setattr(feed, "PAGE_ITEMS", 1)
+
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.update_group("kept")
+        for name in "wxyz":
+            await mq.admin.update_group(name)
+            await mq.admin.delete_group(name)
+            await trio.sleep(1)
+        await trio.sleep(reconciling.SWEEP_S + AGREE_S)
+        for machine in (a, b):
+            assert {name for _, name in machine.state.rows.all(reconciling.VERSIONS)} == {"kept", "y", "z"}
+
+    in_cluster(scenario)()
