@@ -571,6 +571,7 @@ class Wiring:
             lag=self._add(ConsumerLag(state, store, replicator, clock, backlog, consuming.commits.pulled_to)),
             stored=self._add(StoreMetrics(state, store, self.admission, replicator, clock, producing.timers)),
             logical_topics=self.queues.count_logical,
+            registration_problems=self.registration.problems,
             clients=self.clients,
             holds=consuming.holds,
             members=consuming.members,

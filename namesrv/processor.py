@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from msgspec import structs
 
@@ -201,6 +201,8 @@ def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQu
     found = []
     for group in table.missing(topic):
         queues, left_ms = group.topics.get(topic), round((group.since + KEYED_S - now) * 1000)
+        if queues is not None and group.wiped:
+            queues = replace(queues, perm=queues.perm & ~PERM_WRITE)
         if queues is not None and left_ms > 0 and takes_keys(queues.perm, queues.sys_flag):
             found.append(MissingQueues(brokerName=group.name, writeQueueNums=queues.write_queues, waitMs=left_ms))
     return found
@@ -284,7 +286,8 @@ def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: 
         )
         for name, config in table.topicConfigTable.items()
     }
-    millis = header.heartbeat_timeout_millis
+    millis, page = header.heartbeat_timeout_millis, command.ext.get("page")
+    full = whole or command.ext.get("full") in ("1", "true")
     return BrokerRegistration(
         cluster=checked(header.cluster_name, "clusterName"),
         broker_name=checked(header.broker_name, "brokerName"),
@@ -293,7 +296,11 @@ def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: 
         ha_addr=checked(header.ha_server_addr, "haServerAddr") if header.ha_server_addr else "",
         version=table.dataVersion,
         topics=topics if command.body.strip() else None,
-        full=whole or command.ext.get("full") in ("1", "true"),
+        full=full if page is None else page == "table",
+        paged=page is not None,
+        after=command.ext.get("after", ""),
+        through=command.ext.get("through", ""),
+        deleted=body.deletedTopics or (),
         heartbeat_s=min(millis / 1000, HEARTBEAT_MAX_S) if millis is not None and millis > 0 else HEARTBEAT_LIMIT_S,
         acting_master=header.enable_acting_master,
         zone=checked(zone, "__ZONE_NAME") if (zone := command.ext.get("__ZONE_NAME", "")) else "",
@@ -426,11 +433,16 @@ class Processor:
         if not result.accepted:
             log.warning("registration refused", extra={**who, "peer": request.peer, "reason": result.reason})
             return response_to(command, ResponseCode.SYSTEM_ERROR, remark=result.reason)
-        if addrs_before.get(header.broker_id) != header.broker_addr:
+        group = self.table.group(header.broker_name)
+        if group is not None and group.addrs() != addrs_before:
             log.info("broker registered", extra={**who, "state_version": registration.version.stateVersion})
         if header.broker_id == 0 and registration.topics is not None:
-            store = self.kinds.replace if registration.full else self.kinds.update
-            store(header.broker_name, {topic: queues.kind for topic, queues in registration.topics.items()})
+            if registration.ends_table and group is not None:
+                table = group.topics.queues if registration.paged else registration.topics
+                self.kinds.replace(group.name, {topic: queues.kind for topic, queues in table.items() if queues.kind})
+            elif not registration.full and self.table.leads_through(header.broker_name, request.conn_id):
+                kinds = {topic: queues.kind for topic, queues in registration.topics.items()}
+                self.kinds.update(header.broker_name, kinds | dict.fromkeys(registration.deleted, ""))
         self._with_accounts.pop((header.broker_name, header.broker_addr), None)
         if command.ext.get("accounts") == "true":
             self._with_accounts[header.broker_name, header.broker_addr] = header.cluster_name
@@ -474,6 +486,8 @@ class Processor:
         ext = QueryDataVersionResponse(changed=held is None or held != reported).to_ext() | self._accounts_of(
             request.command
         )
+        if "pages" in request.command.ext:
+            ext["pages"] = "true"
         body = held.to_json() if held is not None else b""
         return response_to(request.command, ResponseCode.SUCCESS, ext=ext, body=body)
 
@@ -535,11 +549,12 @@ class Processor:
     def all_topics(self, request: NamesrvRequest) -> bytes:
         if not self.config.enable_all_topic_list:
             return response_to(request.command, ResponseCode.SYSTEM_ERROR, remark="disable")
-        return self._topic_page(request, self.table.topics())
+        return self._topic_page(request, self.table.topics(request.command.ext.get("after", "")))
 
     def topics_of_cluster(self, request: NamesrvRequest) -> bytes:
         cluster = ClusterHeader.from_ext(request.command.ext).cluster
-        return self._topics(request, lambda: self.table.topics_of_cluster(resolve(self.table, cluster)))
+        after = request.command.ext.get("after", "")
+        return self._topics(request, lambda: self.table.topics(after, resolve(self.table, cluster)))
 
     def system_topics(self, request: NamesrvRequest) -> bytes:
         if not self.config.enable_topic_list:
@@ -559,7 +574,7 @@ class Processor:
     def unit_sub_ununit_topics(self, request: NamesrvRequest) -> bytes:
         return self._topics(request, lambda: self.table.topics_with_flag(2, forbidden=1))
 
-    def _topics(self, request: NamesrvRequest, find: Callable[[], list[str]]) -> bytes:
+    def _topics(self, request: NamesrvRequest, find: Callable[[], Iterable[str]]) -> bytes:
         if not self.config.enable_topic_list:
             return response_to(request.command, ResponseCode.SYSTEM_ERROR, remark="disable")
         return self._topic_page(request, find())
@@ -567,7 +582,7 @@ class Processor:
     @staticmethod
     def _topic_page(request: NamesrvRequest, topics: Iterable[str]) -> bytes:
         page = Page(request.command.ext)
-        body = TopicList(topicList=page.names(topics)).to_json()
+        body = TopicList(topicList=page.sorted_names(topics)).to_json()
         return response_to(request.command, ResponseCode.SUCCESS, ext=page.ext, body=body)
 
     # -- administrators ------------------------------------------------------------------------------------------

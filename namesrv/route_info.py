@@ -16,6 +16,9 @@ and name servers are independent of each other.
   missing from a registration is removed only if the sender marks the table as complete (`full`), because RocketMQ 5's
   brokers also send partial tables. Otherwise, topics are removed by `delete_topic`, by `put_topic` without queues, or
   with their last broker.
+- A large table arrives in **pages**, each complete for a range of names. A group's first table, and its leader, appear
+  only with the last page: a producer would take a topic without a route for a new one. Later tables apply page by page,
+  so a new leader has the routes with its first.
 - When its last replica leaves, a replica group disappears from the routes but is recorded as **missing**, so that tools
   do not mistake the remaining groups for the whole cluster. A drained group that shuts down cleanly is not recorded.
 
@@ -28,13 +31,16 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from heapq import merge
+from itertools import groupby
 from typing import NoReturn
 
 import trio
 
-from trimq.wire.body.route import DataVersion, MappingInfo
+from namesrv.group_topics import GroupTopics, TopicQueues
+from trimq.wire.body.route import DataVersion
 
 __all__ = [
     "HEARTBEAT_LIMIT_S",
@@ -64,28 +70,13 @@ GROUPS_MAX = 10_000
 """Maximum number of broker names. A cluster has tens; the limit keeps a faulty client from exhausting memory."""
 REPLICAS_MAX = 64
 """Maximum number of addresses per broker name."""
-TOPICS_MAX = 500_000
+TOPICS_MAX = 5_000_000
+"""A topic counts once for each replica group that has it."""
 MISSING_MAX = 256
 
 
 class TableFull(Exception):
     """A registration would exceed one of the table's limits. None of it was applied."""
-
-
-@dataclass(frozen=True, slots=True)
-class TopicQueues:
-    """The queues of one topic on one replica group."""
-
-    read_queues: int
-    write_queues: int
-    perm: int
-    """2 = writable, 4 = readable."""
-    sys_flag: int = 0
-    """1 = unit topic, 2 = has a unit subscription."""
-    mapping: MappingInfo | None = None
-    """The queue mapping, if the topic has logical queues."""
-    kind: str = ""
-    """Empty for a plain topic (`namesrv.topic_kinds`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,9 +93,28 @@ class BrokerRegistration:
     """The topic table, or None if the request contained none."""
     full: bool = False
     """Whether `topics` is complete, so that topics which it omits are removed."""
+    paged: bool = False
+    """Whether this is a page of the table (with `full`) or of changes. Several may have the same version."""
+    after: str = ""
+    through: str = ""
+    """The bounds of the names for which a page is complete. An empty one is open."""
+    deleted: Sequence[str] = ()
     heartbeat_s: float = HEARTBEAT_LIMIT_S
     acting_master: bool | None = None
     zone: str = ""
+
+    @property
+    def ends_table(self) -> bool:
+        return self.full and not self.through
+
+    def apply_to(self, table: GroupTopics) -> None:
+        topics = self.topics or {}
+        if self.full:
+            table.keep_only(topics, self.after, self.through)
+        for topic in self.deleted:
+            table.drop(topic)
+        for topic, queues in topics.items():
+            table.put(topic, queues)
 
 
 @dataclass(slots=True)
@@ -131,6 +141,7 @@ class BrokerGroup:
     cluster: str
     replicas: dict[int, RegisteredReplica] = field(default_factory=dict)
     """By broker id."""
+    topics: GroupTopics = field(default_factory=GroupTopics)
     leader_version: int = 0
     """The highest stateVersion that has registered as id 0."""
     topics_version: DataVersion | None = None
@@ -168,6 +179,7 @@ class MissingGroup:
     topics: Mapping[str, TopicQueues]
     """The group's topics. Empty if none of its leaders ever registered here."""
     since: float
+    wiped: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,8 +208,8 @@ class RouteTable:
 
     def __init__(self) -> None:
         self._groups: dict[str, BrokerGroup] = {}
-        self._topics: dict[str, dict[str, TopicQueues]] = {}
-        """topic -> broker name -> queues"""
+        self._loading: dict[int, GroupTopics] = {}
+        """First tables whose last page has not arrived, by connection."""
         self._missing: dict[str, MissingGroup] = {}
         self.generation = 0
         """Increases whenever the result of a query may change."""
@@ -209,15 +221,30 @@ class RouteTable:
         group = self._groups.get(reg.broker_name)
         if group is not None and reg.broker_id == LEADER_ID and (refusal := self._refusal(group, reg)):
             return Registered(False, refusal)
-        if not reg.full and len(reg.topics or ()) == 1 and (group is None or group.find(reg.addr) is None):
+        if (
+            not (reg.full or reg.paged)
+            and len(reg.topics or ()) == 1
+            and (group is None or group.find(reg.addr) is None)
+        ):
             # RocketMQ 5 registers single topics as they change. As the first table, that would be taken as complete.
             return Registered(False, "register broker failed: unknown address, send the whole topic table")
+        has_table = group is not None and bool(group.topics.queues)
+        if not reg.paged or (reg.full and not reg.after):
+            self._loading.pop(conn_id, None)
+            if reg.paged and not has_table:
+                self._loading[conn_id] = GroupTopics()
+        elif not has_table and conn_id not in self._loading:
+            return Registered(False, "register broker failed: the first page is missing, send the whole topic table")
         self._check_limits(group, reg)
+        if conn_id in self._loading and not reg.ends_table:
+            reg.apply_to(self._loading[conn_id])
+            return Registered(True)
         if group is None:
             group = self._groups[reg.broker_name] = BrokerGroup(reg.broker_name, reg.cluster)
         self._place(group, reg, conn_id, now)
         if reg.broker_id == LEADER_ID:
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
+            group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
             self.forget(group.name)
             return Registered(True)
@@ -246,10 +273,12 @@ class RouteTable:
             raise TableFull(f"more than {GROUPS_MAX} broker names")
         if group is not None and reg.broker_id not in group.replicas and len(group.replicas) >= REPLICAS_MAX:
             raise TableFull(f"more than {REPLICAS_MAX} addresses under broker name {reg.broker_name}")
-        if reg.topics and len(self._topics) + len(reg.topics) > TOPICS_MAX:
-            new = sum(1 for topic in reg.topics if topic not in self._topics)
-            if len(self._topics) + new > TOPICS_MAX:
-                raise TableFull(f"more than {TOPICS_MAX} topics")
+        self._check_room(sum(group is None or topic not in group.topics.queues for topic in reg.topics or ()))
+
+    def _check_room(self, new: int) -> None:
+        tables = [*self._loading.values(), *(group.topics for group in self._groups.values())]
+        if new + sum(len(table.queues) for table in tables) > TOPICS_MAX:
+            raise TableFull(f"more than {TOPICS_MAX} topics")
 
     def _place(self, group: BrokerGroup, reg: BrokerRegistration, conn_id: int, now: float) -> None:
         """Store the address under its broker id, and remove it from any other id."""
@@ -266,16 +295,10 @@ class RouteTable:
             self.generation += 1
 
     def _take_topics(self, group: BrokerGroup, reg: BrokerRegistration) -> None:
-        if reg.topics is None or reg.version == group.topics_version:
+        if reg.topics is None or (reg.version == group.topics_version and not reg.paged):
             return
         group.topics_version = reg.version
-        for topic, queues in reg.topics.items():
-            self._topics.setdefault(topic, {})[group.name] = group.permitted(queues)
-        if reg.full:
-            for topic in [
-                t for t, by_broker in self._topics.items() if group.name in by_broker and t not in reg.topics
-            ]:
-                self._drop_topic(topic, group.name)
+        reg.apply_to(group.topics)
         self.generation += 1
 
     def unregister(self, broker_name: str, addr: str, *, now: float) -> bool:
@@ -284,9 +307,9 @@ class RouteTable:
         replica = group.find(addr) if group else None
         if group is None or replica is None:
             return False
-        own_topic = self._topics.get(broker_name, {}).get(broker_name)
+        own_topic = group.topics.queues.get(broker_name)
         self._remove(group, replica, now)
-        if own_topic is not None and not own_topic.perm & PERM_WRITE:  # draining makes it read-only
+        if own_topic is not None and not group.permitted(own_topic).perm & PERM_WRITE:  # draining makes it read-only
             self.forget(broker_name)
         return True
 
@@ -306,6 +329,7 @@ class RouteTable:
 
     def connection_closed(self, conn_id: int, *, now: float) -> list[RegisteredReplica]:
         """Remove and return the replicas that were registered through a closed connection."""
+        self._loading.pop(conn_id, None)
         return self._remove_where(lambda replica: replica.conn_id == conn_id, now)
 
     def expire(self, now: float) -> list[RegisteredReplica]:
@@ -320,27 +344,25 @@ class RouteTable:
 
     def delete_topic(self, topic: str, cluster: str = "") -> bool:
         """Remove a topic from one cluster, or from all. Return False if the topic is unknown."""
-        by_broker = self._topics.get(topic)
-        if by_broker is None:
+        if (found := self.route(topic)) is None:
             return False
-        for name in list(by_broker):
-            group = self._groups.get(name)
-            if group is not None and cluster in ("", group.cluster):
-                self._drop_topic(topic, name)
+        for group in found.groups:
+            if cluster in ("", group.cluster):
+                group.topics.drop(topic)
                 group.forget_version()  # a broker that still has the topic registers it again
         self.generation += 1
         return True
 
     def put_topic(self, topic: str, queues: Iterable[tuple[str, TopicQueues]]) -> None:
         """Set a topic's queues on the given registered brokers. Zero queues removes it there. Raises `TableFull`."""
-        if topic not in self._topics and len(self._topics) >= TOPICS_MAX:
-            raise TableFull(f"more than {TOPICS_MAX} topics")
-        for name, each in queues:
-            if each.read_queues or each.write_queues:
-                self._topics.setdefault(topic, {})[name] = self._groups[name].permitted(each)
-            elif name in self._topics.get(topic, {}):
-                self._drop_topic(topic, name)
-        self.generation += 1
+        for name, wanted in queues:
+            table = self._groups[name].topics
+            if wanted.read_queues or wanted.write_queues:
+                self._check_room(topic not in table.queues)
+                table.put(topic, wanted)
+            else:
+                table.drop(topic)
+            self.generation += 1
 
     def leads_through(self, broker_name: str, conn_id: int) -> bool:
         """Return whether the leader of `broker_name` registered through this connection."""
@@ -358,29 +380,35 @@ class RouteTable:
 
         This lasts until the permission is added again, or the last replica leaves.
         """
-        if (group := self._groups.get(broker_name)) is not None:
-            group.wiped = True
-        return self._set_permission(broker_name, lambda perm: perm & ~PERM_WRITE)
+        if (group := self._groups.get(broker_name)) is None:
+            return 0
+        group.wiped = True
+        self.generation += 1
+        return len(group.topics.queues)
 
     def add_write_permission(self, broker_name: str) -> int:
         """Make all topics of a broker name readable and writable, and return their number."""
-        if (group := self._groups.get(broker_name)) is not None:
-            group.wiped = False
-        return self._set_permission(broker_name, lambda perm: PERM_READ_WRITE)
+        if (group := self._groups.get(broker_name)) is None:
+            return 0
+        group.wiped = False
+        for topic, queues in group.topics.queues.items():
+            if queues.perm != PERM_READ_WRITE:
+                group.topics.put(topic, replace(queues, perm=PERM_READ_WRITE))
+        self.generation += 1
+        return len(group.topics.queues)
 
     # -- queries ---------------------------------------------------------------------------------------------------
 
     def route(self, topic: str) -> TopicRoute | None:
         """Return a topic's route, or None if no live broker has the topic."""
-        by_broker = self._topics.get(topic)
-        if not by_broker:
+        groups = tuple(group for group in self.groups() if topic in group.topics.queues)
+        if not groups:
             return None
-        names = sorted(by_broker)
-        return TopicRoute(tuple((n, by_broker[n]) for n in names), tuple(self._groups[n] for n in names))
+        return TopicRoute(tuple((group.name, group.permitted(group.topics.queues[topic])) for group in groups), groups)
 
     def logical_topics(self) -> Counter[str]:
         """Return the number of topics with logical queues, by broker name."""
-        return Counter(name for having in self._topics.values() for name, each in having.items() if each.mapping)
+        return Counter({name: len(group.topics.logical) for name, group in self._groups.items()})
 
     def groups(self) -> list[BrokerGroup]:
         """Return all replica groups, sorted by name."""
@@ -396,22 +424,18 @@ class RouteTable:
     def group(self, broker_name: str) -> BrokerGroup | None:
         return self._groups.get(broker_name)
 
-    def topics(self) -> list[str]:
-        """Return all topics, sorted."""
-        return sorted(self._topics)
-
-    def topics_of_cluster(self, cluster: str) -> list[str]:
-        """Return the topics with queues in `cluster`, sorted."""
-        names = {group.name for group in self._groups.values() if group.cluster == cluster}
-        return sorted(topic for topic, by_broker in self._topics.items() if not names.isdisjoint(by_broker))
+    def topics(self, after: str = "", cluster: str | None = None) -> Iterator[str]:
+        """Yield the topics after a name in order, of one cluster or of all."""
+        names = [group.topics.names.after(after) for group in self._groups.values() if cluster in (None, group.cluster)]
+        return (name for name, _ in groupby(merge(*names)))
 
     def topics_with_flag(self, required: int, forbidden: int = 0) -> list[str]:
         """Return the topics whose system flag, on some broker, has all `required` and no `forbidden` bits, sorted."""
-        return sorted(
-            topic
-            for topic, by_broker in self._topics.items()
-            if any(q.sys_flag & required == required and not q.sys_flag & forbidden for q in by_broker.values())
-        )
+        found: set[str] = set()
+        for group in self._groups.values():
+            table = group.topics.queues
+            found.update(name for name, queues in table.items() if queues.sys_flag & (required | forbidden) == required)
+        return sorted(found)
 
     # -- internals -------------------------------------------------------------------------------------------------
 
@@ -430,11 +454,9 @@ class RouteTable:
             group.topics_version = None
         if not group.replicas:
             del self._groups[group.name]
-            topics = {topic: self._topics[topic][group.name] for topic in self._topics_of(group.name)}
-            for topic in topics:
-                self._drop_topic(topic, group.name)
             addrs = {replica.broker_id: replica.addr}
-            self._missing.setdefault(group.name, MissingGroup(group.name, group.cluster, addrs, topics, now))
+            gone = MissingGroup(group.name, group.cluster, addrs, group.topics.queues, now, group.wiped)
+            self._missing.setdefault(group.name, gone)
             self._limit_missing()
 
     def _limit_missing(self) -> None:
@@ -442,26 +464,6 @@ class RouteTable:
         topics = sum(len(group.topics) for group in self._missing.values())
         while len(self._missing) > MISSING_MAX or topics > TOPICS_MAX:
             topics -= len(self._missing.pop(next(iter(self._missing))).topics)
-
-    def _topics_of(self, broker_name: str) -> list[str]:
-        return [topic for topic, by_broker in self._topics.items() if broker_name in by_broker]
-
-    def _drop_topic(self, topic: str, broker_name: str) -> None:
-        by_broker = self._topics[topic]
-        del by_broker[broker_name]
-        if not by_broker:
-            del self._topics[topic]
-
-    def _set_permission(self, broker_name: str, change: Callable[[int], int]) -> int:
-        count = 0
-        for by_broker in self._topics.values():
-            queues = by_broker.get(broker_name)
-            if queues is not None:
-                by_broker[broker_name] = replace(queues, perm=change(queues.perm))
-                count += 1
-        if count:
-            self.generation += 1
-        return count
 
 
 async def expire_silent_brokers(table: RouteTable, every_s: float) -> NoReturn:

@@ -43,6 +43,8 @@ __all__ = [
     "until_listed",
 ]
 
+SYSTEM_TOPICS_MAX = 32
+
 __builtins__ = BUILTINS  # type: ignore[assignment]  # the functions below import servers
 
 T = TypeVar("T")
@@ -210,15 +212,17 @@ async def until_listed(namesrv: str, replica: Replica) -> None:
     async with open_remoting_client(TrioNetwork(), tls=client_tls(config)) as client:
         session = Session(client, namesrv)
         while True:
-            topics = {each.name for each in replica.state.topics.all()}
-            if not in_force(config, replica.state).auto_create_topic:
-                topics.discard(DEFAULT_TOPIC)  # the template is not registered then
-            if config.broker_name in topics and accounts <= replica.state.accounts.by_name.keys():
+            topics = replica.state.topics
+            if topics.get(config.broker_name.encode()) and accounts <= replica.state.accounts.by_name.keys():
                 groups = (await session.cluster()).brokerAddrTable
-                if topics <= set(await session.topics()) and any(
-                    replica.address == each.brokerAddrs.get(0) for each in groups.values()
-                ):
-                    return
+                if any(replica.address == group.brokerAddrs.get(0) for group in groups.values()):
+                    # The stored topics are listed with the leader, so only those that this start created can be late.
+                    newest = map(topics.by_id.get, range(topics.highest - SYSTEM_TOPICS_MAX, topics.highest + 1))
+                    names = {topic.name for topic in newest if topic is not None}
+                    if not in_force(config, replica.state).auto_create_topic:
+                        names.discard(DEFAULT_TOPIC)  # the template is not registered then
+                    if all([await session.route(name) for name in names]):
+                        return
             await trio.sleep(0.005)
 
 

@@ -109,6 +109,7 @@ class Parts:
     address: Callable[[], str]
     """Returns the `ip:port` that is advertised to clients."""
     logical_topics: Callable[[], int]
+    registration_problems: Callable[[], str]
     pid: int
     started_ms: int
     started_s: float
@@ -201,6 +202,7 @@ class BrokerAdmin(Component):
             "accountsOn": str(parts.access.on).lower(),
             "innerAccount": str(parts.config.inner_account is not None).lower(),
             "logicalTopics": str(parts.logical_topics()),
+            "registrationProblems": parts.registration_problems(),
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),

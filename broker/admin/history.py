@@ -350,7 +350,7 @@ class History(Component):
         await self._replicator.barrier()
         ends = self._state.rows.get(SAVEPOINT_ENDS, _SavepointHeader.from_ext(request.ext).name) or {}
         page = Page(request.ext)
-        topics = page.names(info.name for info in self._state.topics.all() if self._counts(info))
+        topics = page.sorted_names(info.name for info in self._state.topics.after(page.after) if self._counts(info))
         offsets = [] if page.after else self._rows(ends)  # at most `SAVEPOINT_QUEUES_MAX`
         return request.success(page.ext, body=Places(offsets=offsets, topics=topics).to_json())
 

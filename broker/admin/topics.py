@@ -342,7 +342,7 @@ class TopicAdmin(Component):
         """List the configurations of the topics that the account may see."""
         version, logical = data_version(self._state, self._replicator), mapping_infos(self._state)
         page, table, by_name = Page(request.ext), dict[str, TopicConfig](), attrgetter("name")
-        for count, info in enumerate(page.select(sorted(self._state.topics.all(), key=by_name), by_name), 1):
+        for count, info in enumerate(page.select(self._state.topics.after(page.after), by_name), 1):
             if self._access.sees(request, TOPIC, info.name):
                 table[info.name] = config = topic_config(info)
                 page.size += len(config.to_json()) + (len(logical[info.name].to_json()) if info.name in logical else 0)
@@ -393,7 +393,7 @@ class TopicAdmin(Component):
         await self._replicator.barrier()
         page, totals, by_name = Page(request.ext), dict[str, tuple[int, int]](), attrgetter("name")
         queues = self._store.queues
-        for count, info in enumerate(page.select(sorted(self._state.topics.all(), key=by_name), by_name), 1):
+        for count, info in enumerate(page.select(self._state.topics.after(page.after), by_name), 1):
             keys = [key_of(info.tid, queue) for queue in range(max(info.read_queues, info.write_queues))]
             if end := sum(map(queues.next_offset, keys)):
                 totals[info.name] = sum(map(queues.first_offset, keys)), end

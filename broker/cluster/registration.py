@@ -11,6 +11,10 @@ trimq), so the cost of a new topic does not depend on the number of others. Its 
 (QUERY_DATA_VERSION). If it rejects an update or is out of date, it gets the whole table. `DataVersion.stateVersion` is
 the term. Name servers reject id 0 from an older term, so a deposed leader cannot take the route back.
 
+A table of several pages (`route_pages`) is sent page by page, with the changes that happen meanwhile in between. A name
+server that does not know pages gets it in one frame. If it does not fit, that name server gets the pages as partial
+tables, which it may or may not add up, so this is reported as a problem.
+
 **System topics and consumer groups** (`create_system_topics`) are created by the first ready leader that finds one
 missing. They are the same as RocketMQ's, except for `BenchmarkTest` with its 1,024 queues, which here is an ordinary
 topic that is created when a client sends to it.
@@ -21,12 +25,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec import structs
 
 from broker.cluster.live_config import in_force
-from broker.cluster.wire_forms import data_version, topic_config
+from broker.cluster.route_pages import TEMPLATE_PERM, AdvertisedTopics, RoutePage, registration_body
+from broker.cluster.wire_forms import data_version
 from broker.config import BrokerConfig
 from broker.deferred.delay import DELAY_TOPIC
 from broker.deferred.delay_routing import TIMER_QUEUES, TIMER_TOPIC
@@ -37,18 +44,15 @@ from broker.log.metadata_ops import TEMPLATE_TOPIC, CreationRules
 from broker.metadata.ops import Op, TopicPut
 from broker.metadata.row_kinds import CATALOG_STATE, CatalogState
 from broker.metadata.state import GroupState
-from broker.metadata.topics import Topic, topic_of
 from broker.replication.base import Replicator, RoleEvent
-from broker.topics.keys import mark_old_topics, route_flags
-from broker.topics.mapping_forms import any_mapped, mapping_infos
+from broker.topics.keys import mark_old_topics
+from broker.topics.mapping_forms import any_mapped
 from trimq.errors import TrimqError
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.remoting.address_page import REFRESH_S
-from trimq.wire.body.base import UNSET
 from trimq.wire.body.catalog import topic_kind
-from trimq.wire.body.registration import RegisterBrokerBody, body_crc32
+from trimq.wire.body.registration import body_crc32
 from trimq.wire.body.route import DataVersion, QueueData, TopicRouteData
-from trimq.wire.body.topic_config import TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.route import (
@@ -83,8 +87,6 @@ TOOLS = (
     "TRIMQ_PULL",
 )
 """The consumer groups that RocketMQ's and trimq's tools read with. They are created if auto-creation is off."""
-_TEMPLATE_PERM = 7
-"""Read, write, and inherit (for the topics that are created from the template)."""
 
 CALL_S = 3.0
 COALESCE_S = 0.02
@@ -94,15 +96,15 @@ PUBLISH_TIMEOUT_S = 1.0
 """The longest that a topic creation waits for the name servers."""
 UNREGISTER_TIMEOUT_S = 1.0
 SINGLY_MAX = 64
-"""If more topics than this change at once, the whole table is sent."""
-PERM_INHERIT = 1
-"""The permission bit that `brokerPermission` does not mask."""
+"""If more topics than this change at once, they are sent in pages or with the whole table."""
+WHOLE_BYTES_MAX = (16 << 20) - (64 << 10)
+"""The largest table that fits in a frame."""
 
 
 def _wanted(config: BrokerConfig, rules: CreationRules) -> Iterator[tuple[str, int, int]]:
     """Yield the (name, queues, perm) of the system topics that this configuration requires."""
     if rules.auto_create_topic:
-        yield TEMPLATE_TOPIC.decode(), rules.default_queues, _TEMPLATE_PERM
+        yield TEMPLATE_TOPIC.decode(), rules.default_queues, TEMPLATE_PERM
     yield DELAY_TOPIC, max(18, len(config.delay_levels_ms)), 6
     yield TIMER_TOPIC, TIMER_QUEUES, 6
     yield HALF_TOPIC, 1, 6
@@ -185,6 +187,22 @@ class _Server:
     """The number of connections to the name server that have closed."""
     alive: float = 0.0
     """When the name server last received a keepalive. Registering a single topic does not count as one."""
+    pages: bool = False
+    """Whether the name server is known to accept pages. It is asked when the table has several."""
+    problem: str = ""
+    """Why the name server may lack routes although it responds."""
+
+
+_Send = Callable[[RoutePage, DataVersion, dict[str, str]], Awaitable[None]]
+"""Registers with one page and these ext fields."""
+
+
+class _Rejected(Exception):
+    """The name server refused a registration."""
+
+
+class _Superseded(Exception):
+    """The role, the settings or the connection changed between two pages."""
 
 
 class Registration(Component):
@@ -217,8 +235,8 @@ class Registration(Component):
         """The number of changes that require sending the whole table, such as changes of role and of settings."""
         self._stamp = 0
         """The log time of the last change to publish, which name servers compare."""
-        self._permits = config
-        """The effective configuration when the last whole table was built."""
+        self._advertised = AdvertisedTopics(state, config)
+        """The topics under the configuration that was in force when the last whole table was begun."""
         self._servers = {address: _Server() for address in config.namesrv}
         self._changed = trio.Event()
         self._progress = trio.Event()
@@ -267,7 +285,7 @@ class Registration(Component):
         server = self._servers.get(address)
         if server is not None:
             server.published = server.table = 0
-            server.singly = True
+            server.singly, server.pages = True, False
             server.losses += 1
             self._wake()
 
@@ -373,65 +391,150 @@ class Registration(Component):
             return True
         if self._replicator.is_ready and self.may_lead is not None and not await self.may_lead():
             return False
-        losses, table, changes = server.losses, self._tables, self._state.topics.changes
+        begun = self._tables, server.losses
+
+        async def send(page: RoutePage, version: DataVersion, ext: dict[str, str]) -> None:
+            if begun != (self._tables, server.losses):
+                raise _Superseded
+            with trio.fail_after(CALL_S):
+                response = await self._invoke(address, self._command(registration_body(page, version), ext))
+            server.alive = trio.current_time()
+            if response.code != ResponseCode.SUCCESS:
+                raise _Rejected(response.remark)
+
         try:
-            if server.table != table or not await self._update(address, server):
-                with trio.fail_after(CALL_S):
-                    response = await self._invoke(address, self._command())
-                server.alive = trio.current_time()
-                if response.code != ResponseCode.SUCCESS:
-                    log.info(
-                        "name server rejected the registration",
-                        extra={"namesrv": address, "broker": self._config.broker_name, "remark": response.remark},
-                    )
-                    table = 0
-                elif self.broker_id == 0 and not self._permits.auto_create_topic:
-                    # Apache's name servers keep topics that are missing from a table, so remove the template
-                    # explicitly.
-                    version = data_version(self._state, self._replicator, self._stamp)
-                    with trio.fail_after(CALL_S):
-                        await self._client.invoke(address, self._one_topic(DEFAULT_TOPIC, version))
+            if server.table != self._tables or not await self._update(address, server, send):
+                server.table = 0
+                self._report(address, server, await self._send_table(address, server, send))
+        except _Superseded:
+            return server.losses == begun[1]
+        except _Rejected as error:
+            server.table = 0
+            self._report(address, server, f"it rejected the registration: {error}")
+            return True
         except (TrimqError, trio.TooSlowError) as error:
             log.debug("registration failed", extra={"namesrv": address, "error": str(error)})
             return False
-        if server.losses == losses:
-            server.table, server.topics = table, changes
+        if server.losses == begun[1]:
+            server.table = begun[0]
         return True
 
-    async def _update(self, address: str, server: _Server) -> bool:
-        """Update a name server incrementally. Return False if it needs the whole table again."""
-        changed = self._state.topics.changed_since(server.topics)
-        if self.broker_id != 0 or changed is None or len(changed) > SINGLY_MAX or not server.singly:
-            return False
-        if any_mapped(self._state, changed):
-            return False  # only a whole table can carry mappings
-        version = data_version(self._state, self._replicator, self._stamp)
-        for name in sorted(changed):
+    def _report(self, address: str, server: _Server, problem: str) -> None:
+        if problem and problem != server.problem:
+            about = {"namesrv": address, "broker": self._config.broker_name, "problem": problem}
+            log.warning("the name server may lack this broker's routes", extra=about)
+        server.problem = problem
+
+    def problems(self) -> str:
+        """Return why name servers may lack this replica's routes, or an empty string."""
+        return "; ".join(f"{address}: {server.problem}" for address, server in self._servers.items() if server.problem)
+
+    def _version(self) -> DataVersion:
+        return data_version(self._state, self._replicator, self._stamp)
+
+    async def _send_table(self, address: str, server: _Server, send: _Send) -> str:
+        """Register with the whole table, or as a follower with none. Return the problem that remains, if any."""
+        server.topics, version, problem = self._state.topics.changes, self._version(), ""
+        if self.broker_id != 0:
+            await send(RoutePage(), version, {})
+            return ""
+        self._advertised = AdvertisedTopics(self._state, in_force(self._config, self._state))
+        pages = self._advertised.table()
+        first = next(pages)
+        if first.through:
+            server.pages = "pages" in (await self._query_version(address, version)).ext
+        if not first.through:
+            await send(first, version, {"full": "true"})
+        elif server.pages:
+            for page in chain([first], pages):
+                await send(page, self._version(), {"page": "table", "after": page.after, "through": page.through})
+                await self._send_changes(server, send)
+        else:
+            try:
+                problem = await self._send_unpaged(version, send)
+            except (TrimqError, trio.TooSlowError):
+                self._report(address, server, "it responds, but not to the large topic table")
+                raise
+        if self._advertised.get(DEFAULT_TOPIC) is None:
+            # Apache's name servers keep topics that are missing from a table, so remove the template explicitly.
             with trio.fail_after(CALL_S):
-                response = await self._client.invoke(address, self._one_topic(name, version))
-            if response.code != ResponseCode.SUCCESS:
-                server.singly = False
+                await self._client.invoke(address, self._one_topic(DEFAULT_TOPIC, self._version()))
+        return problem
+
+    async def _send_unpaged(self, version: DataVersion, send: _Send) -> str:
+        """Send a large table to a name server that does not know pages. Return the problem that remains, if any."""
+        whole = RoutePage()
+        for page in self._advertised.table():
+            whole.topics += page.topics
+            whole.mappings += page.mappings
+            await trio.lowlevel.checkpoint()
+            if whole.size > WHOLE_BYTES_MAX:
+                break
+        else:
+            await send(whole, version, {"full": "true"})
+            return ""
+        for number, page in enumerate(self._advertised.table(), 1):
+            # A name server skips a table that has the version of the one before.
+            await send(page, structs.replace(version, counter=-number) if page.through else version, {})
+        return (
+            "the topic table exceeds a frame and was sent in parts, so this name server may keep deleted topics, "
+            "or with deleteTopicWithBrokerRegistration only the last part"
+        )
+
+    async def _send_changes(self, server: _Server, send: _Send) -> None:
+        """Send the changed topics in pages. If too many changed to know which, `_update` asks for the whole table."""
+        topics, version = self._state.topics, self._version()
+        changes, changed = topics.changes, topics.changed_since(server.topics)
+        if changed:
+            for page in self._advertised.changes(sorted(changed)):
+                await send(page, version, {"page": "changes"})
+            server.topics = changes
+
+    async def _update(self, address: str, server: _Server, send: _Send) -> bool:
+        """Update a name server incrementally. Return False if it needs the whole table again."""
+        topics, version = self._state.topics, self._version()
+        changes, changed = topics.changes, topics.changed_since(server.topics)
+        if self.broker_id != 0 or changed is None:
+            return False
+        # The request for a single topic cannot carry a mapping.
+        if len(changed) > SINGLY_MAX or not server.singly or any_mapped(self._state, changed):
+            if not server.pages:
                 return False
+            try:
+                await self._send_changes(server, send)
+            except _Rejected:
+                return False
+        else:
+            for name in sorted(changed):
+                with trio.fail_after(CALL_S):
+                    response = await self._client.invoke(address, self._one_topic(name, version))
+                if response.code != ResponseCode.SUCCESS:
+                    server.singly = False
+                    return False
+            server.topics = changes
         if changed and trio.current_time() - server.alive < self._config.register_period_s:
             return True
+        response = await self._query_version(address, version)
+        if response.code != ResponseCode.SUCCESS or QueryDataVersionResponse.from_ext(response.ext).changed:
+            return False
+        server.alive = trio.current_time()
+        return True
+
+    async def _query_version(self, address: str, version: DataVersion) -> Command:
         header = QueryDataVersionHeader(
             broker_name=self._config.broker_name,
             broker_addr=self._address,
             cluster_name=self._config.cluster_name,
             broker_id=0,
         )
-        command = Command(code=RequestCode.QUERY_DATA_VERSION, ext=header.to_ext(), body=version.to_json())
+        ext = {**header.to_ext(), "pages": "true"}
+        command = Command(code=RequestCode.QUERY_DATA_VERSION, ext=ext, body=version.to_json())
         with trio.fail_after(CALL_S):
-            response = await self._invoke(address, command)
-        if response.code != ResponseCode.SUCCESS or QueryDataVersionResponse.from_ext(response.ext).changed:
-            return False
-        server.alive = trio.current_time()
-        return True
+            return await self._invoke(address, command)
 
     def _one_topic(self, name: str, version: DataVersion) -> Command:
         """Build the request that registers one topic. A deleted topic is registered without queues."""
-        info = self._state.topics.get(name.encode())
-        shown = None if info is None else self._shown(info)
+        shown = self._advertised.get(name)
         queues = QueueData(
             brokerName=self._config.broker_name,
             perm=shown.perm if shown is not None else 0,
@@ -446,49 +549,20 @@ class Registration(Component):
             body=TopicRouteData(queueDatas=[queues]).to_json(),
         )
 
-    def _command(self) -> Command:
-        broker_id = self.broker_id
-        config, state = self._config, self._state
-        self._permits = in_force(config, state)
-        shown = map(self._shown, self._topics()) if broker_id == 0 else ()
-        body = RegisterBrokerBody(
-            topicConfigSerializeWrapper=TopicConfigTable(
-                dataVersion=data_version(state, self._replicator, self._stamp),
-                topicConfigTable={topic.topicName: topic for topic in shown if topic is not None},
-                topicQueueMappingInfoMap=(broker_id == 0 and mapping_infos(state)) or UNSET,
-            )
-        ).to_json()
+    def _command(self, body: bytes, ext: dict[str, str]) -> Command:
+        config = self._config
         header = RegisterBrokerHeader(
             broker_name=config.broker_name,
             broker_addr=self._address,
             cluster_name=config.cluster_name,
             ha_server_addr=self._ha_address,
-            broker_id=broker_id,
+            broker_id=self.broker_id,
             body_crc32=body_crc32(body),
         )
-        ext = header.to_ext()
-        if broker_id == 0:
-            ext["full"] = "true"
+        ext = header.to_ext() | ext
         if self._has_accounts:
             ext["accounts"] = "true"
         return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)
-
-    def _topics(self) -> Iterator[Topic]:
-        """Yield all topics, and the template even before it is in the log.
-
-        The first leader can auto-create topics before the template is stored.
-        """
-        yield from self._state.topics.all()
-        if self._state.topics.get(TEMPLATE_TOPIC) is None:
-            queues = self._permits.default_topic_queues
-            yield topic_of(TopicPut(0, DEFAULT_TOPIC, queues, queues, _TEMPLATE_PERM))
-
-    def _shown(self, info: Topic) -> TopicConfig | None:
-        """Return a topic as it is advertised to clients, or None for the template while auto-creation is off."""
-        if info.name == DEFAULT_TOPIC and not self._permits.auto_create_topic:
-            return None
-        perm = info.perm & (self._permits.permission | PERM_INHERIT)
-        return topic_config(replace(info, perm=perm, sys_flag=route_flags(self._state.tables, info)))
 
     @property
     def name_servers(self) -> Sequence[str]:

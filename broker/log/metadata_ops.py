@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.log.requests import Refused
+from broker.metadata.groups import Groups
 from broker.metadata.ops import (
     LEVEL_OF,
     ConfigPut,
@@ -27,7 +28,7 @@ from broker.metadata.settings import check_setting
 from broker.metadata.tables import Overlaid
 from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.metadata.topic_rules import change_conflict
-from broker.metadata.topics import op_for, topic_of
+from broker.metadata.topics import Topics, op_for, topic_of
 from trimq.message.names import retry_topic
 from trimq.wire.codes import ResponseCode
 
@@ -44,6 +45,9 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 TEMPLATE_TOPIC: Final = b"TBW102"
+TOPICS_MAX: Final = 250_000
+"""Beyond this, only the retry and dead-letter topics of consumer groups are created, so that consuming continues."""
+GROUPS_MAX: Final = 100_000
 _DEAD: Final = "%DLQ%"
 _INHERIT: Final = 1
 _READ_WRITE: Final = 6
@@ -83,8 +87,10 @@ def create_topic(
         return _new(tables, text, 1, _READ_WRITE, UNIT_RETRY if unit else 0)
     if text.startswith(_DEAD):
         group = text.removeprefix(_DEAD)
-        if not rules.auto_create_group and tables.groups.get(group) is None:
-            raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
+        if tables.groups.get(group) is None:
+            if not rules.auto_create_group:
+                raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
+            _check_room(tables.topics, TOPICS_MAX, "topic", text)
         return _new(tables, text, 1, _READ_WRITE)
     template = tables.topics.get(default_topic or TEMPLATE_TOPIC)
     usable = default_topic in (b"", TEMPLATE_TOPIC) if template is None else bool(template.perm & _INHERIT)
@@ -100,6 +106,7 @@ def create_topic(
             f"topic {text!r} is {kind} in replica group {group} and cannot be created here automatically; start "
             "that replica group if it is down, or create the topic here (updateTopic)",
         )
+    _check_room(tables.topics, TOPICS_MAX, "topic", text)
     most, perm = (rules.default_queues, _READ_WRITE | _INHERIT) if template is None else (
         template.write_queues, template.perm,
     )  # fmt: skip
@@ -124,6 +131,8 @@ def topic_change(
 ) -> TopicPut:
     """Return the op that creates a topic or updates it to these settings."""
     known = tables.topics.get(name.encode())
+    if known is None:
+        _check_room(tables.topics, TOPICS_MAX, "topic", name)
     tid = tables.topics.highest + 1 if known is None else known.tid
     settings = TopicPut(
         tid, name, read_queues, write_queues, perm, filter_type, sys_flag, order, dict(attributes or {})
@@ -159,6 +168,8 @@ def create_group(
 ) -> list[Op]:
     """Return the ops that create a consumer group and its retry topic, or update it to these settings."""
     known = tables.groups.get(name)
+    if known is None:
+        _check_room(tables.groups, GROUPS_MAX, "consumer group", name)
     gid = tables.groups.next_id(name) if known is None else known.gid
     ops: list[Op] = [GroupPut(gid, name, dict(settings or {}))]
     retry = retry_topic(name)
@@ -181,6 +192,15 @@ def check_ops(ops: Sequence[Op], feature_level: int) -> None:
                 check_setting(op.key, op.value)
             except ValueError as problem:
                 raise Refused(ResponseCode.INVALID_PARAMETER, str(problem)) from None
+
+
+def _check_room(table: Topics | Groups, limit: int, what: str, name: str) -> None:
+    if table.highest >= limit and len(table.by_id) >= limit:
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER,
+            f"{what} {name!r} cannot be created: this replica group has reached its limit of {limit:,} {what}s; "
+            "delete some",
+        )
 
 
 def _new(tables: Overlaid, name: str, queues: int, perm: int, sys_flag: int = 0) -> TopicPut:

@@ -82,7 +82,7 @@ class OverlayDict(MutableMapping[K, V], Generic[K, V]):
                 yield key
 
     def __len__(self) -> int:
-        return sum(1 for _ in self)
+        return len(self._base) + sum((key in self) - (key in self._base) for key in self._own)
 
     @property
     def own_count(self) -> int:

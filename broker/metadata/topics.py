@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, fields, replace
+from itertools import islice
 from typing import Any, ClassVar
 
 from broker.index import Index
@@ -26,6 +27,7 @@ from trimq.message import names, properties
 from trimq.message.lite import EXPIRATION
 from trimq.message.record import Record, RecordHead
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
+from trimq.wire.sorted_names import SortedNames
 
 __all__ = ["MESSAGE_TYPE", "MULTI_TAG", "LogicalTopic", "Topic", "Topics", "op_for", "retried_topic", "topic_of"]
 
@@ -34,7 +36,7 @@ MULTI_TAG = 1
 MESSAGE_TYPE = "message.type"
 """The attribute that declares which kind of message a topic is for."""
 
-RECENT_MAX = 1_024
+RECENT_MAX = 16_384
 """The number of recent changes for which the topic's name is kept."""
 DELETED_MAX = 16_384
 """The limit on remembered names that were deleted and not recreated. The oldest are dropped first."""
@@ -279,6 +281,7 @@ class Topics:
         "highest",
         "last_deleted",
         "logical",
+        "sorted_names",
     )
 
     def __init__(
@@ -303,6 +306,8 @@ class Topics:
         """The newest of those positions. Only for the applied state."""
         self.logical: dict[str, LogicalTopic] = {}
         """The topics with logical queues. Complete only in the applied state."""
+        self.sorted_names = SortedNames()
+        """Only for the applied state."""
         self.changes = 0
         """The number of topic changes in this process."""
         self._recent: deque[str] = deque(maxlen=RECENT_MAX)
@@ -325,6 +330,10 @@ class Topics:
         found = [self.get(name.encode()) for name in near if name.startswith(prefix) or name.endswith(owner)]
         return sorted(filter(None, found), key=lambda topic: topic.tid)
 
+    def after(self, name: str | None) -> Iterator[Topic]:
+        """Yield the applied topics after a name, or all, in order of their names. The table may change meanwhile."""
+        return filter(None, (self.get(later.encode()) for later in self.sorted_names.after(name or "")))
+
     def deleted_after(self, name: bytes, position: int) -> bool:
         """Return whether a topic of this name was deleted after the record at `position` was stored."""
         return position < self.deleted.get(name, 0)
@@ -340,7 +349,7 @@ class Topics:
     def changed_since(self, changes: int) -> set[str] | None:
         """Return the topics that changed since the counter had the value `changes`, or None if that is unknown."""
         missed = self.changes - changes
-        return {self._recent[-1 - each] for each in range(missed)} if missed <= len(self._recent) else None
+        return set(islice(reversed(self._recent), missed)) if missed <= len(self._recent) else None
 
     def _changed(self, name: str) -> None:
         self.changes += 1
@@ -352,6 +361,8 @@ class Topics:
         if known is not None and known.name != info.name:
             # A topic id never changes its name. The records in the log depend on that.
             raise ValueError(f"topic id {info.tid} belongs to {known.name!r} and cannot be assigned to {info.name!r}")
+        if self._base is None and info.name.encode() not in self.by_name:
+            self.sorted_names.add(info.name)
         self.by_name[info.name.encode()] = info
         self.by_id[info.tid] = info
         for part in _outer_parts(info.name):
@@ -370,6 +381,8 @@ class Topics:
         self.logical.pop(info.name, None)
         name = info.name.encode()
         del self.by_name[name]
+        if self._base is None:
+            self.sorted_names.remove(info.name)
         self.deleted.pop(name, None)
         self.deleted[name] = self.last_deleted = position
         for part in _outer_parts(info.name):
@@ -395,6 +408,7 @@ class Topics:
         self.by_name.clear()
         self.by_id.clear()
         self.logical.clear()
+        self.sorted_names.clear()
         self._retries.clear()
         self.highest = 0
         for row in data["topics"]:

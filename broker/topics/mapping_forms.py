@@ -13,7 +13,7 @@ from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import MappingDetail, MappingInfo, MappingItem
 from trimq.wire.body.stats import TopicOffset
 
-__all__ = ["any_mapped", "client_offsets", "mapping_detail", "mapping_infos"]
+__all__ = ["any_mapped", "client_offsets", "mapping_detail", "mapping_info", "mapping_infos"]
 
 
 def any_mapped(state: GroupState, topics: Set[str]) -> bool:
@@ -23,16 +23,17 @@ def any_mapped(state: GroupState, topics: Set[str]) -> bool:
 
 def mapping_infos(state: GroupState) -> dict[str, MappingInfo]:
     """Return the logical queues that this replica group owns, by topic."""
-    return {
-        name: MappingInfo(
-            bname=info.mapping.group,
-            currIdMap={queue: chain[-1].queue for queue, chain in info.mapping.owned.items()},
-            epoch=info.mapping.epoch,
-            topic=name,
-            totalQueues=info.mapping.total,
-        )
-        for name, info in state.topics.logical.items()
-    }
+    return {name: mapping_info(info) for name, info in state.topics.logical.items()}
+
+
+def mapping_info(info: LogicalTopic) -> MappingInfo:
+    return MappingInfo(
+        bname=info.mapping.group,
+        currIdMap={queue: chain[-1].queue for queue, chain in info.mapping.owned.items()},
+        epoch=info.mapping.epoch,
+        topic=info.name,
+        totalQueues=info.mapping.total,
+    )
 
 
 async def mapping_detail(info: Topic, locator: Owners, *, for_java: bool) -> MappingDetail | None:

@@ -109,7 +109,7 @@ def test_lists_can_be_turned_off() -> None:
 @pytest.mark.parametrize("compressed", [False, True])
 def test_both_forms_of_a_registration_are_read(compressed: bool) -> None:
     processor = registered(register_command(compressed=compressed))
-    assert processor.table.topics() == ["T", "U"]
+    assert list(processor.table.topics()) == ["T", "U"]
 
 
 def test_registration_returns_the_master_to_a_slave_and_the_order_settings_to_a_broker() -> None:
@@ -178,9 +178,9 @@ def test_permissions_topics_and_keys() -> None:
     body = b'{"queueDatas":[{"brokerName":"broker-a","perm":6,"readQueueNums":1,"writeQueueNums":1}]}'
     command = Command(code=RequestCode.REGISTER_TOPIC_IN_NAMESRV, ext={"topic": "Static"}, body=body)
     assert responded(processor, command).code == 0
-    assert processor.table.topics() == ["Static", "T", "U"]
+    assert list(processor.table.topics()) == ["Static", "T", "U"]
     assert requested(processor, RequestCode.DELETE_TOPIC_IN_NAMESRV, topic="Static").code == 0
-    assert processor.table.topics() == ["T", "U"]
+    assert list(processor.table.topics()) == ["T", "U"]
     processor.change_kv(KVConfig().changed("ns", "k", "v"))
     assert requested(processor, RequestCode.GET_KV_CONFIG, namespace="ns", key="k").ext == {"value": "v"}
     missing = requested(processor, RequestCode.GET_KV_CONFIG, namespace="ns", key="x")
@@ -271,7 +271,7 @@ def test_every_code_with_empty_header_and_body_gets_a_response() -> None:
     for code in range(-10, 10_000):
         response = processor.process(NamesrvRequest(Command(code=code), 1, "p", 0))
         assert isinstance(response, bytes), code
-    assert processor.table.topics() == ["T", "U"]
+    assert list(processor.table.topics()) == ["T", "U"]
 
 
 CHANGES: dict[int, tuple[dict[str, str], bytes]] = {

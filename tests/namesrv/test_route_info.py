@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from namesrv import route_info
@@ -130,7 +132,7 @@ def test_a_broker_that_has_already_come_back_stays_when_its_old_connection_ends(
 def test_the_last_replica_takes_its_topics_with_it() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h9:1", 0, name="broker-b", topics={"T": QUEUES, "V": QUEUES}))
     table.connection_closed(1, now=0)
-    assert table.topics() == ["T", "V"]
+    assert list(table.topics()) == ["T", "V"]
     route = table.route("T")
     assert route is not None
     assert [name for name, _ in route.queues] == ["broker-b"]
@@ -159,23 +161,23 @@ def test_unregister_needs_the_right_address() -> None:
 
 def test_topics_come_from_id_0_only() -> None:
     table = reported(RouteTable(), reg("h2:1", 1, topics={"T": QUEUES, "Slave": QUEUES}))
-    assert table.topics() == []
+    assert list(table.topics()) == []
     table.register(reg("h1:1", 0), conn_id=2, now=0)
-    assert table.topics() == ["T", "U"]
+    assert list(table.topics()) == ["T", "U"]
 
 
 def test_topics_are_taken_again_only_with_a_new_version() -> None:
     table = reported(RouteTable(), reg("h1:1", 0, counter=1))
     table.register(reg("h1:1", 0, counter=1, topics={"T": QUEUES, "New": QUEUES}), conn_id=1, now=1)
-    assert table.topics() == ["T", "U"]
+    assert list(table.topics()) == ["T", "U"]
     table.register(reg("h1:1", 0, counter=2, topics={"T": QUEUES, "New": QUEUES}), conn_id=1, now=1)
-    assert table.topics() == ["New", "T"]
+    assert list(table.topics()) == ["New", "T"]
 
 
 def test_only_a_whole_table_removes_topics() -> None:
     table = reported(RouteTable(), reg("h1:1", 0, counter=1))
     table.register(reg("h1:1", 0, counter=2, topics={"New": QUEUES}, full=False), conn_id=1, now=1)
-    assert table.topics() == ["New", "T", "U"]
+    assert list(table.topics()) == ["New", "T", "U"]
 
 
 def test_a_single_topic_of_an_unknown_broker_is_refused_so_that_it_sends_all() -> None:
@@ -207,8 +209,8 @@ def test_write_permission_is_wiped_and_given_back_for_one_broker() -> None:
 def test_deleting_a_topic_in_one_cluster_leaves_the_others() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h9:1", 0, name="broker-b", cluster="D"))
     assert table.delete_topic("T", "D")
-    assert table.topics_of_cluster("D") == ["U"]
-    assert table.topics_of_cluster("C") == ["T", "U"]
+    assert list(table.topics(cluster="D")) == ["U"]
+    assert list(table.topics(cluster="C")) == ["T", "U"]
     assert table.delete_topic("T")
     assert table.route("T") is None
     assert not table.delete_topic("T")
@@ -217,13 +219,13 @@ def test_deleting_a_topic_in_one_cluster_leaves_the_others() -> None:
 def test_one_topic_comes_and_goes_without_the_others() -> None:
     table = reported(RouteTable(), reg("h1:1", 0))
     table.put_topic("New", [("broker-a", QUEUES)])
-    assert table.topics() == ["New", "T", "U"]
+    assert list(table.topics()) == ["New", "T", "U"]
     route = table.route("New")
     assert route is not None
     assert [name for name, _ in route.queues] == ["broker-a"]
     for _ in range(2):
         table.put_topic("New", [("broker-a", TopicQueues(0, 0, 0))])
-        assert table.topics() == ["T", "U"]
+        assert list(table.topics()) == ["T", "U"]
 
 
 def test_a_wiped_write_permission_stays_away_until_it_is_given_back() -> None:
@@ -261,7 +263,7 @@ def test_limits_are_errors_and_leave_the_table_as_it_was(monkeypatch: pytest.Mon
     with pytest.raises(TableFull, match="more than"):
         table.put_topic("V", [("broker-a", QUEUES)])
     assert addrs(table) == {0: "h1:1", 1: "h2:1"}
-    assert table.topics() == ["T", "U"]
+    assert list(table.topics()) == ["T", "U"]
 
 
 def missing(table: RouteTable, topic: str = "") -> list[str]:
@@ -298,3 +300,22 @@ def test_only_the_newest_missing_groups_are_kept() -> None:
     for name in names:
         reported(table, reg(name=name)).connection_closed(1, now=0)
     assert missing(table) == names[3:]
+
+
+def test_a_first_table_appears_with_its_last_page_and_a_new_leader_with_its_first() -> None:
+    table = RouteTable()
+
+    def page(term: int, after: str, through: str, names: str) -> bool:
+        whole = reg(f"h{term}:1", term=term, topics=dict.fromkeys(names, QUEUES))
+        return table.register(replace(whole, paged=True, after=after, through=through), conn_id=term, now=0).accepted
+
+    assert not page(1, "B", "", "CD")
+    assert page(1, "", "B", "AB")
+    assert (addrs(table), table.route("A")) == ({}, None)
+    assert page(1, "B", "", "CD")
+    assert "".join(table.topics()) == "ABCD"
+    assert page(2, "", "B", "B")
+    assert (addrs(table), "".join(table.topics())) == ({0: "h2:1"}, "BCD")
+    assert not page(1, "B", "", "CD")
+    assert page(2, "B", "", "CE")
+    assert "".join(table.topics()) == "BCE"

@@ -354,6 +354,9 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
                 f"{machine.figures.get('divergedFiles', '')}",
                 f"on that machine, run trimq admin diverged resend FILE -g {machine.group}, then delete the file",
             )
+        if problems := machine.figures.get("registrationProblems"):
+            advice = "see that name server's log; for a large topic table, use trimq's name servers of this version"
+            yield Finding(f"a name server may lack the routes of {machine.name}", problems, advice)
         if failures := int(machine.figures.get("taskFailuresPerMinute", 0)):
             yield Finding(
                 f"a background task of {machine.name} is failing",

@@ -81,10 +81,14 @@ class Page:
 
     def names(self, names: Iterable[str]) -> list[str]:
         """Return the names on this page."""
+        return self.sorted_names(sorted(names))
+
+    def sorted_names(self, names: Iterable[str]) -> list[str]:
+        """Like `names`, for names that are in order. It reads no further than the page."""
         found = []
-        for name in self.select(sorted(names), str):
+        for name in self.select(names, str):
             found.append(name)
-            self.size += len(name) + 3
+            self.size += max(len(name) + 3, 64)  # a short name takes as much time as a long one
         return found
 
 

@@ -14,6 +14,7 @@ from namesrv.processor import NamesrvRequest, Processor, Response
 from tests.broker.helpers.registration import NAMESRV, addresses, name_server
 from tests.broker.machines import Cluster, node_ip, open_cluster, until
 from tests.broker.support import World, open_local, open_user
+from trimq.admin.doctor import Machine, of_machines
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader
@@ -264,3 +265,63 @@ async def test_the_first_leader_is_never_listed_without_the_template_of_new_topi
         await user.send("T", b"x")
         await trio.sleep(0.05)
         assert await route(world, "T") is not None
+
+
+async def listed(world: World) -> list[str]:
+    async with open_user(world, NAMESRV) as user:
+        return json.loads((await user.request(RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER)).body)["topicList"]
+
+
+@pytest.fixture
+def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.cluster.route_pages.PAGE_BYTES", 1_000)
+    monkeypatch.setattr("trimq.wire.sorted_names.BLOCK", 2)
+
+
+async def test_a_large_table_and_its_changes_are_registered_in_pages(autojump_clock, small_pages, heard) -> None:
+    world = World()
+    async with open_local(world, namesrv=(NAMESRV,)) as (replica, user, _w):
+        for count in (100, 200):
+            async with name_server(world):
+                await trio.sleep(3)
+                await with_topics(replica, count)
+                assert max(size for _, size in heard) < 1_500
+                heard.clear()
+                await user.request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "many-7"})
+                await user.send(f"new-{count}", b"x")
+                await trio.sleep(31)
+                assert sum(size for _, size in heard) < 1_000
+                assert await listed(world) == sorted(topic.name for topic in replica.state.topics.all())
+
+
+@pytest.mark.parametrize("fits", [True, False])
+async def test_a_name_server_without_pages_gets_every_topic(
+    autojump_clock, small_pages, monkeypatch, caplog, fits
+) -> None:
+    def query(processor: Processor, request: NamesrvRequest) -> bytes:
+        del request.command.ext["pages"]
+        return processor.query_data_version(request)
+
+    monkeypatch.setitem(namesrv.processor._HANDLERS, RequestCode.QUERY_DATA_VERSION, query)
+    monkeypatch.setattr("broker.cluster.registration.WHOLE_BYTES_MAX", 100_000 if fits else 5_000)
+    world = World()
+    async with name_server(world), open_local(world, namesrv=(NAMESRV,)) as (replica, user, _w):
+        await with_topics(replica, 100)
+        assert await listed(world) == sorted(topic.name for topic in replica.state.topics.all())
+        figures = json.loads((await user.request(RequestCode.GET_BROKER_RUNTIME_INFO)).body)["table"]
+        reported = any("may lack" in finding.what for finding in of_machines([Machine("n", "g", figures)]))
+        assert reported == ("may lack" in caplog.text) == (not fits)
+
+
+async def test_topics_and_consumer_groups_are_limited(autojump_clock, monkeypatch) -> None:
+    async with open_local() as (replica, user, _w):
+        await with_topics(replica, 3)
+        monkeypatch.setattr("broker.log.metadata_ops.TOPICS_MAX", len(replica.state.topics.by_id))
+        monkeypatch.setattr("broker.log.metadata_ops.GROUPS_MAX", 1)
+        for topic in ("T", "%DLQ%g"):
+            assert "reached its limit" in (await user.send(topic, b"x")).remark
+        await user.request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "many-0"})
+        assert (await user.send("T", b"x")).code == 0
+        assert (await user.heartbeat("c", "g", {"T": "*"})).code == 0
+        assert (await user.send("%DLQ%g", b"x")).code == 0
+        assert "limit of 1 consumer groups" in (await user.heartbeat("c", "h", {"T": "*"})).remark

@@ -44,6 +44,8 @@ def body_crc32(data: bytes) -> int:
 
 
 class RegisterBrokerBody(Body, frozen=True, kw_only=True):
+    deletedTopics: list[str] | msgspec.UnsetType = msgspec.UNSET
+    """A trimq extension, in a page of changes."""
     filterServerList: list[str] = []
     topicConfigSerializeWrapper: TopicConfigTable = msgspec.field(default_factory=TopicConfigTable)
 
