@@ -103,14 +103,14 @@ class AdvertisedTopics:
             yield page
 
     def _page(self, names: Iterable[str]) -> RoutePage:
-        page, logical = RoutePage(), self._state.topics.logical
+        page = RoutePage()
         for name in names:
             if (config := self.get(name)) is None:
                 page.deleted.append(name)
             else:
                 page.topics += b"%b:%b," % (encode_body(name), config.to_json())
-            if name in logical:
-                page.mappings += b"%b:%b," % (encode_body(name), mapping_info(logical[name]).to_json())
+            if (mapping := mapping_info(self._state, name)) is not None:
+                page.mappings += b"%b:%b," % (encode_body(name), mapping.to_json())
             if page.size >= PAGE_BYTES:
                 page.through = name
                 break

@@ -23,10 +23,16 @@ def any_mapped(state: GroupState, topics: Set[str]) -> bool:
 
 def mapping_infos(state: GroupState) -> dict[str, MappingInfo]:
     """Return the logical queues that this replica group owns, by topic."""
-    return {name: mapping_info(info) for name, info in state.topics.logical.items()}
+    return {name: _mapping_info(info) for name, info in state.topics.logical.items()}
 
 
-def mapping_info(info: LogicalTopic) -> MappingInfo:
+def mapping_info(state: GroupState, topic: str) -> MappingInfo | None:
+    """Return one entry of `mapping_infos`, or None."""
+    info = state.topics.logical.get(topic)
+    return None if info is None else _mapping_info(info)
+
+
+def _mapping_info(info: LogicalTopic) -> MappingInfo:
     return MappingInfo(
         bname=info.mapping.group,
         currIdMap={queue: chain[-1].queue for queue, chain in info.mapping.owned.items()},
