@@ -20,9 +20,9 @@ from bench.growth.probe import Reading
 from bench.loads import ROOT
 from bench.thin import Refused
 from broker.admin.http_status import STATUS_PAGE_OFFSET
-from trimq.remoting.system import TrioNetwork
 from trimq.message import properties
 from trimq.remoting.client import RemotingClient, open_remoting_client
+from trimq.remoting.system import TrioNetwork
 from trimq.testing import status
 from trimq.testing.local_cluster import LocalCluster
 from trimq.wire.codes import RequestCode, ResponseCode

@@ -12,9 +12,9 @@ import trio
 import trimq
 from bench.growth.cluster import ADMIN, WINDOW, Cluster, command, create_topic, pop, send
 from trimq.admin.accounts import rights_of
-from trimq.remoting.system import TrioNetwork
 from trimq.errors import TrimqError
 from trimq.remoting.client import RemotingClient, open_remoting_client
+from trimq.remoting.system import TrioNetwork
 from trimq.wire.codes import RequestCode, ResponseCode
 
 __all__ = ["KINDS", "Kind"]

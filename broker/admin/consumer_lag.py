@@ -186,6 +186,7 @@ class ConsumerLag(Component):
         """Return the lags, largest first."""
         lags: list[_Lag] = []
         for group in list(self._state.groups.all()):
+            await self._share(4)
             # The group that records redrives never has a consumer, so its lag must not raise an alert.
             internal = is_system_group(group.name) or group.name.startswith(REDRIVE_PREFIX)
             for topic in self._backlog.topics(group):
@@ -205,7 +206,7 @@ class ConsumerLag(Component):
                     lags += [_Lag.of({**labels, "queue_id": str(row[0].queue.number)}, [row]) for row in rows]
                 else:
                     lags.append(_Lag.of(labels, rows))
-                await self._share(len(rows))
+                await self._share(4 + len(rows))
         return sorted(lags, key=lambda lag: -lag.messages)
 
     @background_task

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from bisect import insort
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
@@ -21,6 +22,7 @@ from broker.metadata.topics import Topic
 from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import route
+from broker.slices import Sliced
 from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.message.lite import ALL_LITE_TOPICS
@@ -61,8 +63,9 @@ class LiteAdmin(Component):
     @route(RequestCode.GET_BROKER_LITE_INFO, pool="query", right=INSPECT)
     async def broker_info(self, request: Request) -> bytes:
         """Return this replica group's lite topic totals, its parent topics and their bound consumer groups."""
-        parents = self._parents()
-        bound = {topic.name: self._bound_to(topic) for topic in parents}
+        parents = await self._parents()
+        by_parent = await self._bound()
+        bound = {topic.name: by_parent[topic.name] for topic in parents}
         groups = [await self._lite.group(name) for each in bound.values() for name in each]
         body = BrokerLiteInfo(
             currentLmqNum=sum([await self._count(topic) for topic in parents]),
@@ -83,8 +86,8 @@ class LiteAdmin(Component):
         body = ParentTopicInfo(
             topic=topic.name,
             ttl=_minutes(topic),
-            groups=self._bound_to(topic),
-            lmqNum=sum([await self._count(each) for each in self._parents()]),
+            groups=(await self._bound())[topic.name],
+            lmqNum=sum([await self._count(each) for each in await self._parents()]),
             liteTopicCount=await self._count(topic),
         )
         return request.success(body=body.to_json())
@@ -94,7 +97,7 @@ class LiteAdmin(Component):
         """Return a lite topic's subscribers and stored messages. The offsets are those of the parent's queue."""
         header = LiteTopicHeader.from_ext(request.ext)
         topic, subscribers = self._lite.parent(header.parent_topic), []
-        for name in self._bound_to(topic):
+        for name in (await self._bound())[topic.name]:
             group = await self._lite.group(name)
             members = {*group.members.of(header.lite_topic), *group.members.of(ALL_LITE_TOPICS)}
             clients = (
@@ -149,7 +152,9 @@ class LiteAdmin(Component):
         await group.scan_all()
         stored = await self._stored(topic, header.lite_topic) if header.lite_topic else []
         counts, firsts = defaultdict[str, int](int), defaultdict[int, list[tuple[int, str]]](list)
-        for subqueue in group.backlog.unfinished(header.lite_topic or None):
+        async for subqueue in await group.backlog.unfinished(header.lite_topic or None):
+            if not subqueue.offsets:
+                continue
             counts[subqueue.name] += len(subqueue.offsets)
             firsts[subqueue.key].append((subqueue.offsets[0], subqueue.name))
         top = min(max(header.top_k, 1), TOP_MAX)
@@ -175,7 +180,7 @@ class LiteAdmin(Component):
         """Check all of a group's lite topics for messages, and serve its held pops."""
         group = await self._group(LiteGroupHeader.from_ext(request.ext).group)
         await group.scan_all()
-        ready = sum(subqueue in group.backlog.ready for subqueue in group.backlog.unfinished())
+        ready = sum([subqueue in group.backlog.ready async for subqueue in await group.backlog.unfinished()])
         group.wake_pops()
         return request.success({"ready": str(ready)})
 
@@ -184,11 +189,16 @@ class LiteAdmin(Component):
         times = [await queue.time_at(group.backlog.group, offset) for queue, offset in firsts if queue is not None]
         return LiteLag(liteTopic=name, lagCount=count, earliestUnconsumedTimestamp=min(times, default=-1))
 
-    def _parents(self) -> list[Topic]:
-        return [topic for topic in self._state.topics.all() if not no_lite_topics(topic.name, topic)]
+    async def _parents(self) -> list[Topic]:
+        return [topic async for topic in Sliced(self._state.topics.all()) if not no_lite_topics(topic.name, topic)]
 
-    def _bound_to(self, topic: Topic) -> list[str]:
-        return sorted(group.name for group in self._state.groups.all() if bound_topic(group) == topic.name)
+    async def _bound(self) -> defaultdict[str, list[str]]:
+        """Return the sorted names of the bound consumer groups, by parent topic."""
+        found = defaultdict[str, list[str]](list)
+        async for group in Sliced(self._state.groups.all()):
+            if parent := bound_topic(group):
+                insort(found[parent], group.name)
+        return found
 
     async def _group(self, name: str) -> LiteGroup:
         info = self._admission.view.group(name)

@@ -10,8 +10,6 @@ subscribed to the pattern, and members read the topics that they discover later 
 
 from __future__ import annotations
 
-import fnmatch
-import re
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
@@ -135,15 +133,13 @@ class AssignmentProcessor(Component):
         header = _MatchHeader.from_ext(request.ext)
         try:
             check_group(header.consumer_group)
-            fits = re.compile(fnmatch.translate(check_pattern(header.pattern))).match
+            check_pattern(header.pattern)
         except BadName as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         topics = [
             info.name
-            for info in self._state.topics.all()
-            if fits(info.name)
-            and self._subscriptions.is_matchable(info.name)
-            and self._access.sees(request, TOPIC, info.name, (SUB,))
+            for info in self._subscriptions.patterns.matching(header.pattern)
+            if self._subscriptions.is_matchable(info.name) and self._access.sees(request, TOPIC, info.name, (SUB,))
         ]
         if len(topics) > MATCHES_MAX:
             raise Refused(

@@ -51,6 +51,7 @@ from broker.metadata.state import GroupState
 from broker.replication.base import NO_LEADER, NotLeading, Overloaded
 from broker.replication.forwarding import Forwarder
 from broker.replication.replicator import RaftReplicator
+from broker.slices import Sliced
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode
 from trimq.wire.headers.client import UnregisterClientHeader
@@ -425,7 +426,7 @@ class GroupMembers(Component):
                 self._wake = trio.Event()
                 self.log_sets()
                 await trio.sleep(PERIOD_S)
-                self._expire_inherited()
+                await self._expire_inherited()
 
     @on_term_begin
     def begin_term(self) -> None:
@@ -457,9 +458,9 @@ class GroupMembers(Component):
                 silent += [(info.gid, client_id) for client_id in ids - self._present(group)]
         return silent
 
-    def _expire_inherited(self) -> None:
+    async def _expire_inherited(self) -> None:
         """Drop the inherited members whose time to send a heartbeat has run out."""
-        for group, ids in sorted(self._inherited.items()):
+        async for group, ids in Sliced(sorted(self._inherited.items())):
             info = self._state.groups.get(group)
             if info is None or self._silence is None:
                 expired = set(ids)

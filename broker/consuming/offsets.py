@@ -15,18 +15,20 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import trio
 from msgspec.structs import replace
 
 from broker.auth.rights import CONSUME
 from broker.consuming.long_poll import HeldPull
 from broker.consuming.subscriptions import Usage
-from broker.hooks import Component
+from broker.hooks import Component, background_task
 from broker.log.requests import Refused
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Reset, queue_of
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.request import TypedRequest, client_of, later, success
 from broker.server.routes import Needs, hot_route
+from broker.slices import Sliced
 from broker.topics.queue import Queue
 from trimq.remoting.server import Connection
 from trimq.wire.body.holds import NO_PROGRESS
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
 
 __all__ = ["OffsetCommits"]
 
+FORGET_S = 60.0
 PULLERS_MAX = 262_144
 """The number of (consumer group, topic, queue) triples whose latest puller is tracked. The oldest are evicted."""
 _STARTS: dict[str, StartPolicy] = {"CONSUME_FROM_FIRST_OFFSET": "first", "CONSUME_FROM_LAST_OFFSET": "last"}
@@ -205,6 +208,19 @@ class OffsetCommits(Component):
             self._admission.note_pull(header.consumer_group, header.topic, header.queue_id, header.queue_offset)
         if header.sys_flag & PullFlag.COMMIT_OFFSET and header.commit_offset >= 0:
             self._commit(header, reply, header.commit_offset, first_poll=False)
+
+    @background_task
+    async def forget_pullers(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Forget who has pulled for deleted groups and from deleted topics, once that member has left."""
+        task_status.started()
+        state = self._admission.state
+        while True:
+            await trio.sleep(FORGET_S)
+            async for group, topic, queue in Sliced(self._newest):
+                if state.groups.get(group) and state.topics.get(topic.encode()):
+                    continue
+                if not any(self.pulled_last(group, topic, queue, link.peer) for link in self._clients.links(group)):
+                    self._newest.pop((group, topic, queue), None)
 
     def given(self, pull: HeldPull, end: int) -> None:
         """Record that a pull received the messages before `end`."""

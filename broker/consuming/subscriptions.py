@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec import structs
 
+from broker.consuming.topic_patterns import TopicPatterns
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.requests import Refused
 from broker.metadata.groups import PATTERNS_MAX, SINCE, GroupInfo, patterns_of, retry_policy
@@ -68,6 +69,7 @@ class SubscriptionRegistry(Component):
         self._admission = admission
         self._state = admission.state
         self._queues = queues
+        self.patterns = TopicPatterns(self._state)
         self._observed: dict[str, dict[str, Usage]] = {}
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
         self._changed: dict[tuple[int, str], Usage] = {}
@@ -164,17 +166,19 @@ class SubscriptionRegistry(Component):
         found = [topics.by_id.get(tid) for tid in {tid_of(key) for key in self._state.offsets.of_group(group.gid)}]
         found += [topics.get(name.encode()) for name in self._state.tables.subscriptions.topics(group.gid)]
         for pattern, record in self._patterns(group).items():
-            found += [topic for topic in topics.all() if self._covers(pattern, record, topic.name)]
+            found += [topic for topic in self.patterns.matching(pattern) if self._covers(pattern, record, topic.name)]
         by_id = {each.tid: each for each in found if each is not None}
         return [by_id[tid] for tid in sorted(by_id)]
 
     def subscribers(self, topic: Topic) -> list[GroupInfo]:
         """Return the consumer groups that subscribe to a topic, by name or by pattern."""
-        return [
-            group
-            for group in self._state.groups.all()
-            if self.get(group, topic) is not None or self.by_pattern(group, topic.name) is not None
-        ]
+        stored, readers = self._tables.subscriptions, self._tables.offsets.readers(topic.tid)
+        found: list[GroupInfo] = []
+        for group in self._state.groups.all():
+            may_be_named = group.gid in readers or stored.get(group.gid, topic.name) is not None
+            if (may_be_named and self.get(group, topic)) or (group.settings and self.by_pattern(group, topic.name)):
+                found.append(group)
+        return found
 
     @staticmethod
     def _is_tracked(group: str, topic: str) -> bool:
@@ -215,8 +219,11 @@ class SubscriptionRegistry(Component):
             if usage.max_attempts:
                 self._untracked[group, topic] = usage
         elif not self.ensure(group, topic, usage, start):
-            self._changed[self._admission.ensure_group(group).gid, topic] = usage
-            self._wake.set()
+            key = self._admission.ensure_group(group).gid, topic
+            stored = self._tables.subscriptions.get(*key)
+            if key in self._changed or stored is None or usage.applied_to(stored) != stored:
+                self._changed[key] = usage
+                self._wake.set()
 
     def check_unbound(self, group: str) -> None:
         """Raise `Refused` if the group is bound to lite topics, whose order an ordinary consumer would break."""

@@ -18,6 +18,7 @@ from typing import Final
 import trio
 
 from broker.metadata.clients import ClientTable
+from broker.slices import Sliced
 from trimq.errors import ProtocolError
 from trimq.grpc.calls import Commands, GrpcClient, GrpcClients, Steps
 from trimq.grpc.status import Code, Refusal
@@ -112,7 +113,9 @@ class Renewal:
         while True:
             await trio.sleep(EVERY_S)
             now = trio.current_time()
-            for (group, receipt), lease in list(self._leases.items()):
+            async for group, receipt in Sliced(self._leases, 64):
+                if (lease := self._leases.get((group, receipt))) is None:
+                    continue
                 if lease.client.left or lease.until <= now:
                     self.settled(group, receipt)
                 elif not self._is_member(lease):

@@ -23,6 +23,7 @@ from broker.metadata.topics import Topic
 from broker.peers import Peers
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Request
+from broker.slices import Sliced
 from broker.topics.keys import adopt_key_rule, may_adopt_key_rule
 from broker.topics.resolver import Queues
 from trimq.message import names
@@ -82,7 +83,7 @@ class MessageGroups(Component):
     async def run_term(self) -> None:
         """Switch each topic from the old rule to the new one as soon as that cannot reorder any key."""
         ends: dict[int, int] = {}
-        while topics := [topic for topic in self._state.topics.all() if self._may_adopt(topic)]:
+        while topics := [topic async for topic in Sliced(self._state.topics.all()) if self._may_adopt(topic)]:
             await trio.sleep(IDLE_S)
             before, ends = ends, {topic.tid: self._stored(topic) for topic in topics}
             idle = [topic for topic in topics if before.get(topic.tid) == ends[topic.tid]]

@@ -26,6 +26,7 @@ class OffsetsView(Protocol):
     def put(self, gid: int, key: int, offset: int) -> None: ...
     def reset(self, gid: int, key: int, offset: int, log_time: int) -> None: ...
     def fence(self, gid: int, key: int) -> tuple[int, int] | None: ...
+    def readers(self, tid: int) -> set[int]: ...
     def expire(self, log_time: int) -> None: ...
     def drop_topic(self, tid: int) -> None: ...
     def drop_group(self, gid: int) -> None: ...
@@ -47,6 +48,10 @@ class Offsets:
     def get(self, gid: int, key: int) -> int | None:
         queues = self._groups.get(gid)
         return None if queues is None else queues.get(key)
+
+    def readers(self, tid: int) -> set[int]:
+        """Return the ids of the consumer groups that have offsets in a topic."""
+        return set(self._readers.get(tid))
 
     def of_group(self, gid: int) -> Mapping[int, int]:
         """Return a consumer group's current offsets by queue key. Do not modify the result."""
@@ -143,6 +148,9 @@ class OffsetsOverlay:
     def get(self, gid: int, key: int) -> int | None:
         own = self._rows.find((gid, key))
         return self._base.get(gid, key) if own is None else own
+
+    def readers(self, tid: int) -> set[int]:
+        return self._base.readers(tid) | {gid for gid, key in self._rows if tid_of(key) == tid}
 
     def put(self, gid: int, key: int, offset: int) -> None:
         self._rows[gid, key] = offset

@@ -31,6 +31,7 @@ from broker.metadata.state import GroupState
 from broker.replication.base import Overloaded, ReplicatorError
 from broker.replication.replicator import RaftReplicator
 from broker.server.metrics import Counters
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.store.message_store import MessageStore
 from broker.store.queue_index import Blocks
@@ -105,7 +106,7 @@ class Compaction(Component):
     @leader_task
     async def run_term(self) -> None:
         """Compact queues until cancelled."""
-        for info in self._state.topics.all():
+        async for info in Sliced(self._state.topics.all(), 4_096):
             if info.attributes.get(CLEANUP_POLICY) != info.op.attributes.get(CLEANUP_POLICY):
                 log.warning(
                     "not compacting a topic because it was created by a version without compaction",

@@ -34,6 +34,7 @@ from broker.replication.replicator import RaftReplicator
 from broker.server.metrics import Counters
 from broker.server.request import Refused, Request
 from broker.server.routes import route
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.store.message_store import MessageStore
 from trimq import typed_values
@@ -118,7 +119,7 @@ class TopicRetention(Component):
     @leader_task
     async def run_term(self) -> None:
         """Enforce the topics' retention limits until cancelled."""
-        for info in self._state.topics.all():
+        async for info in Sliced(self._state.topics.all()):
             try:
                 RetentionLimits.of(info.attributes)
             except typed_values.ConfigError as error:
@@ -129,7 +130,7 @@ class TopicRetention(Component):
             await trio.sleep(TRIM_EVERY_S)
             if self._state.settings.feature_level < TRIM_LEVEL:
                 continue
-            for info in [each for each in self._state.topics.all() if any(each.limits)]:
+            for info in [topic async for topic in Sliced(self._state.topics.all(), 4_096) if any(topic.limits)]:
                 try:
                     await self._limit(info)
                 except (LookupError, StoreError, OSError, OutcomeUnknown) as error:

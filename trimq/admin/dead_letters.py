@@ -18,7 +18,7 @@ stopped. Letters are sent in batches of growing size, and a resumed run may rese
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -29,7 +29,7 @@ from msgspec import to_builtins
 
 from trimq.admin.base import AdminBase
 from trimq.admin.consumers import put_group, redrive_group
-from trimq.admin.messages import read_page
+from trimq.admin.messages import FOREVER_MS, read_page
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, in_parallel, optional
 from trimq.admin.topics import QueueRange, queue_offsets, queue_ranges, topic_table
@@ -45,10 +45,12 @@ from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
 from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
+from trimq.message.record import unpack_records
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, SearchOffsetHeader
+from trimq.wire.headers.pull import QueryMessageHeader
 
 __all__ = [
     "Buried",
@@ -396,19 +398,37 @@ class DeadLetters:
 
     async def find(self, id: str) -> DeadLetterMessage | None:
         """Return the newest dead letter with this unique id, or None."""
-        found: DeadLetterMessage | None = None
-        async for letter in self.read():
-            if letter.id == id:
-                found = letter
-        return found
+        return (await self._find([id])).get(id)
 
     async def find_all(self, ids: Sequence[str]) -> list[DeadLetterMessage]:
         """Return the newest dead letter for each distinct id. Raises `NoRoute` if one is not found."""
         wanted = dict.fromkeys(ids)
-        found = {letter.id: letter async for letter in self.read() if letter.id in wanted}
+        found = await self._find(wanted)
         if missing := [each for each in wanted if each not in found]:
             raise NoRoute(f"{self.group} has no dead letter with id {', '.join(missing)}", advice="")
         return [found[each] for each in wanted]
+
+    async def _find(self, ids: Collection[str]) -> dict[str, DeadLetterMessage]:
+        """Look a few ids up in the brokers' key index. Read all letters for many, or for one that the index lacks."""
+        if len(ids) <= PAGE:
+            with suppress(BrokerError):
+                found = {id: letter for id in ids if (letter := await self._indexed(id)) is not None}
+                if len(found) == len(ids):
+                    return found
+        return {letter.id: letter async for letter in self.read() if letter.id in ids}
+
+    async def _indexed(self, id: str) -> DeadLetterMessage | None:
+        header = QueryMessageHeader(
+            topic=self._topic, key=id, max_num=PAGE, begin_timestamp=0, end_timestamp=FOREVER_MS, unique_key=True
+        )
+        ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)
+        for queue in reversed(await self._queues()):
+            response = await self._session.request(queue.group, RequestCode.QUERY_MESSAGE, header.to_ext(), ok=ok)
+            offsets = [record.queue_offset for record in unpack_records(response.body) if record.queue_id == queue.id]
+            if offsets:
+                letter = await self.at(queue, max(offsets))
+                return letter if letter is not None and letter.id == id else None
+        return None
 
     async def at(self, queue: Queue, offset: int) -> DeadLetterMessage | None:
         """Return the dead letter at an offset in one of the group's dead-letter queues, or None."""

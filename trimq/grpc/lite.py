@@ -23,7 +23,7 @@ from trimq.wire.body.lite import LiteAction, LiteSubscription, LiteSubscriptionR
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.lite import SpreadLiteResponse
+from trimq.wire.headers.lite import ORIGIN, SpreadLiteResponse
 
 __all__ = ["LiteSubscribing", "change_request", "checked_name"]
 
@@ -62,6 +62,7 @@ class LiteSubscribing:
         topic = request.topic.name
         change = change_request(_change_of(request, exchange.client.id))
         spread = Command(code=RequestCode.SPREAD_LITE_SUBSCRIPTION, body=change.body)
+        change.ext[ORIGIN] = spread.ext[ORIGIN] = exchange.client.peer
         if not self._at_broker:
             first = yield from _first_replica_group(topic, self._is_unreachable)
             change, spread = relayed(exchange, change, topic, first), relayed(exchange, spread, topic, first)

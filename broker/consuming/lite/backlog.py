@@ -16,7 +16,7 @@ import logging
 from array import array
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -100,7 +100,7 @@ class _Scan:
 class LiteBacklog:
     """The subqueues of one bound consumer group, for one leader term.
 
-    Methods that write raise the same errors as `Admission.put_ops`. Only one task at a time may call the coroutines.
+    Methods that write raise the same errors as `Admission.put_ops`. Only one task at a time may scan or retry.
     """
 
     def __init__(
@@ -427,9 +427,8 @@ class LiteBacklog:
                 return False
         return True
 
-    def unfinished(self, name: str | None = None) -> Iterator[Subqueue]:
-        """Refresh the subqueues of one lite topic, or of all, and yield those that still have messages."""
-        for subqueue in self.subqueues(name):
+    async def unfinished(self, name: str | None = None) -> Sliced[Subqueue]:
+        """Refresh and return the subqueues of one lite topic, or of all. Some may become empty while it is iterated."""
+        async for subqueue in Sliced(self.subqueues(name)):
             self.refresh(subqueue)
-            if subqueue.offsets:
-                yield subqueue
+        return Sliced(self.subqueues(name))

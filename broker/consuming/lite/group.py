@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -26,7 +27,7 @@ from broker.index import Index
 from broker.log.admission import Admission
 from broker.log.requests import Refused
 from broker.metadata.groups import GroupInfo
-from broker.metadata.lite import LiteSettings
+from broker.metadata.lite import LiteSettings, bound_topic
 from broker.replication.base import Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.store.errors import StoreError
@@ -58,6 +59,27 @@ class LiteTerm:
     """By topic, the groups that have begun a scan since its queues last changed. The others need not be told again."""
 
 
+@dataclass(slots=True)
+class _ScanDemand:
+    is_outdated: bool = True
+    """Whether the queues may have changed since the last scan began."""
+    is_wanted: bool = False
+    """Whether a pop waits for a scan that is requested or running."""
+    wake: trio.Event = field(default_factory=trio.Event)
+
+    def request(self) -> bool:
+        if self.is_outdated and not self.is_wanted:
+            self.is_wanted = True
+            self.wake.set()
+        return self.is_wanted
+
+
+def _on_ready(members: LiteMembers, wake_pops: Callable[[], None], subqueue: Subqueue, ready: bool) -> None:
+    members.on_ready(subqueue, ready)
+    if ready:
+        wake_pops()
+
+
 class LiteGroup:
     """The lite topics of one consumer group. It lasts until the group is deleted or the leader's term ends."""
 
@@ -75,8 +97,12 @@ class LiteGroup:
         group: GroupInfo,
     ) -> None:
         self.members = LiteMembers(group.gid, admission, term.counts)
-        self.backlog = LiteBacklog(group, admission, queues, cursors, self._on_ready, has_tier=bool(config.tier))
-        selector = LiteSelector(config, clock, queues, cursors, self.backlog, self.members, self._request_scan)
+        self.wake_pops = partial(waking.wake, group.name, bound_topic(group))
+        self._demand = _ScanDemand()
+        # No part refers back to the group, so that it is freed without a full garbage collection.
+        on_ready = partial(_on_ready, self.members, self.wake_pops)
+        self.backlog = LiteBacklog(group, admission, queues, cursors, on_ready, has_tier=bool(config.tier))
+        selector = LiteSelector(config, clock, queues, cursors, self.backlog, self.members, self._demand.request)
         self.subscription = Subscription(group.gid, group.name, self.backlog.topic, selector)
         self._scope = trio.CancelScope()
         self.loaded = trio.Event()
@@ -84,17 +110,11 @@ class LiteGroup:
         self._admission = admission
         self._replicator = replicator
         self._clock = clock
-        self._waking = waking
         self._directory = directory
         self._term = term
         self._topics = self.backlog.topic, retry_topic(group.name)
         self._lock = trio.Lock()
         """Held while the backlog is scanned or changed across an `await`."""
-        self._wake = trio.Event()
-        self._is_outdated = True
-        """Whether the queues may have changed since the last scan began."""
-        self._is_wanted = False
-        """Whether a pop waits for a scan that is requested or running."""
         self._is_sweep_due = True
         self._log = ThrottledLog(log)
 
@@ -102,8 +122,6 @@ class LiteGroup:
         """Stop serving a group that was deleted."""
         self._scope.cancel()
         self.members.close()
-        for topic in self._topics:
-            self._term.up_to_date.discard(topic, self)
         self.wake_pops()
 
     def sweep_soon(self) -> None:
@@ -111,28 +129,14 @@ class LiteGroup:
         backlog = self.backlog
         if self.members.needs_sweep or backlog.unreadable or backlog.expiration_ms or not backlog.is_empty:
             self._is_sweep_due = True
-            self._wake.set()
+            self._demand.wake.set()
         else:
             self.queues_changed()
 
     def queues_changed(self) -> None:
         """Note new messages or offsets. They are scanned when a pop wants them, or at the next sweep if they expire."""
-        self._is_outdated = True
+        self._demand.is_outdated = True
         self.wake_pops()
-
-    def wake_pops(self) -> None:
-        self._waking.wake(self.subscription.group, self.subscription.topic)
-
-    def _request_scan(self) -> bool:
-        if self._is_outdated and not self._is_wanted:
-            self._is_wanted = True
-            self._wake.set()
-        return self._is_wanted
-
-    def _on_ready(self, subqueue: Subqueue, ready: bool) -> None:
-        self.members.on_ready(subqueue, ready)
-        if ready:
-            self.wake_pops()
 
     def left_flight(self, key: int, offsets: Iterable[int]) -> None:
         self.backlog.left_flight(key, offsets)
@@ -146,9 +150,12 @@ class LiteGroup:
         with self._scope:
             try:
                 await self._load()
+                self.loaded.set()
+                await self._scan_forever()
             finally:
                 self.loaded.set()
-            await self._scan_forever()
+                for topic in self._topics:
+                    self._term.up_to_date.discard(topic, self)
 
     async def _load(self) -> None:
         """Read the subscriptions that earlier leaders stored."""
@@ -169,7 +176,7 @@ class LiteGroup:
 
     async def _scan_forever(self) -> None:
         while True:
-            self._wake = trio.Event()
+            self._demand.wake = trio.Event()
             try:
                 async with self._lock:
                     more = await self._scan()
@@ -179,7 +186,7 @@ class LiteGroup:
                         else:
                             self._is_sweep_due = False
             except (*READ_ERRORS, Overloaded) as error:
-                self._is_outdated = True
+                self._demand.is_outdated = True
                 self._warn_of(error)
                 await trio.sleep(AGAIN_S)
                 continue
@@ -187,18 +194,18 @@ class LiteGroup:
                 await self._replicator.capacity()
                 await trio.lowlevel.checkpoint()
             else:
-                await self._wake.wait()
+                await self._demand.wake.wait()
 
     async def _scan(self) -> bool:
         """Scan further if pops or expiration need it. Return whether there is more to scan."""
         backlog = self.backlog
-        if not (self._is_wanted or (self._is_outdated and backlog.expiration_ms)):
+        if not (self._demand.is_wanted or (self._demand.is_outdated and backlog.expiration_ms)):
             return False
-        self._is_outdated = False
+        self._demand.is_outdated = False
         for topic in self._topics:
             self._term.up_to_date.add(topic, self)
         if await backlog.scan():
-            self._is_outdated = True
+            self._demand.is_outdated = True
         if backlog.failure is not None:
             self._warn_of(backlog.failure)
         if backlog.full:
@@ -207,10 +214,10 @@ class LiteGroup:
                 "them expire"
             )
             self._log.warning(event, backlog.group, group=backlog.group, topic=backlog.topic)
-        if self._is_wanted:
-            self._is_wanted = False
+        if self._demand.is_wanted:
+            self._demand.is_wanted = False
             self.wake_pops()  # if one still waits, it requests the next scan
-        return self._is_outdated and bool(backlog.expiration_ms)
+        return self._demand.is_outdated and bool(backlog.expiration_ms)
 
     async def _sweep(self) -> bool:
         """Do a slice of the periodic work. Return whether there is more."""

@@ -47,7 +47,7 @@ from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.lite import TAKEN_MS, PopLiteHeader, RelayLiteHeader
+from trimq.wire.headers.lite import ORIGIN, TAKEN_MS, PopLiteHeader, RelayLiteHeader
 from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteProcessor"]
@@ -269,7 +269,7 @@ class LiteProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
         for change in changes:
             _validate(change)
-        taken_ms, peer = 0, request.reply.peer
+        taken_ms, peer = 0, request.ext.get(ORIGIN, request.reply.peer)[:CLIENT_ID_MAX]
         for change in changes:
             if change.action != "COMPLETE_REMOVE":
                 taken_ms = await (await self._bind(change.group, change.topic, change.clientId)).change(change, peer)

@@ -8,6 +8,7 @@ stays valid under the next leader (docs/decisions/0004). A pop that finds nothin
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 from typing import Final
 
@@ -20,8 +21,8 @@ from broker.consuming.pop.checks import check_permissions
 from broker.consuming.pop.parts import Fetch, Gathered
 from broker.consuming.pop.responses import TYPES, PopResponses
 from broker.consuming.pop.subscription import PopWait
-from broker.consuming.pop.waits import PopWaits, PopWaking
-from broker.hooks import Component, on_accounts_changed, on_role_change
+from broker.consuming.pop.waits import SLICE, PopWaits, PopWaking
+from broker.hooks import Component, background_task, on_accounts_changed, on_role_change
 from broker.log.admission import Admission
 from broker.log.requests import Response, leader_ext
 from broker.metadata.leases import Lease, LeaseState
@@ -31,6 +32,7 @@ from broker.server.metrics import Counters
 from broker.server.request import QueueElsewhere, Refused, Request
 from broker.server.routes import Needs, route
 from broker.server.worker_pool import WorkerPools
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from trimq.env import Clock
 from trimq.remoting.server import ReplyTo
@@ -72,6 +74,7 @@ class PopServer(Component):
         self._pools = pools
         self._cursors = cursors
         self._responses = PopResponses(config.broker_name, clock)
+        self._dismiss, self._dismissed = trio.open_memory_channel[list[PopWait]](math.inf)
         cursors.on_available.append(self.waking.visible_again)
         cursors.on_settled.append(self.waking.settled)
 
@@ -206,8 +209,14 @@ class PopServer(Component):
     @on_accounts_changed
     def accounts_changed(self) -> None:
         """End the held pops, so that their clients retry and are authorized again."""
-        for wait in self.waits.take_all():
-            self._respond(wait, ResponseCode.POLLING_TIMEOUT, "accounts changed")
+        self._dismiss.send_nowait(self.waits.take_all())
+
+    @background_task
+    async def respond_to_dismissed(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        async for waits in self._dismissed:
+            async for wait in Sliced(waits, SLICE):
+                self._respond(wait, ResponseCode.POLLING_TIMEOUT, "accounts changed")
 
     @on_role_change
     def role_changed(self, event: RoleEvent) -> None:

@@ -22,14 +22,15 @@ from broker.index import Index
 from broker.log.admission import Admission
 from broker.metadata.ops import tid_of
 from broker.metadata.retry_topics import subscribed_topic
+from broker.slices import Sliced
 from trimq.message.names import retry_topic
 
-__all__ = ["PopWaits", "PopWaking"]
+__all__ = ["SLICE", "PopWaits", "PopWaking"]
 
 
 PER_LINK_MAX = 4_096
-SLICE = 32
-"""The number of pops that time out between two checkpoints."""
+SLICE = 64
+"""The number of pops that are served between two checkpoints."""
 
 
 class PopWaits(HeldRequests[PopWait]):
@@ -136,13 +137,13 @@ class PopWaking(Component):
                 self._wake = trio.Event()
                 runnable, self._runnable = self._runnable, {}
                 for pair in runnable:
-                    self._serve(pair)
+                    await self._serve(pair)
                     await trio.lowlevel.checkpoint()
 
-    def _serve(self, pair: Pair) -> None:
+    async def _serve(self, pair: Pair) -> None:
         """Serve a pair's held pops, oldest first, until no message is left for any of them."""
         found_nothing: set[object] = set()  # membership only
-        for wait in self._waits.waiting(pair):
+        async for wait in Sliced(self._waits.waiting(pair), SLICE):
             if not wait.active:
                 continue
             alike = wait.subscription.strategy.alike(wait)

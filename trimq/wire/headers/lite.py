@@ -6,6 +6,7 @@ from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
     "ALSO_NEEDED_IN",
+    "ORIGIN",
     "TAKEN_MS",
     "UNSUBSCRIBED",
     "LiteClientHeader",
@@ -22,6 +23,8 @@ ALSO_NEEDED_IN = "alsoNeededIn"
 """A trimq field in the response to 200071: the comma-separated other replica groups that must not miss the change."""
 TAKEN_MS = "takenMs"
 """Another: the time of a takeover, which is later than that of the one it replaces."""
+ORIGIN = "origin"
+"""A trimq field of 200071 and 9092: the address of the gRPC client for which a server passes the request on."""
 
 
 class PopLiteHeader(Header, frozen=True, kw_only=True):
