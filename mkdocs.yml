@@ -30,7 +30,7 @@ nav:
   - trimq: index.md
   - Introduction: [getting-started.md, concepts.md, guarantees.md, migration.md]
   - Applications: [workers.md, client.md, admin.md, grpc.md, subscriptions.md, retries.md, lite-topics.md, compaction.md, time-to-live.md, frameworks.md, celery.md, testing.md]
-  - Operating: [deployment.md, replication.md, security.md, monitoring.md, console.md, operations.md, retention.md, tiering.md, logical-queues.md, backup.md, recovery.md, upgrade.md, drills.md, extensions.md, troubleshooting.md]
+  - Operating: [deployment.md, replication.md, security.md, quotas.md, monitoring.md, console.md, operations.md, retention.md, tiering.md, logical-queues.md, backup.md, recovery.md, upgrade.md, drills.md, extensions.md, troubleshooting.md]
   - Reference: [configuration.md, commands.md, topics.md, limits.md, compatibility.md, mqadmin.md, performance.md]
   - Internals: [architecture.md, protocol.md, simulation.md, contributing.md]
   - 中文: [index.zh.md, getting-started.zh.md]

@@ -169,6 +169,15 @@ class Account:
     admin: bool = False
     disabled: bool = False
     policies: tuple[Policy, ...] = ()
+    quotas: tuple[tuple[str, int], ...] = ()
+    """The limits by the name of their quota, sorted."""
+
+    @property
+    def has_quotas(self) -> bool:
+        return bool(self.quotas) and not self.admin
+
+    def limit(self, quota: str) -> int | None:
+        return dict(self.quotas).get(quota) if self.has_quotas else None
 
     def deciding(self, kind: str, name: str, action: str, address: str = "") -> Policy | None:
         """Return the policy that decides the action, or None if no policy matches."""

@@ -22,6 +22,7 @@ from broker.admin.history import History
 from broker.admin.lite import LiteAdmin
 from broker.admin.progress import ProgressAdmin
 from broker.admin.query import QueryProcessor
+from broker.admin.quotas import QuotaAdmin
 from broker.admin.replication import Hosting, MasterSlaveAdmin, ReplicationAdmin
 from broker.admin.store_metrics import StoreMetrics
 from broker.admin.topics import TopicAdmin
@@ -176,6 +177,7 @@ class Wiring:
             tables=state.tables,
         )
         state.on_accounts.append(access.changed)
+        state.on_accounts.append(access.throttle.accounts_changed)
         state.on_groups.append(access.changed)
         store.accounts = access.has_accounts
         context = QueueContext(
@@ -308,6 +310,7 @@ class Wiring:
                 config, state, self.store, admission, replicator, self.clock, access, peers, copier.accounts_copied
             )
         )
+        add(QuotaAdmin(state, accounts, access.throttle))
         add(kinds)
         add(copier)
         add(CatalogRequests(config, state, admission, replicator, access, feed))

@@ -119,7 +119,7 @@ class AccountAdmin(Component):
     async def update_user(self, request: Request) -> bytes:
         """Update the fields of a user that the request sets."""
         user = UserInfo.from_json(request.command.body)
-        old = self._existing(request.ext.get("username") or user.username or "")
+        old = self.existing(request.ext.get("username") or user.username or "")
         new, words = old, list[str]()
         if user.rotate is True and [user.password] == [each.text for each in old.secrets[:1]]:
             words.append("secret unchanged")  # a repeated rotation must not revoke the older secret
@@ -152,7 +152,7 @@ class AccountAdmin(Component):
     @route(RequestCode.AUTH_GET_USER, right=LOGIN, destructive=True)
     async def get_user(self, request: Request) -> bytes:
         """Return a user, or an empty body if it does not exist."""
-        name = self._own_or_admin(request, request.ext.get("username", ""))
+        name = self.own_or_admin(request, request.ext.get("username", ""))
         account = self._state.accounts.by_name.get(name)
         return request.success(body=encode_body(self._user(account)) if account is not None else b"")
 
@@ -203,7 +203,7 @@ class AccountAdmin(Component):
         client at `address`, and the reason.
         """
         subject = request.ext.get("subject", "")
-        name = self._own_or_admin(request, subject.removeprefix("User:"))
+        name = self.own_or_admin(request, subject.removeprefix("User:"))
         account = self._state.accounts.by_name.get(name)
         if account is not None and (action := request.ext.get("action")):
             return request.success(self._decision(account, action, request))
@@ -324,6 +324,9 @@ class AccountAdmin(Component):
 
     async def put(self, account: Account, request: Request | None, what: str) -> None:
         """Store the account and an audit record. Raises `Refused`, `NotLeading` or `Overloaded`."""
+        known = self._find(account.name)
+        if account.admin and account.quotas and not (known and known.admin and known.quotas):
+            raise _bad(f"{account.name} cannot be an admin and have quotas: give the application its own account")
         if not self._admission.view.tables.accounts.by_name:
             if not account.admin or account.disabled:
                 raise _bad("the first account must be an enabled admin, because creating it turns on authentication")
@@ -383,7 +386,7 @@ class AccountAdmin(Component):
         return {account.name: (account, f"from {path}") for account in found.accounts}
 
     async def _delete(self, request: Request, name: str) -> bytes:
-        account = self._existing(name)
+        account = self.existing(name)
         await self._apply(account.name, None, request, f"deleted {account.name}")
         return request.success()
 
@@ -413,7 +416,7 @@ class AccountAdmin(Component):
     def _find(self, name: str) -> Account | None:
         return self._admission.view.tables.accounts.by_name.get(name)
 
-    def _existing(self, name: str) -> Account:
+    def existing(self, name: str) -> Account:
         account = self._find(name)
         if account is None:
             raise _bad(f"user {name[:64]!r} does not exist")
@@ -423,9 +426,9 @@ class AccountAdmin(Component):
         kind, colon, name = subject.partition(":")
         if not colon or kind != "User":
             raise _bad(f"subject must have the form User:NAME, got {subject[:80]!r}")
-        return self._existing(name)
+        return self.existing(name)
 
-    def _own_or_admin(self, request: Request, name: str) -> str:
+    def own_or_admin(self, request: Request, name: str) -> str:
         who = self._access.account_of(request.command)
         if who is not None and not who.admin and who.name != name:
             raise Refused(ResponseCode.NO_PERMISSION, f"{who.name} is not an admin and may only query its own account")

@@ -268,7 +268,7 @@ The membership change notification (40) needs no entry, because it contains only
 receiver belongs to.
 """
 
-ACCOUNT_CODES: Final = frozenset({*range(50, 54), *range(3001, 3011), int(Code.LIST_AUDIT)})
+ACCOUNT_CODES: Final = frozenset({*range(50, 54), *range(3001, 3011), int(Code.LIST_AUDIT), int(Code.SET_QUOTAS)})
 """Account requests. They are read-only, or write their own audit record together with the change."""
 
 SET_UP_CODES: Final = ACCOUNT_CODES | {

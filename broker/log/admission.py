@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from broker.log.charging import with_charges
 from broker.log.leader_term import AdmissionConfig, LeaderTerm, LogReader, as_callback
 from broker.log.metadata_ops import check_ops, create_group, create_topic, topic_change, with_resets
 from broker.log.requests import OutcomeUnknown, PutMessage, Refused, Response, plain_ok
@@ -145,7 +146,7 @@ class Admission:
         if not ops:
             raise ValueError("an entry needs at least one op")
         check_ops(ops, term.view.tables.settings.feature_level)
-        ops = with_resets(term.view.tables, ops, self.leader_term.readers_of)
+        ops = with_resets(term.view.tables, with_charges(term.view.tables, ops), self.leader_term.readers_of)
         encoded = [encode_op(op) for op in ops]
         if any(isinstance(op, TopicDel) for op in ops) and term.batches.current is not None:
             # An entry's payload is applied before its records, so the topic's records must be in an earlier entry.

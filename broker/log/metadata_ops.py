@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.log.requests import Refused
+from broker.metadata.accounts import AccountPut
 from broker.metadata.groups import Groups
 from broker.metadata.ops import (
+    LEVEL_7,
     LEVEL_OF,
     ConfigPut,
     GroupPut,
@@ -29,7 +31,7 @@ from broker.metadata.tables import Overlaid
 from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Topics, op_for, topic_of
-from trimq.message.names import retry_topic
+from trimq.message.names import QUARANTINE_GROUP, retry_topic
 from trimq.wire.codes import ResponseCode
 
 __all__ = [
@@ -87,7 +89,7 @@ def create_topic(
         return _new(tables, text, 1, _READ_WRITE, UNIT_RETRY if unit else 0)
     if text.startswith(_DEAD):
         group = text.removeprefix(_DEAD)
-        if tables.groups.get(group) is None:
+        if tables.groups.get(group) is None and group != QUARANTINE_GROUP:
             if not rules.auto_create_group:
                 raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
             _check_room(tables.topics, TOPICS_MAX, "topic", text)
@@ -186,6 +188,11 @@ def check_ops(ops: Sequence[Op], feature_level: int) -> None:
                 ResponseCode.SYSTEM_ERROR,
                 f"op {op.code} needs feature level {LEVEL_OF[op.code]}, but the replica group is at level "
                 f"{feature_level}",
+            )
+        if isinstance(op, AccountPut) and op.account.quotas and feature_level < LEVEL_7:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"quotas of {op.account.name} need feature level 7: upgrade all replicas, and remove maxFeatureLevel",
             )
         if isinstance(op, ConfigPut):
             try:

@@ -30,6 +30,7 @@ from itertools import accumulate, repeat
 from typing import TYPE_CHECKING
 
 from broker.log.batch import OWN_BYTES, RUN_BYTES, OpenBatch, Term
+from broker.log.charging import with_charges
 from broker.log.compiled import PLAIN, STAMP_MAX, V4_BYTES, listed_elements, make_run
 from broker.log.dedup import (
     Ids,
@@ -326,7 +327,7 @@ class Sends:
             packs.append(partial(self._pack, head, elements, info, queue_id))
         encoded: list[bytes] = []
         if ops or created:
-            ops = with_resets(view.tables, (*ops, *created), self.leader_term.readers_of)
+            ops = with_resets(view.tables, with_charges(view.tables, (*ops, *created)), self.leader_term.readers_of)
             encoded = [encode_op(op) for op in ops]
             need += sum(map(len, encoded))
         batch = term.reserve(need, count)

@@ -28,7 +28,7 @@ TRAIL_MAX: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class AccountPut:
-    """Create an account, or replace it entirely."""
+    """Create an account, or replace it entirely. Quotas need level 7."""
 
     code: ClassVar[int] = 37
     account: Account
@@ -44,11 +44,12 @@ class AccountPut:
                 [each.resource, list(each.actions), list(each.addresses), each.allow, each.fallback]
                 for each in account.policies
             ],
+            *map(list, account.quotas),
         ]
 
     @classmethod
     def read(cls, raw: Iterable[Raw]) -> AccountPut:
-        name, secrets, admin, disabled, policies = raw
+        name, secrets, admin, disabled, policies, *quotas = raw
         account = Account(
             text(name),
             tuple(Secret(text(secret), integer(since)) for secret, since in secrets),
@@ -58,6 +59,7 @@ class AccountPut:
                 Policy(text(resource), _texts(actions), _texts(addresses), boolean(allow), boolean(fallback))
                 for resource, actions, addresses, allow, fallback in policies
             ),
+            tuple((text(quota), integer(limit)) for quota, limit in quotas),
         )
         return cls(account)
 

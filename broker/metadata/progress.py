@@ -15,16 +15,26 @@ from broker.metadata.overlay import OverlayDict, Stamp
 __all__ = ["Key", "Owner", "Progress", "ProgressOverlay", "ProgressTable"]
 
 Key: TypeAlias = int | str
+Total: TypeAlias = tuple[str, str]
 Owner: TypeAlias = Hashable
 """What a row is indexed under. All rows of a kind are listed under None."""
 
 
 class ProgressTable:
-    """The applied rows. `owners_of` returns the owners of a row, given its kind and key."""
+    """The applied rows. `owners_of` returns the owners of a row, given its kind and key.
 
-    __slots__ = ("_index", "owners_of", "values")
+    `amounts_of` returns what a row adds to running totals, given its kind and value.
+    """
 
-    def __init__(self, owners_of: Callable[[str, Key], Sequence[Owner]]) -> None:
+    __slots__ = ("_index", "_totals", "amounts_of", "owners_of", "values")
+
+    def __init__(
+        self,
+        owners_of: Callable[[str, Key], Sequence[Owner]],
+        amounts_of: Callable[[str, Scalar | None], Mapping[Total, int]],
+    ) -> None:
+        self.amounts_of = amounts_of
+        self._totals: dict[Total, int] = {}
         self.owners_of = owners_of
         self.values: dict[tuple[str, Key], Scalar] = {}
         """(kind, key) → value. Only `put` and `delete` change it."""
@@ -50,13 +60,23 @@ class ProgressTable:
         if (kind, key) not in self.values:
             for owner in self.owners_of(kind, key):
                 self._index.setdefault(owner, {}).setdefault(kind, {})[key] = None
+        self._add(kind, self.values.get((kind, key)), -1)
+        self._add(kind, value, 1)
         self.values[kind, key] = value
+
+    def total(self, name: Total) -> int:
+        return self._totals.get(name, 0)
+
+    def _add(self, kind: str, value: Scalar | None, sign: int) -> None:
+        for name, amount in self.amounts_of(kind, value).items():
+            if total := self._totals.pop(name, 0) + sign * amount:
+                self._totals[name] = total
 
     def delete(self, kind: str, key: Key) -> None:
         """Delete a row if it exists."""
         if (kind, key) not in self.values:
             return
-        del self.values[kind, key]
+        self._add(kind, self.values.pop((kind, key)), -1)
         for owner in set(self.owners_of(kind, key)):
             kinds = self._index[owner]
             del kinds[kind][key]
@@ -75,6 +95,7 @@ class ProgressTable:
     def restore(self, data: Mapping[str, Any]) -> None:
         self.values.clear()
         self._index.clear()
+        self._totals.clear()
         for kind, key, value in data["values"]:
             self.put(kind, key, value)
 
@@ -105,6 +126,13 @@ class ProgressOverlay:
 
     def all_owners(self) -> list[Owner]:
         return list(dict.fromkeys(owner for row in self.values for owner in self._base.owners_of(*row)))
+
+    def total(self, name: Total) -> int:
+        base, total = self._base, self._base.total(name)
+        for kind, key in self.values.changed_keys():
+            total += base.amounts_of(kind, self.get(kind, key)).get(name, 0)
+            total -= base.amounts_of(kind, base.get(kind, key)).get(name, 0)
+        return total
 
     def put(self, kind: str, key: Key, value: Scalar) -> None:
         self.values[kind, key] = value

@@ -14,6 +14,7 @@ import cbor2
 import msgspec
 
 from broker.metadata.catalog_versions import VERSIONS
+from broker.metadata.charges import CHARGES
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
@@ -170,6 +171,7 @@ KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,)
 # --- all of them
 
 KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types differ
+    *CHARGES.values(),
     ADOPTED_KEY_RULE,
     DELAY_OFFSETS,
     EXPIRING_TOPICS,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.metadata.accounts import AccountDel, AccountPut, Accounts, Audited
+from broker.metadata.charges import amounts_of
 from broker.metadata.groups import Groups
 from broker.metadata.holds import HOLDS
 from broker.metadata.locks import Locks, Members
@@ -194,7 +195,7 @@ class Applied(Tables):
         self.members = Members()
         self.locks = Locks()
         self.pop = PopTable()
-        self.progress = ProgressTable(owners_of)
+        self.progress = ProgressTable(owners_of, amounts_of)
         self.rows = Rows(self.progress)
         self.subscriptions = SubscriptionTable(self.rows)
         self.settings = SettingsTable()

@@ -18,6 +18,7 @@ from __future__ import annotations
 import hmac
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
@@ -30,6 +31,7 @@ from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
 from broker.metadata.ops import decode_payload
 from broker.metadata.tables import Tables
+from broker.server.throttle import Throttle
 from broker.store.entry import EntryKind
 from broker.store.errors import StoreError
 from trimq.errors import ProtocolError, RecordError
@@ -63,6 +65,7 @@ log = logging.getLogger(__name__)
 OWN: Final = "0.0.0.0:0"
 """The peer address of requests that replicas send to their leader on their own behalf. No client has it."""
 CACHED_MAX: Final = 65_536
+_UNPAID: Final = nullcontext()
 _OLD_MARK: Final = "accounts"
 """A marker file with which earlier versions recorded that accounts exist. It is never deleted."""
 
@@ -98,6 +101,7 @@ class Access:
         """Returns whether another replica group has a change to this account that is still to be applied here."""
         self.refused = 0
         self._accounts = accounts
+        self.throttle = Throttle(accounts)
         self._cluster = cluster
         self._required = required
         self._before_login = before_login
@@ -154,11 +158,11 @@ class Access:
         if peek_code(frame) != code:
             raise ProtocolError(f"request {code} has an unusual header")
         right = rights.get(code, ADMIN)
-        refusal = self._refusal(command, reply.peer, right)
+        refusal = self._refusal(command, len(frame), reply, right)
         if refusal is None and right is not OPEN and self._before_login is None and self._is_cacheable(command, right):
             self._cache(command, frame, host_of(reply.peer))
         if refusal is not None:
-            self.refused += 1
+            self.refused += refusal.ext != Reason.OVER_QUOTA.ext
             self._refusal_log.warning("request refused", reply.peer, request=code_name(code), reason=refusal.remark)
             if not command.is_oneway:
                 reply.send(
@@ -169,6 +173,8 @@ class Access:
 
     def _is_cacheable(self, command: Command, right: Right) -> bool:
         """Return whether all requests that name the same resources are also allowed, until `changed` is called."""
+        if (account := self.account_of(command)) is not None and account.has_quotas:
+            return False
         group = command.ext.get("consumerGroup", "")
         return all(
             (need.by_fields(command) if callable(need.names) else _NAMING.issuperset(need.names))
@@ -188,9 +194,11 @@ class Access:
             # A request that is signed with an older secret takes the slow path, which records its use.
             self._known.setdefault(address, {})[read[0]] = key_of(account.secrets[0].text)
 
-    def _refusal(self, command: Command, peer: str, right: Right) -> Refused | None:
+    def _refusal(self, command: Command, size: int, reply: ReplyTo, right: Right) -> Refused | None:
         try:
-            self.check(command, peer, right)
+            self.check(command, reply.peer, right)
+            if right is not OPEN and (account := self.account_of(command)) is not None and account.has_quotas:
+                self.throttle.admit(account, command, size, reply)
         except Refused as refusal:
             return refusal.with_traceback(None)  # otherwise a reference cycle keeps the request alive until a GC run
         except ProtocolError as error:
@@ -329,6 +337,12 @@ class Access:
     def account_of(self, command: Command) -> Account | None:
         """Return the account that sent an admitted request, or None if accounts are disabled."""
         return self._accounts.get(command.ext.get(ACCESS_KEY, "")) if self.on else None
+
+    def paying(self, command: Callable[[], Command], reply: ReplyTo) -> AbstractContextManager[None]:
+        """Return the block in which to serve an admitted request. `command` is called if it creates something."""
+        if not self.on:
+            return _UNPAID
+        return self.throttle.payer(lambda: self.account_of(command()), reply)
 
     def sees(self, request: Request, kind: str, name: str, actions: Sequence[str] = SEE) -> bool:
         """Return whether a listing for this request may include the topic or consumer group."""

@@ -313,7 +313,8 @@ class Dispatcher(Component):
             if route.detach is not None and (handler := route.detach(typed)) is not None:
                 self.start_task(Request(decode(frame), reply, len(frame)), handler)
                 return
-            response = route.hot(typed, reply)
+            with self._access.paying(partial(decode, frame), reply):
+                response = route.hot(typed, reply)
         except ProtocolError as error:
             self._bad_header(frame, reply, error)
             return
@@ -410,7 +411,7 @@ class Dispatcher(Component):
     async def _respond_slowly(self, work: Awaitable[bytes | None], request: Request, limit_s: float) -> bytes | None:
         began = trio.current_time()
         try:
-            with trio.fail_after(limit_s):
+            with trio.fail_after(limit_s), self._access.paying(lambda: request.command, request.reply):
                 return await work
         except QueueElsewhere as queue:
             self.start_task(request, partial(self._forward, queue))

@@ -23,6 +23,7 @@ from trimq.admin.dead_letters import DeadLetters as AsyncDeadLetters
 from trimq.admin.doctor import Finding
 from trimq.admin.history import Savepoint, Schedule
 from trimq.admin.messages import MessagePage, QueueIndex, Track, Transactions
+from trimq.admin.quotas import QuotaUse
 from trimq.admin.replica_groups import Cluster, GroupReport, Membership, Node, Replication
 from trimq.admin.session import Outcome, ReplicaAddress
 from trimq.admin.topics import READ_WRITE, QueueRange, Rate, Topic, TopicDetails, TopicInfo, TopicTotal
@@ -840,6 +841,18 @@ class Admin:
         Returns the names of the cluster's other accounts.
         """
         return self._portal.call(partial(self._inner.import_accounts, accounts), timeout)
+
+    def set_quotas(self, name: str, limits: Mapping[str, int | None], *, timeout: float | None = None) -> list[Outcome]:
+        """Change some of an account's quotas. None removes one.
+
+        `topics`, `queues`, `groups`, `subscriptions` and `schedules` limit what the account creates in each replica
+        group. `connections`, `send_rate` and `read_rate`, in bytes per second, apply on each broker.
+        """
+        return self._portal.call(partial(self._inner.set_quotas, name, limits), timeout)
+
+    def quotas(self, name: str, *, timeout: float | None = None) -> list[QuotaUse]:
+        """Return an account's quotas and their use, in every replica group. An account may read its own."""
+        return self._portal.call(partial(self._inner.quotas, name), timeout)
 
 
 class DeadLetters:

@@ -44,6 +44,7 @@ from trimq.cli.output import (
     print_table,
     yes_option,
 )
+from trimq.cli.quota import quota
 from trimq.errors import TrimqError
 from trimq.plural import plural
 from trimq.typed_text import decode
@@ -72,7 +73,7 @@ def _rights_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group("account", cls=OrderedGroup)
 def account() -> None:
-    """Accounts: logins, rights and secrets.
+    """Accounts: logins, rights, quotas and secrets.
 
     The first account must be an admin, created on a broker's machine. From then on every client must log in. Commands
     log in with a context (`trimq context`), or with TRIMQ_USER and TRIMQ_SECRET.
@@ -214,6 +215,9 @@ async def revoke(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
     )
     for right, reason in allowed.items():
         echo(f"warning: {name} is still allowed {right}: {reason}", err=True)
+
+
+account.add_command(quota)
 
 
 @account.command("disable")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Awaitable
+from dataclasses import asdict
 
 from trimq.admin.accounts import new_secret, rights_of
 from trimq.admin.api import Admin
-from trimq.admin.session import ChangeFailed, note_gap, optional
+from trimq.admin.session import ChangeFailed, if_supported, note_gap, optional
 from trimq.console.arguments import Arguments, Row, needed
 from trimq.errors import BrokerError, Denied
 
@@ -22,8 +23,11 @@ class AccountPages:
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
 
-    async def accounts(self, _: Arguments) -> Row:
-        """Return all accounts and the audit log. If the brokers refuse, the key `unable` has the reason."""
+    async def accounts(self, arguments: Arguments) -> Row:
+        """Return all accounts and the audit log, and the quotas of the account `name`.
+
+        If the brokers refuse, the key `unable` has the reason.
+        """
         try:
             accounts = await self._admin.accounts()
         except (Denied, BrokerError) as error:
@@ -40,7 +44,11 @@ class AccountPages:
             }
             for each in accounts
         ]
-        return {"rows": rows, "audit": await self._audit()}
+        quotas: list[Row] = []
+        if any(account.name == arguments.get("name") and not account.admin for account in accounts):
+            with optional("the quotas"):
+                quotas = [asdict(use) for use in await if_supported(self._admin.quotas(arguments["name"])) or ()]
+        return {"rows": rows, "quotas": quotas, "audit": await self._audit()}
 
     async def _audit(self) -> list[Row]:
         rows: list[Row] = []

@@ -149,6 +149,7 @@ class GrpcClient:
         self.id = client_id
         self.peer = connection.peer
         self.local = connection.local
+        self.pacing = connection.pacing
         self.language = declared.get("x-mq-language", "")[:64]
         self.version = declared.get("x-mq-client-version", "")[:64]
         self.closed = False
@@ -217,6 +218,8 @@ class GrpcClient:
 
     def send(self, frame: bytes) -> None:
         """Receive one or more frames from the broker, usually responses. Implements `ReplyTo`."""
+        if self.pacing.meter is not None:
+            self.pacing.count(frame)
         at = 0
         while at < len(frame):
             end = at + 4 + int.from_bytes(frame[at : at + 4])

@@ -53,6 +53,7 @@ import trio
 from trimq.env import BROKEN, NonBlockingStream
 from trimq.errors import ProtocolError
 from trimq.remoting.outbox import CHUNK_BYTES
+from trimq.remoting.pacing import Pacing
 
 if TYPE_CHECKING:
     from trimq.logs import ThrottledLog
@@ -256,6 +257,7 @@ class CallTransport(Protocol):
     peer: str
     local: str
     stream: Any  # Any: the type depends on the listener
+    pacing: Pacing
     known: bool
     frames_read: int
     last_activity: float
@@ -295,6 +297,7 @@ class GrpcConnection:
         """Whether the server is shutting down. New calls may still arrive until the client sees the notice."""
         self.held_bytes = 0
         """The bytes held for this client, as last reported to the server."""
+        self.pacing = link.pacing
         self._link = link
         self._server = server
         self._service = service
@@ -357,6 +360,8 @@ class GrpcConnection:
         receive, limits = self._link.stream.receive_some, self._server.limits
         while data and not self._ended:
             self._pass(data)
+            if self.pacing.is_paused:
+                await self.pacing.resumed()
             data = await receive(limits.read_bytes)
             self._link.last_activity = trio.current_time()
         # Drain the input. Closing with unread bytes would reset the connection and lose the final output.

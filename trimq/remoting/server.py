@@ -33,6 +33,7 @@ from trimq.errors import FrameTooLarge, ProtocolError
 from trimq.logs import ThrottledLog
 from trimq.remoting.listening import ServerLimits, host_of, serve_streams
 from trimq.remoting.outbox import CHUNK_BYTES, Outbox
+from trimq.remoting.pacing import METERED_FRAMES, Pacing
 from trimq.remoting.tls import ServerTls
 from trimq.remoting.unknown_protocols import HTTP1_REFUSAL, FirstBytes, sniff
 from trimq.wire.codes import ResponseCode
@@ -172,6 +173,7 @@ class Connection:
         "last_activity",
         "local",
         "lost",
+        "pacing",
         "peer",
         "stream",
         "unauthenticated_bytes",
@@ -213,6 +215,7 @@ class Connection:
         """Whether the writer is running. If so, all queued output goes through it."""
         self._capacity: trio.Event | None = None
         self._read_scope = trio.CancelScope()
+        self.pacing = Pacing(self._read_scope)
         self._close_reason = ""
         self._screened = False
         """Whether the partial frame has passed the server's `Screen`."""
@@ -245,6 +248,8 @@ class Connection:
         if self.closed:
             self.lost = True
             return
+        if self.pacing.meter is not None:
+            self.pacing.count(frame)
         queues = self._passing or self._writing or self._outbox.size or len(frame) > CHUNK_BYTES
         if self._send_promptly is not None and not queues:
             sent = self._send_promptly(frame)
@@ -261,7 +266,7 @@ class Connection:
         """Like `send`, for a frame in parts. Avoids a copy if a plain socket accepts it at once. Keeps no part."""
         sent = 0
         gather = getattr(self.stream, "send_parts_now", None)
-        if gather is not None and not (self.closed or self._writing or self._outbox):
+        if gather is not None and not (self.closed or self._writing or self._outbox or self.pacing.meter):
             sent = gather(parts)
         if sent < sum(map(len, parts)):
             self.send(b"".join(parts)[sent:])
@@ -402,7 +407,7 @@ class Connection:
         if before + len(data) > MAX_HEADER_BYTES:
             frames = [frame for frame in frames if not frame[1] or not self._skip(frame)]
         if frames:
-            limit = self._server.limits.frames_per_pass_max
+            limit = self._server.limits.frames_per_pass_max if self.pacing.meter is None else METERED_FRAMES
             if len(frames) <= limit:
                 self._serve(service, frames)
             else:
@@ -410,7 +415,9 @@ class Connection:
                     if self.closed:
                         return
                     self._serve(service, frames[at : at + limit])
-                    await trio.lowlevel.checkpoint()
+                    await self.pacing.resumed()
+        if self.pacing.is_paused:
+            await self.pacing.resumed()
         if pending and not self._screened and decoder.pending_length > SCREENED_BYTES:
             self._screen()
         if self._outbox.size > self._server.limits.queued_high_bytes and not self.closed:
@@ -625,6 +632,7 @@ class RemotingServer:
                 del self._by_host[host]
             self.released(conn, conn._outbox.clear() + conn.decoder.pending_bytes)
             log.debug("connection closed", extra={"peer": conn.peer, "reason": conn.close_reason})
+            conn.pacing.closed()
             self._notify_closed(conn)
             conn.grpc = None  # a reference cycle would keep its buffers until the next garbage collection
             if self._draining and not self._connections:
@@ -678,6 +686,7 @@ class RemotingServer:
         try:
             with conn._read_scope:
                 await conn._read(self._service)
+            conn.close("dismissed by the service")
         except BROKEN as error:
             conn.abort(f"connection lost: {error}")
         except ProtocolError as error:

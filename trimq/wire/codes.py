@@ -222,6 +222,9 @@ class RequestCode(IntEnum):
     """Read the cluster-wide changes that a replica group has, for another replica group."""
     GET_CATALOG_PROBLEMS = 9076
     """List the replica groups whose changes a leader cannot follow."""
+    SET_QUOTAS = 9077
+    GET_QUOTAS = 9078
+    """Get an account's quotas with their use. Body: a list of `trimq.wire.body.quotas.QuotaRow`."""
     MARK_REDRIVEN = 9080
     """Mark dead letters as individually redriven, and list all that are marked."""
     LIST_TOPIC_TOTALS = 9081

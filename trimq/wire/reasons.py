@@ -35,6 +35,8 @@ class Reason(StrEnum):
     """The account is unknown or disabled, or the secret is wrong."""
     MISSING_RIGHT = "missing_right"
     """The account has logged in, and lacks a right on the topic, the consumer group or the cluster."""
+    OVER_QUOTA = "over_quota"
+    """The account has reached one of its quotas."""
     NOT_READABLE = "not_readable"
     """An operator has turned off reading for the topic, whoever asks."""
     WRITE_ONLY = "write_only"

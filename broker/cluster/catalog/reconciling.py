@@ -57,6 +57,8 @@ class _Peer:
     """What the leader knows of another replica group's feed."""
 
     cursor: str = ""
+    level: int = 0
+    """The feature level at which the feed was read. A higher one can store more of it."""
     is_reading: bool = False
     failures: int = 0
     problem: str = ""
@@ -128,6 +130,8 @@ class Reconciler(Component):
 
     async def _catch_up(self, group: str, address: str, peer: _Peer) -> str:
         """Apply all new changes of a replica group. Return why one of them was refused, or ""."""
+        if peer.level != self._state.settings.feature_level:
+            peer.cursor, peer.level = "", self._state.settings.feature_level
         while True:
             highest_topic = self._state.topics.highest
             page = await self._sources.changes(group, address, peer.cursor)

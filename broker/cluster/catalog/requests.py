@@ -155,6 +155,7 @@ def _digest(accounts: Sequence[Account], *, secrets: bool) -> str:
             each.disabled,
             sorted((p.resource, sorted(p.actions), sorted(p.addresses), p.allow, p.fallback) for p in each.policies),
             sorted(secret.text for secret in each.secrets) if secrets else (),
+            *each.quotas,
         )
         for each in accounts
     ]

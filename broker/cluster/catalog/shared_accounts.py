@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import json
 
+from msgspec import structs
+
 from broker.accounts import Account, Policy, Secret
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
 from broker.metadata.catalog_versions import VERSIONS, Fields, Version, changed_fields, digest_of
-from broker.metadata.ops import Op
+from broker.metadata.ops import LEVEL_7, Op
 from broker.metadata.tables import Tables
 from broker.server.request import Refused
 from trimq.wire.body.catalog import ACCOUNT
@@ -20,6 +22,7 @@ from trimq.wire.codes import ResponseCode
 __all__ = ["adoption_ops", "export", "is_outdated", "require_admin_remains", "version_op"]
 
 _RULE = "rule "
+_QUOTA = "quota "
 
 
 def version_op(tables: Tables, name: str, account: Account | None) -> Op:
@@ -95,6 +98,10 @@ def _own(tables: Tables, name: str) -> tuple[Version, Fields | None]:
 
 def _merged(tables: Tables, name: str, version: Version, fields: Fields | None) -> tuple[Version, Fields | None]:
     known, own = _own(tables, name)
+    if fields is not None and tables.settings.feature_level < LEVEL_7:  # quotas wait, and hold up nothing else
+        fields = {field: value for field, value in fields.items() if not field.startswith(_QUOTA)}
+        stamps = {field: stamp for field, stamp in version.stamps.items() if not field.startswith(_QUOTA)}
+        version = structs.replace(version, stamps=stamps)
     if version.supersedes(known):
         return version, fields
     if known.supersedes(version) or own is None or fields is None:
@@ -112,7 +119,7 @@ def _fields(account: Account) -> Fields:
     for policy in account.policies:
         for action in policy.actions:
             fields[_RULE + json.dumps([policy.resource, policy.addresses, policy.allow, policy.fallback, action])] = 1
-    return fields
+    return fields | {_QUOTA + quota: limit for quota, limit in account.quotas}
 
 
 def _account(name: str, fields: Fields, known: Account | None, now_ms: int) -> Account:
@@ -127,4 +134,6 @@ def _account(name: str, fields: Fields, known: Account | None, now_ms: int) -> A
     ]
     kept = {secret.text: secret for secret in known.secrets} if known is not None else {}
     secrets = [kept.get(text) or Secret(text, now_ms) for text in json.loads(str(fields["secrets"]))]
-    return Account(name, tuple(secrets), bool(fields["admin"]), bool(fields["disabled"]), tuple(policies))
+    quotas = sorted((field.removeprefix(_QUOTA), int(fields[field])) for field in fields if field.startswith(_QUOTA))
+    admin, disabled = bool(fields["admin"]), bool(fields["disabled"])
+    return Account(name, tuple(secrets), admin, disabled, tuple(policies), tuple(quotas))

@@ -184,11 +184,11 @@ class CatalogSources:
         if self._config.inner_account is None and self.login is not None:
             self.login.sign(request.ext, request.body)
         with trio.move_on_after(READ_TIMEOUT_S):
-            for _ in range(2):
+            sent_ms = self._now_ms()
+            response = await self._invoke(address, request)
+            if request.code == RequestCode.GET_CATALOG_CHANGES and self._now_ms() - sent_ms > ROUND_TRIP_MS:
                 sent_ms = self._now_ms()
                 response = await self._invoke(address, request)
-                if self._now_ms() - sent_ms <= ROUND_TRIP_MS or request.code != RequestCode.GET_CATALOG_CHANGES:
-                    break
             remote = response.ext.get("now", "")
             if remote.isdecimal() and not sent_ms <= int(remote) <= self._now_ms():
                 skew.ms = sent_ms - int(remote)

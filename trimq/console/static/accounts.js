@@ -3,9 +3,9 @@
 import { openDialog, typed } from './dialog.js';
 import { h } from './dom.js';
 import { act, line, logIn } from './live.js';
-import { address, ago, button, check, copyable, facts, field, go, heading, input, link, moment, note, nothing, placeholder, notify, section, shell, unable } from './parts.js';
+import { address, ago, button, check, copyable, facts, field, go, heading, input, link, measure, moment, note, nothing, optional, placeholder, notify, section, shell, unable } from './parts.js';
 import { table } from './table.js';
-import { t } from './words.js';
+import { number, size, t } from './words.js';
 
 // Describe an ACL rule in the same words as `trimq account`.
 function right([resource, actions, allow, from]) {
@@ -72,7 +72,20 @@ function list(data) {
   ];
 }
 
-function one({ name, admin, enabled, secrets, rights, lacking }) {
+function quotaTable(quotas) {
+  const names = { topics: t('Topics'), queues: t('Queues'), groups: t('Consumer groups'), subscriptions: t('Subscriptions'), schedules: t('Schedules'), connections: t('Connections'), send_rate: t('Sent per second'), read_rate: t('Read per second') };
+  const format = (use) => (use.quota.endsWith('_rate') ? size : number);
+  const used = (use) => (use.limit ? measure(Math.min(use.used, use.limit), use.limit, format(use)(use.used), use.used >= 0.9 * use.limit ? 'warn' : '') : optional(use.used, format(use)));
+  return table(t('Quotas'), [
+    [t('Quota'), (use) => names[use.quota] ?? use.quota],
+    [t('Replica group'), (use) => use.broker, { class: 'soft' }],
+    [t('Used'), used, { right: true }],
+    [t('Limit'), (use) => optional(use.limit, format(use)), { right: true }],
+    [t('Refused requests'), (use) => number(use.refused), { right: true, wide: 1 }],
+  ], quotas.filter((use) => use.used !== null));
+}
+
+function one({ name, admin, enabled, secrets, rights, lacking }, quotas) {
   const confirm = (label, body, run, danger = false) => () => openDialog({ title: `${name}: ${label}`, button: label, danger, body: () => body, run });
   const offer = (label, ...rest) => button(label, confirm(label, ...rest));
   return [
@@ -95,13 +108,14 @@ function one({ name, admin, enabled, secrets, rights, lacking }) {
             ['', (each) => offer(t('Revoke'), h('p', {}, right(each)), () => change('revoke', { name, resource: each[0], policy: each[4] ? 'Default' : '' }), true), { right: true }],
           ], rights)
         : nothing(admin ? t('Admin: all rights') : t('This account has no rights.'))),
+    quotas.length ? section(t('Quotas'), null, quotaTable(quotas)) : null,
   ];
 }
 
 export default {
   every: 30000,
   title: (at) => at.name || t('Accounts'),
-  feed: () => ['accounts', {}],
+  feed: (at) => ['accounts', { name: at.name }],
   command: (at) => (at.name ? shell('account show {name}', at) : shell('account list')),
   view(data, at) {
     if (data.unable)
@@ -110,6 +124,6 @@ export default {
         placeholder(data.denied ? t('Only admins can see accounts. Create the first one on a broker’s machine.') : t('These brokers have no accounts. RocketMQ has them from 5.3, if authentication is enabled.'), h('details', {}, h('summary', {}, t('Response')), data.unable)),
       ];
     const found = data.rows.find((each) => each.name === at.name);
-    return found ? one(found) : [at.name ? note('warn', t('There is no account {name}.', { name: at.name })) : null, list(data)];
+    return found ? one(found, data.quotas) : [at.name ? note('warn', t('There is no account {name}.', { name: at.name })) : null, list(data)];
   },
 };

@@ -103,6 +103,7 @@ class AccountRecord(Body, frozen=True, kw_only=True):
     admin: bool = False
     disabled: bool = False
     policies: list[PolicyRecord] = []
+    quotas: dict[str, I64] = {}
 
 
 def scope(broker: str | None, value: str = "true") -> dict[str, str]:

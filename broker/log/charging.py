@@ -1,0 +1,142 @@
+"""Charges new objects to the account whose request creates them, and enforces its quotas on their number.
+
+Many requests create something on first use, so this looks at the ops, where they all meet. What the broker writes on
+its own behalf is not charged, and is never refused.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from typing import Final
+
+from broker.accounts import Account
+from broker.log.requests import Refused
+from broker.metadata.charges import CHARGES, Charge, amounts_of
+from broker.metadata.ops import LEVEL_7, GroupPut, Op, ProgressDel, ProgressPut, TopicPut
+from broker.metadata.row_kinds import SCHEDULES
+from broker.metadata.subscriptions import SUBSCRIPTIONS
+from broker.metadata.tables import Tables
+from trimq.message import names
+from trimq.message.imports import REDRIVE_PREFIX
+from trimq.wire.body.quotas import Quota
+from trimq.wire.codes import ResponseCode
+from trimq.wire.reasons import Reason
+
+__all__ = ["OverQuota", "Payer", "require_room", "with_charges"]
+
+_QUOTA_OF_ROW: Final = {SUBSCRIPTIONS.name: Quota.SUBSCRIPTIONS, SCHEDULES.name: Quota.SCHEDULES}
+
+
+class OverQuota(Refused):
+    """An account has as many of something as its quota allows."""
+
+    def __init__(self, account: Account, quota: str) -> None:
+        remark = (
+            f"account {account.name} would exceed its quota of {account.limit(quota)} {quota}: remove some, or raise "
+            f"it with trimq account quota {account.name} --{quota}"
+        )
+        super().__init__(ResponseCode.NO_PERMISSION, remark, Reason.OVER_QUOTA.ext)
+
+
+class Payer:
+    """A block that serves one request. Tasks that it starts inherit it, and pay nothing once it has ended."""
+
+    __slots__ = ("_token", "account", "is_active", "refused")
+
+    def __init__(self, account: Callable[[], Account | None], refused: Callable[[str, str], None]) -> None:
+        self.account = account
+        self.refused = refused
+        """Called with the account and quota that refuse the request."""
+        self.is_active = False
+
+    def __enter__(self) -> None:
+        self.is_active = True
+        self._token = _payer.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.is_active = False
+        _payer.reset(self._token)
+
+
+_payer: ContextVar[Payer | None] = ContextVar("payer", default=None)
+
+
+def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
+    """Return the ops, followed by those that record their charges. Raises `OverQuota`."""
+    if tables.settings.feature_level < LEVEL_7:
+        return ops
+    charges = [charge for op in ops if (charge := _charge(tables, op, ops)) is not None]
+    if not charges:
+        return ops
+    if _paying_account():
+        added = Counter[tuple[str, str]]()
+        for charge in charges:
+            if isinstance(charge, ProgressPut):
+                added.update(amounts_of(charge.kind, charge.value))
+                added.subtract(amounts_of(charge.kind, tables.progress.get(charge.kind, charge.key)))
+        for (name, quota), count in added.items():
+            _require_room(tables, name, quota, count)
+    return [*ops, *charges]
+
+
+def require_room(tables: Tables, quota: Quota) -> None:
+    """Raise `OverQuota` unless the current request may create one more."""
+    _require_room(tables, _paying_account(), quota, 1)
+
+
+def _require_room(tables: Tables, name: str, quota: str, count: int) -> None:
+    account = tables.accounts.by_name.get(name)
+    if account is None or count <= 0 or (limit := account.limit(quota)) is None:
+        return
+    if tables.progress.total((name, quota)) + count > limit:
+        if (payer := _payer.get()) is not None:
+            payer.refused(name, quota)
+        raise OverQuota(account, quota)
+
+
+def _paying_account() -> str:
+    """Return the name of the account that made the current request, or "" for an admin or the broker itself."""
+    payer = _payer.get()
+    account = payer.account() if payer is not None and payer.is_active else None
+    return "" if account is None or account.admin else account.name
+
+
+def _charge(tables: Tables, op: Op, entry: Sequence[Op]) -> ProgressPut | ProgressDel | None:
+    match op:
+        case TopicPut():
+            return _topic_charge(tables, op, entry)
+        case GroupPut(gid=gid, name=name) if gid not in tables.groups.by_id:
+            is_bookkeeping = name.startswith(REDRIVE_PREFIX) and tables.groups.get(name.removeprefix(REDRIVE_PREFIX))
+            if not is_bookkeeping and name != names.ANONYMOUS and (account := _paying_account()):
+                return CHARGES[Quota.GROUPS].put(gid, Charge(account))
+        case ProgressPut(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
+            if tables.progress.get(kind, key) is None and (account := _paying_account()):
+                return CHARGES[_QUOTA_OF_ROW[kind]].put(key, Charge(account))
+        case ProgressDel(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
+            return CHARGES[_QUOTA_OF_ROW[kind]].delete(key)
+    return None
+
+
+def _topic_charge(tables: Tables, op: TopicPut, entry: Sequence[Op]) -> ProgressPut | None:
+    """A topic stays with the account that created it. An uncharged one goes to the account that adds queues."""
+    kind, queues = CHARGES[Quota.TOPICS], max(op.read_queues, op.write_queues)
+    if (charge := tables.rows.get(kind, op.tid)) is not None:
+        return kind.put(op.tid, Charge(charge.account, queues))
+    known = tables.topics.by_id.get(op.tid)
+    if known is not None and queues <= max(known.read_queues, known.write_queues):
+        return None
+    if names.is_reserved(op.name) or (queues == 1 and _serves_a_group(tables, op.name, entry)):
+        return None
+    account = _paying_account()
+    return kind.put(op.tid, Charge(account, queues)) if account else None
+
+
+def _serves_a_group(tables: Tables, topic: str, entry: Sequence[Op]) -> bool:
+    """Return whether a topic holds a group's retries or dead letters, which no quota may keep from being stored."""
+    group = names.owned_by(topic)
+    if not group:
+        return False
+    is_new = any(isinstance(op, GroupPut) and op.name == group for op in entry)
+    return is_new or group == names.QUARANTINE_GROUP or tables.groups.get(group) is not None

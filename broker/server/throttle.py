@@ -1,0 +1,172 @@
+"""Enforces the quotas that each broker measures itself: an account's connections, and its bytes per second.
+
+A rate is a token bucket that may go into debt, so a request of any size passes while there is credit. Reads are paid
+for afterwards, by the bodies of the responses. Acknowledgements, commits and heartbeats are never refused. Each refusal
+pauses its connection briefly, so that a client that does not back off cannot keep the broker busy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import trio
+
+from broker.accounts import Account
+from broker.log.charging import OverQuota, Payer
+from broker.log.requests import Refused
+from trimq.remoting.pacing import Pacing
+from trimq.remoting.server import ReplyTo
+from trimq.wire.body.quotas import RATES, Quota
+from trimq.wire.codes import RequestCode as Code
+from trimq.wire.codes import ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.reasons import Reason
+
+__all__ = ["Throttle"]
+
+PAUSE_S: Final = 0.02
+WINDOW_S: Final = 10.0
+"""The time over which a reported rate is averaged."""
+_SENDS: Final = frozenset(
+    {
+        Code.SEND_MESSAGE,
+        Code.SEND_MESSAGE_V2,
+        Code.SEND_BATCH_MESSAGE,
+        Code.SEND_ATOMIC,
+        Code.SEND_REPLY_MESSAGE,
+        Code.SEND_REPLY_MESSAGE_V2,
+    }
+)
+_READS: Final = frozenset(
+    {
+        Code.PULL_MESSAGE,
+        Code.LITE_PULL_MESSAGE,
+        Code.POP_MESSAGE,
+        Code.POP_LITE_MESSAGE,
+        Code.PEEK_MESSAGE,
+        Code.QUERY_MESSAGE,
+        Code.VIEW_MESSAGE_BY_ID,
+    }
+)
+
+
+@dataclass(slots=True)
+class _Rate:
+    """A bucket with credit for up to one second, and the recent use."""
+
+    limit: float = math.inf
+    _spent: float = 0.0
+    _recent: float = 0.0
+    _at: float = field(default_factory=trio.current_time)
+
+    def spend(self, size: int) -> None:
+        now = trio.current_time()
+        elapsed, self._at = now - self._at, now
+        self._recent = self._recent * math.exp(-elapsed / WINDOW_S) + size
+        if self.limit == math.inf:
+            self._spent = 0.0
+        else:
+            self._spent = max(0.0, self._spent - elapsed * self.limit) + size
+
+    def wait_s(self) -> float:
+        """Return the time until there is credit again."""
+        self.spend(0)
+        return max(0.0, self._spent / self.limit - 1)
+
+    def per_second(self) -> int:
+        self.spend(0)
+        return round(self._recent / WINDOW_S)
+
+
+@dataclass(slots=True)
+class _Use:
+    rates: dict[str, _Rate] = field(default_factory=lambda: {quota: _Rate() for quota in RATES})
+    connections: set[Pacing] = field(default_factory=set)
+    refused: Counter[str] = field(default_factory=Counter)
+
+
+class Throttle:
+    """The use of one replica by the accounts that have quotas. Call `accounts_changed` after `accounts` changes."""
+
+    def __init__(self, accounts: Mapping[str, Account]) -> None:
+        self._accounts = accounts
+        self._uses: dict[str, _Use] = {}
+
+    def accounts_changed(self) -> None:
+        for name in list(self._uses):
+            account = self._accounts.get(name)
+            if account is None or not account.has_quotas:
+                for pacing in self._uses.pop(name).connections:
+                    pacing.meter = None
+
+    def admit(self, account: Account, command: Command, size: int, reply: ReplyTo) -> None:
+        """Count a request of `size` bytes. Raises `Refused`. A forwarded request was counted where it arrived."""
+        pacing: Pacing | None = getattr(reply, "pacing", None)
+        if pacing is None:
+            return
+        use = self._use(account.name)
+        for quota, rate in use.rates.items():
+            rate.limit = account.limit(quota) or math.inf
+        if pacing not in use.connections:
+            self._connect(account, use, pacing, reply)
+        if command.code in _READS:
+            pacing.meter = use.rates[Quota.READ_RATE].spend
+            self._require_credit(account, Quota.READ_RATE, ResponseCode.FLOW_CONTROL, reply)
+        elif command.code in _SENDS:
+            rate = use.rates[Quota.SEND_RATE]
+            if command.is_oneway:  # its client would never learn of a refusal
+                pacing.pause(rate.wait_s())
+            else:
+                self._require_credit(account, Quota.SEND_RATE, ResponseCode.SYSTEM_BUSY, reply)
+            rate.spend(size)
+
+    def _use(self, name: str) -> _Use:
+        if name not in self._uses:
+            self._uses[name] = _Use()
+        return self._uses[name]
+
+    def _connect(self, account: Account, use: _Use, pacing: Pacing, reply: ReplyTo) -> None:
+        if pacing.is_closed:
+            return
+        if len(use.connections) >= (account.limit(Quota.CONNECTIONS) or math.inf):
+            self._refused(reply, account.name, Quota.CONNECTIONS)
+            if pacing.meter is None:
+                pacing.dismiss()
+            raise OverQuota(account, Quota.CONNECTIONS)
+        use.connections.add(pacing)
+        pacing.on_close.append(partial(use.connections.discard, pacing))
+        pacing.meter = use.rates[Quota.READ_RATE].spend
+        pacing.keep()
+
+    def _require_credit(self, account: Account, quota: Quota, code: int, reply: ReplyTo) -> None:
+        if wait_s := self._uses[account.name].rates[quota].wait_s():
+            self._refused(reply, account.name, quota)
+            remark = (
+                f"account {account.name} is over its quota {quota} of {account.limit(quota)} bytes per second: "
+                f"try again in {math.ceil(wait_s * 1000)} ms"
+            )
+            raise Refused(code, remark, Reason.OVER_QUOTA.ext)
+
+    def _refused(self, reply: ReplyTo, name: str, quota: str) -> None:
+        self._use(name).refused[quota] += 1
+        if (pacing := getattr(reply, "pacing", None)) is not None:
+            pacing.pause(PAUSE_S)
+
+    def payer(self, account: Callable[[], Account | None], reply: ReplyTo) -> Payer:
+        """Return the block in which to serve a request, so that its account pays for what it creates."""
+        return Payer(account, partial(self._refused, reply))
+
+    def used(self, name: str, quota: Quota) -> int:
+        """Return an account's connections, or one of its recent rates."""
+        use = self._uses.get(name)
+        if use is None:
+            return 0
+        return len(use.connections) if quota is Quota.CONNECTIONS else use.rates[quota].per_second()
+
+    def refusals(self, name: str, quota: Quota) -> int:
+        return self._uses[name].refused[quota] if name in self._uses else 0

@@ -1,0 +1,184 @@
+"""Quotas by account, through clients and commands in a simulated cluster."""
+
+import json
+from dataclasses import replace
+from math import inf
+
+import pytest
+import trio
+
+from broker.admin.quotas import quota_metrics
+from broker.metadata.state import GroupState
+from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
+from tests.spec.grpc_calls import GrpcCaller
+from trimq import Message, Start
+from trimq.admin.accounts import rights_of
+from trimq.errors import BrokerError, Denied, TrimqError
+from trimq.grpc import rocketmq_pb2 as pb
+from trimq.grpc.status import Code
+from trimq.sim import run_simulation
+
+RIGHTS = [*rights_of(send=["*"], read=["*"], use=["*"]), ("Topic:*", "Create")]
+
+
+def with_quotas(nodes=1, config=None, **limits):
+    """Turn `scenario(cluster, admin, shop's client)` into a test. The admin has created the topic `jobs`."""
+    setup = Setup(accounts=True, nodes=nodes)
+    settings = setup.settings(groups=1)
+    settings = replace(settings, broker={**settings.broker, "auto_create_topic": True, **(config or {})})
+
+    def decorate(scenario):
+        async def main(sim):
+            cluster = Deployment(sim, setup)
+            await trio.sleep(1)
+            async with cluster.connect() as root, cluster.connect("shop") as shop:
+                await root.admin.create_account("shop", secret=SECRET, rights=RIGHTS)
+                await root.admin.create_topic("jobs", queues=1)
+                await root.admin.set_quotas("shop", limits)
+                await scenario(cluster, root, shop)
+
+        def test():
+            with simulated_tools():
+                run_simulation(main, seed=1, settings=settings, limit_s=inf)
+
+        return test
+
+    return decorate
+
+
+async def used(mq):
+    return {use.quota: use.used for use in await mq.admin.quotas("shop")}
+
+
+@with_quotas(nodes=3, topics=2, queues=10)
+async def test_topics_and_queues_are_counted_until_deleted_and_across_a_failover(cluster, root, shop):
+    await shop.admin.create_topic("one", queues=2)
+    with pytest.raises(Denied, match="quota of 10 queues"):
+        await shop.admin.create_topic("one", queues=11)
+    await shop.send("two", "x")
+    await cluster.sim.leader("broker-a").kill()
+    with pytest.raises(Denied, match="quota of 2 topics") as refusal:
+        await shop.send("three", "x")
+    assert refusal.value.reason == "over_quota"
+    await shop.send("jobs", "x")
+    await root.admin.delete_topic("two")
+    assert (await used(shop)).items() >= {("topics", 1), ("queues", 2)}
+    await shop.send("three", "x")
+    restored = GroupState()
+    restored.restore(cluster.sim.leader("broker-a").replicas()[0].state.snapshot()())
+    assert restored.progress.total(("shop", "topics")) == 2
+
+
+@with_quotas(topics=3)
+async def test_concurrent_requests_do_not_exceed_a_quota(cluster, root, shop):
+    async def create(name):
+        try:
+            await shop.admin.create_topic(name)
+        except Denied:
+            refused.append(name)
+
+    refused = []
+    async with trio.open_nursery() as nursery:
+        for name in "abcdefgh":
+            nursery.start_soon(create, name)
+    assert len(refused) == 5
+
+
+@pytest.mark.parametrize("mode", ["pop", "subscribe"])
+@pytest.mark.parametrize("quota", ["groups", "subscriptions"])
+def test_a_consumer_over_a_quota_is_told_and_the_others_keep_working(mode, quota):
+    @with_quotas(topics=0, queues=0, **{quota: 1})
+    async def scenario(cluster, root, shop):
+        await shop.send("jobs", "x")
+        async with getattr(shop, mode)("jobs", group="first", start=Start.FIRST) as jobs:
+            await (await anext(jobs)).retry()
+            with pytest.raises(Denied, match=f"quota of 1 {quota}"), trio.fail_after(30):
+                async with getattr(shop, mode)("jobs", group="second", start=Start.FIRST) as others:
+                    await anext(others)
+            with trio.fail_after(30):
+                await (await anext(jobs)).dead_letter("no")
+        assert [queue.messages for queue in await root.admin.topic_queues("%DLQ%first")] == [1]
+        await root.admin.delete_group("first")
+        assert (await used(shop))[quota] == 0
+
+    scenario()
+
+
+@with_quotas(schedules=1)
+async def test_a_schedule_may_be_changed_or_replaced_at_the_quota(cluster, root, shop):
+    for cron in ("0 * * * *", "1 * * * *"):
+        await shop.repeat("jobs", "x", name="one", cron=cron)
+    with pytest.raises(Denied, match="quota of 1 schedules"):
+        await shop.repeat("jobs", "x", name="two", cron="0 * * * *")
+    await shop.admin.cancel_schedule("jobs", "one")
+    await shop.repeat("jobs", "x", name="two", cron="0 * * * *")
+
+
+@with_quotas(connections=1)
+async def test_a_connection_over_the_quota_is_refused_until_another_closes(cluster, root, shop):
+    async with cluster.connect("shop") as first:
+        await first.send("jobs", "x")
+        with pytest.raises(Denied, match="quota of 1 connections"):
+            await shop.send("jobs", "x")
+    await trio.sleep(2)
+    await shop.send("jobs", "x")
+
+
+@pytest.mark.parametrize("mode", ["pop", "subscribe"])
+def test_throttled_messages_arrive_once_and_in_order_at_the_rates(mode):
+    @with_quotas(nodes=3, send_rate=20_000, read_rate=10_000)
+    async def scenario(cluster, root, shop):
+        began = trio.current_time()
+        async with shop.producer() as producer, trio.open_nursery() as nursery:
+            for number in range(150):
+                nursery.start_soon(producer.send, Message(topic="jobs", body=b"%1000d" % number))
+                await trio.sleep(0.005)
+        assert trio.current_time() - began > 1
+        async with getattr(shop, mode)("jobs", group="g", start=Start.FIRST) as jobs:
+            for number in range(150):
+                async with await anext(jobs) as message:
+                    assert (int(message.text), message.attempt) == (number, 1)
+            await root.send("jobs", "last")
+            async with await anext(jobs) as message:
+                assert message.text == "last"
+        assert 15 < trio.current_time() - began < 40
+        replica = cluster.sim.leader("broker-a").replicas()[0]
+        *_, refused = await quota_metrics(replica.state, replica.parts.access.throttle)
+        assert [labels["quota"] for labels, count in refused.samples if count] == ["read_rate", "send_rate"]
+
+    scenario()
+
+
+@with_quotas(send_rate=1_000)
+async def test_a_grpc_client_is_told_to_back_off(cluster, root, shop):
+    def request(message_id):
+        properties = pb.SystemProperties(message_id=message_id, message_type=pb.NORMAL)
+        message = pb.Message(topic=pb.Resource(name="jobs"), body=bytes(5_000), system_properties=properties)
+        return pb.SendMessageRequest(messages=[message])
+
+    queue = pb.MessageQueue(broker=pb.Broker(endpoints=pb.Endpoints(addresses=[{"host": "10.0.0.1", "port": 10911}])))
+    async with GrpcCaller(cluster.sim.clients(), "grpc", "shop").channel(queue) as channel:
+        await channel.call("SendMessage", request("01"))
+        with pytest.raises(BrokerError, match="send_rate") as refusal:
+            await channel.call("SendMessage", request("02"))
+        assert refusal.value.code == Code.TOO_MANY_REQUESTS
+        await trio.sleep(5)
+        await channel.call("SendMessage", request("02"))
+        assert (await used(root))["connections"] == 1
+
+
+@with_quotas(groups=3, topics=1)
+async def test_the_command_changes_only_the_named_quotas(cluster, root, shop):
+    done = await cluster.command("account", "quota", "shop", "--send-rate", "1MiB/s", "--topics", "off", "--json")
+    limits = {row["quota"]: row["limit"] for row in json.loads(done.stdout) if row["limit"]}
+    assert limits == {"groups": 3, "send_rate": 1 << 20}
+    assert "whole number" in (await cluster.command("account", "quota", "shop", "--topics", "many")).errors
+    assert "cannot be an admin" in (await cluster.command("account", "quota", "root", "--topics", "1")).errors
+    with pytest.raises(TrimqError, match="needs an admin"):
+        await shop.admin.set_quotas("shop", {"groups": None})
+
+
+@with_quotas(config={"max_feature_level": 6})
+async def test_quotas_are_refused_while_a_rollback_must_stay_possible(cluster, root, shop):
+    with pytest.raises(TrimqError, match="need feature level 7"):
+        await root.admin.set_quotas("shop", {"topics": 1})
