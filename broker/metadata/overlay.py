@@ -9,7 +9,8 @@ entry is applied, because the base then has the same value.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from itertools import repeat
 from typing import Any, Final, Generic, TypeVar, cast
 
 __all__ = ["OverlayDict", "Stamp"]
@@ -92,6 +93,15 @@ class OverlayDict(MutableMapping[K, V], Generic[K, V]):
     def changed_keys(self) -> Iterator[K]:
         """Yield the keys that may differ from the base."""
         return iter(self._own)
+
+    def stored_keys(self) -> list[K]:
+        """Return the keys that have a pending value."""
+        return [key for key, (value, _) in self._own.items() if value is not _GONE]
+
+    def delete_all(self, keys: Sequence[K]) -> None:
+        """Delete these keys, whether or not they exist."""
+        self._own.update(zip(keys, repeat((_GONE, self._stamp.index))))
+        self.log.extend(zip(repeat(self._stamp.index), keys))
 
     def forget(self, applied: int) -> None:
         """Drop the changes of entries up to `applied`, which are now in the base."""

@@ -6,6 +6,7 @@ so that listing some rows never scans the others.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, TypeAlias
 
@@ -37,7 +38,7 @@ class ProgressTable:
         self._totals: dict[Total, int] = {}
         self.owners_of = owners_of
         self.values: dict[tuple[str, Key], Scalar] = {}
-        """(kind, key) → value. Only `put` and `delete` change it."""
+        """(kind, key) → value. Only this class changes it."""
         self._index: dict[Owner, dict[str, dict[Key, None]]] = {}
         """Owner → kind → keys, in the order of their insertion."""
 
@@ -85,6 +86,21 @@ class ProgressTable:
             if not kinds:
                 del self._index[owner]
 
+    def drop_owner(self, owner: Owner) -> None:
+        """Delete an owner's rows. Their keys are not parsed if it is the only owner, since there may be very many."""
+        for kind, owned in list(self._index.get(owner, {}).items()):
+            last, *others = owned
+            if len(self.owners_of(kind, last)) > 2:
+                for key in others:
+                    self.delete(kind, key)
+            else:
+                for value, count in Counter([self.values[kind, key] for key in others]).items():
+                    self._add(kind, value, -count)
+                listed = self._index[None][kind]
+                for key in others:
+                    del self.values[kind, key], listed[key], owned[key]
+            self.delete(kind, last)  # also removes the indexes that become empty
+
     def flat(self) -> dict[str, Any]:
         return {"values": dict(self.values)}
 
@@ -120,9 +136,9 @@ class ProgressOverlay:
             return keys
         return [key for key in dict.fromkeys(keys + changed) if (kind, key) in self.values]
 
-    def owned_by(self, owner: Owner) -> list[tuple[str, Key]]:
-        changed = [row for row in self.values.changed_keys() if owner in self._base.owners_of(*row)]
-        return [row for row in dict.fromkeys(self._base.owned_by(owner) + changed) if row in self.values]
+    def drop_owner(self, owner: Owner) -> None:
+        pending = [row for row in self.values.stored_keys() if owner in self._base.owners_of(*row)]
+        self.values.delete_all(self._base.owned_by(owner) + pending)
 
     def all_owners(self) -> list[Owner]:
         return list(dict.fromkeys(owner for row in self.values for owner in self._base.owners_of(*row)))

@@ -191,15 +191,15 @@ class Rows:
 
     def drop_topic(self, topic: Topic) -> None:
         """Delete the rows that a topic owns."""
-        self._drop_owner((Part.TOPIC, topic.tid))
-        self._drop_owner((Part.TOPIC_NAME, topic.name))
-        self._drop_owner((Part.TOPIC_NAME_OR_PATTERN, topic.name))
+        self._table.drop_owner((Part.TOPIC, topic.tid))
+        self._table.drop_owner((Part.TOPIC_NAME, topic.name))
+        self._table.drop_owner((Part.TOPIC_NAME_OR_PATTERN, topic.name))
 
     def drop_group(self, gid: int, *, drop_offsets: bool) -> None:
         """Delete the rows that a consumer group owns."""
-        self._drop_owner((Part.GROUP, gid))
+        self._table.drop_owner((Part.GROUP, gid))
         if drop_offsets:
-            self._drop_owner((Part.GROUP_OFFSETS, gid))
+            self._table.drop_owner((Part.GROUP_OFFSETS, gid))
 
     def drop_orphans(self, topics: Topics, groups: Groups) -> None:
         """Delete the rows of the topics and consumer groups that no longer exist."""
@@ -212,11 +212,7 @@ class Rows:
         for owner in self._table.all_owners():
             match owner:
                 case (part, value) if part in existing and value not in existing[part]:
-                    self._drop_owner(owner)
-
-    def _drop_owner(self, owner: Owner) -> None:
-        for kind, key in self._table.owned_by(owner):
-            self._table.delete(kind, key)
+                    self._table.drop_owner(owner)
 
 
 def _group_owner(kind: RowKind[Any, Any], gid: int) -> Owner:  # Any: only the key's parts matter

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 
 import pytest
 import trio
@@ -12,7 +13,10 @@ from broker.consuming.lite import members
 from broker.consuming.topic_patterns import TopicPatterns
 from broker.deferred import cron_schedules
 from broker.metadata.ops import TopicPut
+from broker.metadata.overlay import Stamp
+from broker.metadata.row_kinds import LITE_SUBSCRIPTIONS
 from broker.metadata.state import GroupState
+from broker.metadata.tables import Applied, Overlaid
 from broker.server.metrics import counted
 from tests.broker.helpers.pop import create
 from tests.broker.pop_user import PopUser
@@ -143,6 +147,15 @@ async def test_a_pattern_follows_the_topics_without_scanning_them() -> None:
     state.topics.put(TopicPut(8, "t8-a", 2, 2, 6))
     assert [topic.name for topic in patterns.matching("t7-*") + patterns.matching("t8-*")] == ["t7-b", "t8-a"]
     assert calls(lambda: patterns.matching("t7-*")) < 50
+
+
+async def test_the_rows_of_a_group_are_deleted_in_bulk() -> None:
+    applied = Applied()
+    for number in range(1_000):
+        applied.apply(LITE_SUBSCRIPTIONS.put((1 + number // 999, f"chat-{number}", "c"), 1), 0)
+    for tables in Overlaid(applied, Stamp()), applied:
+        assert calls(partial(tables.rows.drop_group, 1, drop_offsets=True)) < 200
+        assert tables.rows.all(LITE_SUBSCRIPTIONS) == {(2, "chat-999", "c"): 1}
 
 
 async def test_deletion_frees_the_metric_series_and_the_queue_ends(autojump_clock: MockClock) -> None:
