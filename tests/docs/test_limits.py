@@ -17,9 +17,11 @@ from broker.consuming.pop.acks import ACKS_MAX
 from broker.filter import sql
 from broker.grpc.messages import DELIVERED_MAX_BYTES
 from broker.grpc.receiving import RESPONSE_BYTES
-from broker.log import batch
+from broker.log import batch, metadata_ops
+from broker.server import client_calls
 from broker.server.worker_pool import WorkerPools
 from broker.store import pulls
+from namesrv import route_info
 from trimq.grpc import calls, fields
 from trimq.message import compression, properties, tags
 from trimq.message.batch import ELEMENTS_MAX
@@ -75,6 +77,11 @@ EXPECTED: dict[str, Sequence[str]] = {
         f"{POOLS.disk._bytes_max // MIB} or {size(POOLS.client._bytes_max)}",
         f"{POOLS.query._requests_max:,}",
     ),
+    "replies and queries that wait for one client": (
+        size(client_calls.CLIENT_BYTES_MAX),
+        size(client_calls.CALL_BYTES),
+        size(client_calls.WAITING_BYTES_MAX),
+    ),
     "messages that wait for the disk or other replicas": (size(batch.QUEUED_BYTES_MAX),),
     "heartbeat": (body(Code.HEART_BEAT),),
     "lock or unlock": (body(Code.LOCK_BATCH_MQ), f"{LOCKS_MAX:,}"),
@@ -107,9 +114,13 @@ EXPECTED: dict[str, Sequence[str]] = {
     "waiting pops on one connection": (f"{waits.PER_LINK_MAX:,}",),
     "SQL filter": (f"{sql.LENGTH_MAX:,} characters, {sql.DEPTH_MAX} levels, {sql.LOOKUPS_MAX} lookups",),
     "messages that a filter scans for one response": (f"{pulls.SCAN_UNITS}",),
+    "topics of a replica group, including retry and dead-letter topics": (f"{metadata_ops.TOPICS_MAX:,}",),
+    "consumer groups of a replica group": (f"{metadata_ops.GROUPS_MAX:,}",),
+    "topics at a name server, counted once for each replica group": (f"{route_info.TOPICS_MAX:,}",),
+    "topic table for a name server of Apache RocketMQ, or of trimq up to 0.3": (size(MAX_FRAME_BYTES),),
     "body that a client decompresses": (size(compression.MAX_EXPANDED_BYTES),),
     "body that a broker decompresses for a gRPC consumer": (size(DELIVERED_MAX_BYTES),),
-    "topics that a broker registers with a name server": (size(registration.MAX_EXPANDED_BYTES),),
+    "compressed topic table of a RocketMQ broker": (size(registration.MAX_EXPANDED_BYTES),),
 }
 
 
