@@ -1,12 +1,12 @@
 """The versions of the accounts and consumer groups that had a cluster-wide change (docs/decisions/0027).
 
-An object is a set of *fields*: one for each setting or right. A version holds no values, only their digests. So a field
-that was since changed in this replica group alone no longer matches its version, and is not passed on.
+An object is a set of *fields*: one for each setting or right. A field that was since changed in this replica group
+alone no longer matches the digest in its version, and that value is not passed on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from hashlib import sha256
 from typing import Final, NamedTuple, TypeAlias
 
@@ -25,6 +25,8 @@ class Stamp(NamedTuple):
 
     changes: int
     digest: str
+    value: int | str | None = None
+    """Kept for settings, so that they can still be passed on after a local change. Never a secret."""
 
 
 _UNCHANGED: Final = Stamp(0, "")
@@ -45,13 +47,13 @@ class Version(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return whether this is the version of a later object with the same name."""
         return (self.generation, self.identity) > (other.generation, other.identity)
 
-    def edited(self, before: Fields, after: Fields, named: Iterable[str] = ()) -> Version:
-        """Return the version after an edit. `named` fields were set on purpose, even if they had that value already."""
+    def edited(self, before: Fields, after: Fields, named: Collection[str] = ()) -> Version:
+        """Return the version after an edit. `named` settings count even if they had that value already."""
         stamps, changed = dict(self.stamps), changed_fields(before, after)
         for field in sorted({*changed, *named}):
             stamp, digest = stamps.get(field, _UNCHANGED), digest_of(after.get(field))
             if field in changed or stamp.digest != digest:
-                stamps[field] = Stamp(stamp.changes + 1, digest)
+                stamps[field] = Stamp(stamp.changes + 1, digest, after.get(field) if field in named else None)
         return msgspec.structs.replace(self, stamps=stamps)
 
     def merged(self, fields: Fields, other: Version, other_fields: Fields) -> tuple[Version, Fields]:
@@ -59,8 +61,14 @@ class Version(msgspec.Struct, frozen=True, omit_defaults=True):
         stamps, values = dict(self.stamps), dict(fields)
         for field, stamp in other.stamps.items():
             known, value = stamps.get(field, _UNCHANGED), other_fields.get(field)
-            if stamp <= known or stamp.digest != digest_of(value):
+            if stamp[:2] <= known[:2]:
                 continue
+            if stamp.digest != digest_of(value):
+                # The other copy has had a local change since. If this one has that too, it stays.
+                if stamp.digest != digest_of(stamp.value):
+                    continue
+                if value != values.get(field):
+                    value = stamp.value
             stamps[field] = stamp
             if value is None:
                 values.pop(field, None)

@@ -11,8 +11,21 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.metadata.accounts import AccountDel, AccountPut
+from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.groups import SINCE
-from broker.metadata.ops import GroupDel, GroupPut, LeasePut, OffsetsPut, Op, OrderTake, PopTake, Reset, Scalar
+from broker.metadata.ops import (
+    GroupDel,
+    GroupPut,
+    LeasePut,
+    MembersPut,
+    OffsetsPut,
+    Op,
+    OrderTake,
+    PopTake,
+    ProgressPut,
+    Reset,
+    Scalar,
+)
 from trimq.wire.body.catalog import ACCOUNT, CONSUMER_GROUP
 
 if TYPE_CHECKING:
@@ -21,7 +34,19 @@ if TYPE_CHECKING:
 __all__ = ["DELETIONS_MAX", "TIMED_OPS", "ChangeTimes", "configured"]
 
 TIMED_OPS: Final = frozenset(
-    {AccountPut, AccountDel, GroupPut, GroupDel, OffsetsPut, Reset, LeasePut, PopTake, OrderTake}
+    {
+        AccountPut,
+        AccountDel,
+        GroupPut,
+        GroupDel,
+        OffsetsPut,
+        Reset,
+        LeasePut,
+        PopTake,
+        OrderTake,
+        MembersPut,
+        ProgressPut,
+    }
 )
 DELETIONS_MAX: Final = 10_000
 """The number of deletions to keep for each kind. Older ones are dropped."""
@@ -43,7 +68,7 @@ class ChangeTimes:
         """Oldest first. A name is kept when it is reused, because other replica groups may still have the old object.
         """
         self.used: dict[int, int] = {}
-        """By group id, the time of the last commit, reset or pop of new messages."""
+        """By group id, the time of the last new member, commit, reset or pop of new messages."""
 
     def apply(self, op: Op, tables: Tables, log_time: int) -> None:
         """Record one of `TIMED_OPS`. Call this before the op is applied to `tables`."""
@@ -54,6 +79,12 @@ class ChangeTimes:
             case OffsetsPut(offsets=rows):
                 for row in rows:
                     self.used[row[0]] = log_time
+            case ProgressPut():
+                if op.kind == VERSIONS.name:
+                    self._backdate(op, tables, log_time)
+            case MembersPut(gid=gid, clients=clients):
+                if set(clients).difference(tables.members.sets.get(gid, ())):
+                    self.used[gid] = log_time
             case Reset(gid=gid):
                 self.used[gid] = log_time
             case AccountPut(account=account):
@@ -67,6 +98,14 @@ class ChangeTimes:
             case GroupDel(gid=gid) if gid in tables.groups.by_id:
                 self._delete(CONSUMER_GROUP, tables.groups.by_id[gid].name, log_time)
                 self.used.pop(gid, None)
+
+    def _backdate(self, op: ProgressPut, tables: Tables, log_time: int) -> None:
+        """Give a deletion that has just arrived from another replica group the time at which it was made."""
+        kind, name = VERSIONS.decode_key(op.key)
+        version, known = VERSIONS.value.decode(op.value), tables.rows.get(VERSIONS, (kind, name))
+        is_new = version.since_ms and (known is None or known.identity != version.identity)
+        if is_new and self.deleted[kind].get(name, -1) >= log_time:
+            self.deleted[kind][name] = version.since_ms
 
     def _change(self, kind: str, name: str, log_time: int) -> None:
         self.changed[kind][name] = max(log_time, self.deleted[kind].get(name, 0) + 1)

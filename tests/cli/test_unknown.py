@@ -75,6 +75,7 @@ WHOLE_CLUSTER = {
     "account grant": "other --look",
     "account import": "{folder}/plain_acl.yml",
     "account list": "",
+    "account quota": "other --topics 1",
     "account revoke": "other --look",
     "account rotate": "other",
     "account show": "other",
@@ -384,7 +385,7 @@ OF_A_GROUP = (
     "group_info group_settings group_members producer_members browse_dead_letters dead_letter_reasons update_group"
     " delete_group"
 )
-OF_AN_ACCOUNT = "account enable_account rotate_secret finish_rotation delete_account"
+OF_AN_ACCOUNT = "account quotas enable_account rotate_secret finish_rotation delete_account"
 OF_A_REPLICA = "replica_status replica_stats replica_config replica_terms replication remove_replica_group"
 OF_A_NODE = "transfer_leader promote_learner remove_replica promote_master trust_log"
 NAME_SERVER_CALLS = {"cluster", "route", "topics", "replicas", "namesrv_config", "set_writable"}
@@ -452,6 +453,7 @@ def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callab
         "revoke": partial(admin.revoke, "idle", rights),
         "delete_rule": partial(admin.delete_rule, "idle", "Topic:T"),
         "check_access": partial(admin.check_access, "root", "send", "T"),
+        "set_quotas": partial(admin.set_quotas, "idle", {"topics": 1}),
         "plan_accounts": partial(admin.plan_accounts, {"new": (False, rights)}),
         "change_account": partial(admin.change_account, AccountChange("broker-a", "new", "create"), "secret-of-new"),
         "import_accounts": partial(admin.import_accounts, [{"accessKey": "new", "admin": "false"}]),

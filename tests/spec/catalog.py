@@ -186,8 +186,6 @@ class History:
             "resume": (lambda admin: admin.update_group(name, enabled=True), {"enabled": True}),
             "drop": (lambda admin: admin.delete_group(name), {"exists": None}),
         }[kind]
-        running = [machine for machine in self.machines if machine.up]
-        had = {machine.group for machine in running if (name, "exists") in machine.facts()}
         applied: set[str] = set()
         async with self.cluster.connect(timeout=3) as mq:
             with suppress(TrimqError):
@@ -197,8 +195,6 @@ class History:
                     applied = listed
                 except ChangeFailed as error:
                     applied = {outcome.broker for outcome in error.outcomes if outcome.error is None}
-        if name in ACCOUNTS and kind != "create":
-            applied &= had  # taking access from an absent account changes nothing
         if applied:
             self.record(kind, name, effect, applied)
 

@@ -1,18 +1,20 @@
 """The catalog converges: a few random histories, and the cases that they do not decide."""
 
 from collections import Counter
+from functools import partial
 
 import pytest
 import trio
 
 from broker.cluster.catalog import feed, reconciling
 from tests.spec.catalog import AGREE_S, explore, run_cluster
-from tests.spec.deployment import SECRET, Setup
+from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from trimq import Message, Queue, Start
 from trimq.admin.accounts import rights_of
 from trimq.admin.doctor import examine_with
 from trimq.admin.session import ChangeFailed
 from trimq.errors import TrimqError
+from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
 
 
@@ -178,3 +180,58 @@ def test_only_the_last_tombstones_of_groups_are_kept(monkeypatch):
             assert {name for _, name in machine.state.rows.all(reconciling.VERSIONS)} == {"kept", "y", "z"}
 
     in_cluster(scenario)()
+
+
+@in_cluster
+async def test_an_old_tombstone_hides_no_message_of_a_new_replica_group(cluster, mq, a, b):
+    await mq.admin.create_topic("jobs", queues=1)
+    await mq.admin.update_group("billing")
+    await mq.admin.delete_group("billing")
+    await mq.admin.update_group("billing", max_retries=3)
+    async with mq.subscribe("jobs", group="billing"):
+        await trio.sleep(2)
+    await cluster.add()
+    await trio.sleep(AGREE_S)
+    await mq.admin.create_topic("jobs", queues=1)
+    await trio.sleep(1)
+    async with cluster.connect() as other, other.producer() as producer:
+        await producer.send(Message(topic="jobs", body=b"job"), queue=Queue("jobs", "broker-c", 0))
+        async with other.subscribe("jobs", group="billing") as jobs:
+            with trio.fail_after(10):
+                await (await anext(jobs)).ack()
+
+
+@in_cluster
+async def test_a_replica_group_gets_what_it_missed_without_later_local_changes(cluster, mq, a, b):
+    await mq.admin.create_account("shop")
+    await b.kill()
+    await partly(mq.admin.update_group("billing", max_retries=3))
+    await partly(mq.admin.delete_account("shop"))
+    await mq.admin.update_group("billing", max_retries=9, enabled=False, broker="broker-a")
+    await mq.admin.create_account("shop", admin=True, broker="broker-a")
+    await b.boot()
+    await trio.sleep(AGREE_S)
+    assert b.facts() == {("billing", "exists"): True, ("billing", "enabled"): True, ("billing", "retries"): 3}
+
+
+def test_a_mirror_copies_changed_settings_and_keeps_the_destinations_own(tmp_path):
+    async def scenario(sim):
+        old = Deployment(sim, Setup())
+        new = await old.start_another(groups=1)
+        mirror = partial(
+            new.command, "mirror", tmp_path / "state", "--from", "source:1", "--until-quiet", 1, source=old
+        )
+        async with old.connect() as source, new.connect() as target:
+            await source.admin.create_topic("jobs", queues=1)
+            await source.send("jobs", "job")
+            async with source.pop("jobs", group="billing", start=Start.FIRST) as jobs:
+                await (await anext(jobs)).ack()
+            assert (await mirror()).ok
+            await source.admin.update_group("billing", max_retries=2)
+            await target.admin.update_group("billing", enabled=False)
+            assert (await mirror()).ok
+            found = await target.admin.group_info("billing")
+            assert (found.max_retries, found.enabled) == (2, False)
+
+    with simulated_tools():
+        run_simulation(scenario, seed=1, settings=Setup().settings(groups=1))

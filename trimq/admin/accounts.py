@@ -490,6 +490,8 @@ class AccountAdmin(AdminBase):
                     break
         if len(needless) == len(order):
             errors = needless
+        elif errors:  # those have stored nothing that the others could get from them
+            errors |= dict.fromkeys(needless, next(iter(errors.values())))
         outcomes = [Outcome(name, leaders[name], error=errors.get(name)) for name in order]
         if errors:
             raise ChangeFailed(outcomes) from next(iter(errors.values()))

@@ -237,6 +237,8 @@ class TopicAdmin(AdminBase):
         route = await self._routed.route(name) if len(known) > 1 else None
         holders = [] if route is None else [found.brokerName for found in route.queueDatas]
         if header.attributes:
+            if not (holders or await self._routed.route(name)):
+                await self._routed.require_all(topic=name)  # it may be plain in a replica group that is down
             await self._check_one_kind(header, [group for group in holders if group not in chosen])
         ext = {**header.to_ext(), catalog.CLUSTER_WIDE: "true"}
         # A replica group that has the topic refuses another kind before any other gets it.
@@ -402,7 +404,12 @@ class TopicAdmin(AdminBase):
             ext = {**header.to_ext(), **catalog.scope(broker)}
             await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
 
-        return await self.session.apply(put, await leaders(self.session, cluster, broker))
+        targets = await leaders(self.session, cluster, broker)
+        if attributes and len(targets) > 1:
+            holders = targets.keys() & await _routed_groups(self.session, name)
+            if holders and len(holders) < len(targets):  # they refuse another kind before any other group gets it
+                await self.session.apply(put, {group: targets[group] for group in sorted(holders)})
+        return await self.session.apply(put, targets)
 
     async def update_topic(
         self,

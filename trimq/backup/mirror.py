@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import anyio
@@ -142,6 +142,8 @@ class Mirrored:
     """The kinds of metadata (accounts, subscriptions, schedules, savepoints) that were not copied."""
     unsettled_pops: bool = False
     """Whether RocketMQ may still redeliver popped messages that the offsets have passed. They are copied if it does."""
+    refused_settings: Mapping[str, str] = field(default_factory=dict)
+    """By consumer group, why the destination refuses its changed settings."""
 
 
 class Mirror:
@@ -166,6 +168,7 @@ class Mirror:
         self._destination = Destination(target, brokers)
         self._merged: set[tuple[str, str, str]] = set()
         """The keys of the catalog entries that were sent to the destination."""
+        self._refused_settings: dict[str, str] = {}
         self._left_out = {ACCOUNTS}
         self._tracks = Tracks()
         self._queues: list[QueueSpan] = []
@@ -196,6 +199,7 @@ class Mirror:
             ahead=sorted(self._ahead),
             left_out=sorted(self._left_out),
             unsettled_pops=self._unsettled_pops,
+            refused_settings=self._refused_settings,
         )
 
     async def run(self, report: Callable[[Mirrored], None], quiet_s: float | None = None) -> Mirrored:
@@ -260,15 +264,20 @@ class Mirror:
 
     async def _sync_settings(self, brokers: Mapping[str, BrokerLayout]) -> None:
         """Copy the settings that have changed at the source, for the groups that have not moved to the destination."""
-        session = self._target.admin.session
+        session, refused = self._target.admin.session, dict[str, str]()
         for name, broker in brokers.items():
             # The first run leaves the settings of the destination's own groups alone.
             copied = self._tracks.settings.setdefault(name, {} if self._resumed else dict(broker.groups))
             for group, settings in broker.groups.items():
                 if group not in self._tracks.moved and settings != copied.get(group):
-                    for target in await replica_groups_of(self._target, self._pairs[name]):
-                        await copy_changes(session, group, copied.get(group, {}), settings, target)
-                    copied[group] = settings
+                    try:
+                        for target in await replica_groups_of(self._target, self._pairs[name]):
+                            await copy_changes(session, group, copied.get(group, {}), settings, target)
+                    except BadRequest as error:
+                        refused[group] = error.message
+                    else:
+                        copied[group] = settings
+        self._refused_settings = refused
 
     async def _merge(self, entries: Sequence[CatalogEntry]) -> None:
         new = [entry for entry in entries if entry.key not in self._merged]

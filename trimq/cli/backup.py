@@ -244,7 +244,7 @@ async def _mirror(
     else:
         echo(
             f"{plural(done.copied, 'message')} copied, offsets of {plural(done.groups, 'consumer group')} "
-            "synchronized: ready to cut over"
+            f"synchronized{'' if done.refused_settings else ': ready to cut over'}"
         )
     _report_ahead(done.ahead)
     _left_out("not copied", done.left_out, done.waiting, done.undecided, topics)
@@ -254,6 +254,8 @@ async def _mirror(
         echo("keep the source running, and run this command again to copy them once they are in their topics", err=True)
     if done.expired:
         fail(f"{plural(done.expired, 'message')} expired at the source before being copied")
+    if refused := "; ".join(f"{group}: {reason}" for group, reason in done.refused_settings.items()):
+        fail(f"the destination refuses the changed settings of consumer groups. {refused}")
 
 
 def _report_ahead(groups: list[str]) -> None:

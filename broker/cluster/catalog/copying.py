@@ -5,7 +5,7 @@ does not wait for a replica group that is down or has no leader. Instead it reco
 incomplete, and continues in the background, copying only what was set before it started serving.
 
 **A new topic** gets the subscriptions that it has in other replica groups, so that an offline consumer group misses
-none of its messages. The same happens for all topics when a term starts, since the replica group may have been down,
+none of its messages. The same happens for the newest topics when a term starts, since a copy may have been interrupted,
 and for a topic in which a consumer group without a subscription requests its start offset.
 
 **A locked replica group** (`broker.cluster.catalog.account_lock`) copies the accounts of its neighbours.
@@ -160,7 +160,7 @@ class CatalogCopier(Component):
 
     @leader_task
     async def run_topics(self) -> None:
-        config, highest = self._config, 0
+        config, highest = self._config, max(0, self._state.topics.highest - TOPICS_MAX)
         self._topics_changed.set()
         pending: list[tuple[int, list[str], set[str]]] = []
         """Batches of new topics: when they were created, their names, and the replica groups already read for them."""

@@ -168,7 +168,13 @@ class Catalog:
     async def add_subscriptions(self, entries: Iterable[CatalogEntry]) -> None:
         """Add those of another replica group's subscriptions that are missing here. Raises as `merge` does."""
         wanted = [entry for entry in entries if self._lacks(entry, restore=False) and not self._is_deleted(entry)]
-        if missing := [record for record in map(_subscription, wanted) if not self._has(record)]:
+        missing: list[SubscriptionRecord] = []
+        for record in map(_subscription, wanted):
+            if not self._has(record):
+                missing.append(record)
+            elif record.readers:  # its start stays: each conversion between clocks would make it a little earlier
+                missing.append(msgspec.structs.replace(record, sinceMs=self._admission.log_time()))
+        if missing:
             await self._subscriptions.merge(missing)
 
     async def merge(

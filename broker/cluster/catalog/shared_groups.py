@@ -72,19 +72,20 @@ def adopt(admission: Admission, name: str, version: Version, fields: Fields | No
     """Write what is newer in another replica group's copy. Raises the errors of `Admission.put_ops`."""
     tables = admission.view.tables
     known, before = export(tables, name)
-    if version.identity == known.identity:
-        merged, after = known, before
-        if fields is not None:
-            merged, edited = known.merged(before or fields, version, fields)
-            if merged != known:
-                after = edited
-        merged = structs.replace(merged, generation=max(known.generation, version.generation))
-    elif version.supersedes(known):
-        _delete_unless_used(admission, name, version)
+    merged, after = known, before
+    if version.identity != known.identity:
+        if not version.supersedes(known):
+            return
+        merged = structs.replace(version, stamps={})
+        _delete_unless_used(admission, name, merged)
+        after = before if before == fields else None  # a new replica group has copied the settings of the new group
         before = export(tables, name)[1]
-        merged, after = version, fields
-    else:
-        return
+    if fields is not None or tables.groups.get(name) is not None:
+        stamps = merged.stamps
+        merged, edited = merged.merged(after or _fields(GroupInfo(0, name, _DEFAULTS)), version, fields or {})
+        if merged.stamps != stamps:
+            after = edited
+    merged = structs.replace(merged, generation=max(known.generation, version.generation))
     ops: list[Op] = []
     if after != before:
         settings = copied_settings(admission, name, after or {})
@@ -109,7 +110,7 @@ def _delete_unless_used(admission: Admission, name: str, deletion: Version) -> N
     for owned in (retry_topic(name), dlq_topic(name)):
         if (topic := tables.topics.get(owned.encode())) is not None:
             ops.append(TopicDel(topic.tid))
-    admission.put_ops(ops)
+    admission.put_ops([*ops, VERSIONS.put((CONSUMER_GROUP, name), deletion)])
 
 
 def _last_use_ms(admission: Admission, group: GroupInfo) -> int:
