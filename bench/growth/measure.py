@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from itertools import pairwise
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import trio
 
 from bench.growth.cluster import Cluster, command, create_topic, open_cluster, pop, send
 from bench.growth.kinds import KINDS
+from bench.growth.probe import Reading
 from bench.thin import Refused
 from trimq.admin.doctor import examine
 from trimq.wire.codes import RequestCode
@@ -49,49 +49,58 @@ Results = Mapping[str, tuple[Costs, Costs]]
 
 
 async def measure(kind: str) -> tuple[Costs, Costs]:
-    """Return the costs with the usual number of a kind, and with ten times that. Each has a new cluster."""
-    return await _costs(kind, KINDS[kind].usual), await _costs(kind, 10 * KINDS[kind].usual)
+    """Return the costs with the usual number of a kind, and with ten times that. Two clusters take turns."""
+    counts = KINDS[kind].usual, 10 * KINDS[kind].usual
+    async with open_cluster() as small, open_cluster() as large:
+        both = small, large
+        for cluster, count in zip(both, counts, strict=True):
+            await cluster.request(create_topic("unrelated"))
+            await KINDS[kind].build(cluster, _TOPIC, count)
+        found = {"idle": await _idle(both)}
+        memory_mb = [cluster.memory(cluster.leader) / 1e6 for cluster in both]
+        sends = await _in_turn(both, lambda at, _: at.request_all([send("unrelated")] * _SENDS, 1), 15)
+        found["send"] = [cost._replace(cpu_ms=cost.cpu_ms / _SENDS) for cost in sends]
+        found["first pop"] = await _in_turn(both, lambda at, n: at.request(pop(f"new-{n}", _TOPIC)), 3)
+        found["new topic"] = await _in_turn(both, lambda at, n: at.request(create_topic(f"new-{n}")), 3)
+        found["snapshot"] = await _in_turn(both, lambda at, _: at.request(send("unrelated")), then=b"snapshot")
+        found["scrape"] = await _in_turn(both, lambda at, _: at.scrape())
+        found["doctor"] = await _in_turn(both, lambda at, _: _doctor(at))
+        found["failover"] = [await _failover(cluster) for cluster in both]
+        found["deletion"] = await _in_turn(both, lambda at, _: _delete(at))
+    for name, (_, cost) in found.items():
+        print(f"  {kind}, {name}: the longest stall is {cost.stall_ms:.0f} ms, in {cost.cause}", file=sys.stderr)
+    usual, tenfold = ({name: costs[side] for name, costs in found.items()} for side in (0, 1))
+    return Costs(counts[0], memory_mb[0], usual), Costs(counts[1], memory_mb[1], tenfold)
 
 
-async def _costs(kind: str, count: int) -> Costs:
-    async with open_cluster() as cluster:
-        await cluster.request(create_topic("unrelated"))
-        await KINDS[kind].build(cluster, _TOPIC, count)
-        found = {"idle": await _cost(cluster, _idle)}
-        memory_mb = cluster.memory(cluster.leader) / 1e6
-        sends = await _cost(cluster, lambda _: cluster.request_all([send("unrelated")] * _SENDS, 1), 15)
-        found["send"] = sends._replace(cpu_ms=sends.cpu_ms / _SENDS)
-        found["first pop"] = await _cost(cluster, lambda n: cluster.request(pop(f"new-{n}", _TOPIC)), 3)
-        found["new topic"] = await _cost(cluster, lambda n: cluster.request(create_topic(f"new-{n}")), 3)
-        found["snapshot"] = await _cost(cluster, lambda _: cluster.request(send("unrelated")), then=b"snapshot")
-        found["scrape"] = await _cost(cluster, lambda _: cluster.scrape())
-        found["doctor"] = await _cost(cluster, lambda _: _doctor(cluster))
-        found["failover"] = await _failover(cluster)
-        found["deletion"] = await _cost(cluster, lambda _: _delete(cluster))
-    for name, cost in found.items():
-        figures = f"{cost.cpu_ms:.1f} ms; stall {cost.stall_ms:.0f} ms in {cost.cause}"
-        print(f"  {count:,} {kind}, {name}: {figures}", file=sys.stderr)
-    return Costs(count, memory_mb, found)
-
-
-async def _cost(
-    cluster: Cluster, work: Callable[[int], Awaitable[object]], rounds: int = 1, then: bytes = b"read"
-) -> Cost:
-    """Return the least CPU time of the rounds, which leaves out the periodic tasks, and the longest stall."""
-    readings = [await cluster.probe(cluster.leader)]
-    for number in range(rounds):
-        await work(number)
-        await trio.sleep(0.02)  # for what follows the response
-        readings.append(await cluster.probe(cluster.leader, then))
-    if not all(reading.is_leader for reading in readings):
+async def _cost_since(cluster: Cluster, before: Reading, action: bytes = b"read") -> Cost:
+    after = await cluster.probe(cluster.leader, action)
+    if not after.is_leader:
         raise Refused("the leader changed during a measurement")
-    cpu_s = min(after.cpu_s - before.cpu_s for before, after in pairwise(readings))
-    worst = max(readings[1:], key=lambda reading: reading.stall_s)
-    return Cost(cpu_s * 1e3, worst.stall_s * 1e3, worst.cause)
+    return Cost((after.cpu_s - before.cpu_s) * 1e3, after.stall_s * 1e3, after.cause)
 
 
-async def _idle(_: int) -> None:
+async def _in_turn(
+    clusters: Sequence[Cluster],
+    work: Callable[[Cluster, int], Awaitable[object]],
+    rounds: int = 1,
+    then: bytes = b"read",
+) -> list[Cost]:
+    """Return each cluster's longest stall, and its least CPU time in a round, which leaves out the periodic tasks."""
+    found: dict[Cluster, list[Cost]] = {cluster: [] for cluster in clusters}
+    for number in range(rounds):
+        for cluster, costs in found.items():
+            before = await cluster.probe(cluster.leader)
+            await work(cluster, number)
+            await trio.sleep(0.02)  # for what follows the response
+            costs.append(await _cost_since(cluster, before, then))
+    return [max(costs, key=lambda cost: cost.stall_ms)._replace(cpu_ms=min(costs).cpu_ms) for costs in found.values()]
+
+
+async def _idle(clusters: Sequence[Cluster]) -> list[Cost]:
+    before = {cluster: await cluster.probe(cluster.leader) for cluster in clusters}
     await trio.sleep(_IDLE_S)
+    return [await _cost_since(cluster, before[cluster]) for cluster in clusters]
 
 
 async def _doctor(cluster: Cluster) -> None:
@@ -109,8 +118,7 @@ async def _failover(cluster: Cluster) -> Cost:
     await cluster.request(send("unrelated"))
     cluster.is_steady.set()
     await trio.sleep(_FAILOVER_S)
-    after = await cluster.probe(cluster.leader)
-    return Cost((after.cpu_s - before[cluster.leader].cpu_s) * 1e3, after.stall_s * 1e3, after.cause)
+    return await _cost_since(cluster, before[cluster.leader])
 
 
 async def _delete(cluster: Cluster) -> None:
