@@ -146,10 +146,10 @@ class AssignmentProcessor(Component):
                 ResponseCode.INVALID_PARAMETER,
                 f"{len(topics)} topics match {header.pattern}, over the limit of {MATCHES_MAX}: use a narrower pattern",
             )
-        since = self._admission.log_time() if header.broadcast else await self._since(header)
+        since = self._admission.log_time() if header.broadcast else await self._since(request, header)
         return request.success({"since": str(since)}, body=encode_body(topics))
 
-    async def _since(self, header: _MatchHeader) -> int:
+    async def _since(self, request: Request, header: _MatchHeader) -> int:
         """Subscribe the group to a pattern or update its filter, and return the time at which it first subscribed."""
         group = self._state.groups.get(header.consumer_group)
         known = self._subscriptions.pattern(group, header.pattern) if group is not None else None
@@ -160,6 +160,8 @@ class AssignmentProcessor(Component):
                     ResponseCode.INVALID_PARAMETER, f"the filter exceeds the limit of {EXPRESSION_MAX} characters"
                 )
             wanted = Usage(wanted.mode, header.expression, header.expression_type).applied_to(wanted)
+        if (account := self._access.account_of(request.command)) is not None:
+            wanted = wanted.read_by(account.name)
         if wanted == known:
             return wanted.since_ms
         since_ms = await self._subscriptions.subscribe_pattern(header.consumer_group, header.pattern, wanted)

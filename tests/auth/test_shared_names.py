@@ -111,3 +111,14 @@ def test_groups_with_long_names_keep_their_own_redrive_progress():
             assert redrive_group(one) not in [group.name for group in await mq.admin.list_groups(system=True)]
 
     run_simulation(scenario, seed=1, settings=ONE_NODE)
+
+
+@pytest.mark.trio
+async def test_a_pattern_counts_only_the_topics_that_its_subscribers_may_read(autojump_clock):
+    async with with_accounts() as (_, _, admin, orders, _):
+        for topic in ("orders", "others"):
+            await admin.send(topic, b"x")
+        for user, reads_others in ((orders, False), (admin, True), (orders, True)):
+            assert (await user.request(Code.MATCH_TOPICS, {"consumerGroup": "orders", "pattern": "o*"})).code == 0
+            topics = (await admin.request(Code.QUERY_TOPICS_BY_CONSUMER, {"group": "orders"})).body
+            assert (b'"orders"' in topics, b'"others"' in topics) == (True, reads_others)
