@@ -14,7 +14,7 @@ import click
 import trio
 
 from bench import compare as comparing
-from bench import scale
+from bench import scale, tenants
 from bench.goals import BROKERS, GOALS, Goal, publish, report
 from bench.growth import measure as growing
 from bench.growth.churn import churn
@@ -45,6 +45,7 @@ _COMPARED = ("1 KiB, 256 in flight", "1 KiB, one by one")
     metavar="MINUTES",
     help="Measure memory while objects come and go.",
 )
+@click.option("--tenants", "shared", is_flag=True, help="Measure latency beside an account that ignores its quotas.")
 @click.option(
     "--compare",
     nargs=2,
@@ -63,6 +64,7 @@ def main(
     growth: bool,
     kind: tuple[str, ...],
     minutes: float | None,
+    shared: bool,
     compare: tuple[str, str] | None,
     rounds: int,
     seconds: float,
@@ -80,11 +82,15 @@ def main(
         text, is_level = trio.run(churn, minutes)
         click.echo(text)
         sys.exit(not is_level)
+    if shared:
+        text, is_isolated = trio.run(tenants.measure, rounds, seconds)
+        click.echo(text)
+        sys.exit(not is_isolated)
     if at_scale:
         click.echo(_measure_scale(_facts()))
         return
     if not (everything or row or peer):
-        raise click.UsageError("pass --all, --row, --peer, --scale, --growth, --churn or --compare")
+        raise click.UsageError("pass --all, --row, --peer, --scale, --growth, --churn, --tenants or --compare")
     goals = [goal for goal in GOALS if _has(goal.load, row) and _has(goal.peer, peer)]
     if not goals:
         raise click.UsageError(f"no row matches; loads: {'; '.join(LOADS)}; brokers: {'; '.join(BROKERS)}")
