@@ -23,6 +23,7 @@ import trio
 from msgspec import to_builtins
 
 from broker.admin.broker import Parts, group_status
+from broker.admin.quotas import quota_metrics
 from broker.histogram import Histogram, Latencies, Timings
 from broker.replication.base import Replicator
 from broker.replication.readiness import CAUGHT_UP_BYTES, why_not_ready
@@ -203,6 +204,7 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
             *more(),
             *_of_followers(replicator),
             *_of_group(parts),
+            *await quota_metrics(parts.state, parts.access.throttle),
         ]
         # Collect concurrently, since each source may run into its timeout.
         lags, stored = list[Family](), list[Family]()

@@ -138,7 +138,7 @@ class AssignmentProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         topics = [
             info.name
-            for info in self._subscriptions.patterns.matching(header.pattern)
+            for info in self._state.topics.matching(header.pattern)
             if self._subscriptions.is_matchable(info.name) and self._access.sees(request, TOPIC, info.name, (SUB,))
         ]
         if len(topics) > MATCHES_MAX:

@@ -24,6 +24,7 @@ from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.filter.selection import FilterError, parse_filter
 from broker.hooks import Component, background_task, on_connection_closed
 from broker.log.admission import Admission
+from broker.log.charging import OverQuota
 from broker.metadata.clients import ClientLink, ClientTable, Consumer, DeclaredSubscription, ProducerMember
 from broker.metadata.state import GroupState
 from broker.replication.base import NotLeading, Overloaded
@@ -107,7 +108,7 @@ class ClientProcessor(Component):
         self._check_totals(request.reply, data)
         for each in data.consumerDataSet:
             self._check(each)
-        known = [each for each in data.consumerDataSet if await self._known(each.groupName, each.unitMode)]
+        known, refusal = await self._within_quotas(data)
         if request.reply.closed:
             return request.success()  # the connection has closed, so nothing would ever unregister the client
         self._check_totals(request.reply, data)  # other heartbeats may have been recorded in the meantime
@@ -126,10 +127,26 @@ class ClientProcessor(Component):
             self._notices.joined(group, request.reply)
         if changed:
             self._members.changed(changed)
+        if refusal is not None:
+            raise refusal
         if client_of(request.reply) is None:
             return request.success(HeartbeatResponse().to_ext())
         conflicts = {each.groupName: text for each in known if (text := self._members.losing_conflict(each.groupName))}
         return request.success(HeartbeatResponse(conflicts=encode_body(conflicts).decode()).to_ext())
+
+    async def _within_quotas(self, data: HeartbeatData) -> tuple[list[ConsumerData], OverQuota | None]:
+        """Return the consumers to register, and a refusal if any is over a quota. That does not affect the others."""
+        known: list[ConsumerData] = []
+        refusal = None
+        for consumer in data.consumerDataSet:
+            try:
+                if await self._known(consumer.groupName, consumer.unitMode):
+                    known.append(consumer)
+                for subscription in consumer.subscriptionDataSet if self._replicator.admitting else ():
+                    self._subscriptions.check_quota(consumer.groupName, subscription.topic)
+            except OverQuota as error:
+                refusal = error
+        return known, refusal
 
     def _check_totals(self, link: ClientLink, data: HeartbeatData) -> None:
         """Raise `Refused` if this heartbeat, together with earlier ones, would put the connection over a limit."""

@@ -22,6 +22,7 @@ from broker.auth.rights import CONSUME
 from broker.consuming.long_poll import HeldPull
 from broker.consuming.subscriptions import Usage
 from broker.hooks import Component, background_task
+from broker.log.charging import OverQuota
 from broker.log.requests import Refused
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Reset, queue_of
@@ -100,6 +101,7 @@ class OffsetCommits(Component):
                     f"this offset belongs to an earlier, deleted topic named {header.topic}",
                 )
         key = (header.consumer_group, header.topic, header.queue_id)
+        self._subscriptions.check_quota(header.consumer_group, header.topic)
         self._counters.offsets_committed += 1
         newest_puller = self.pulled_last(*key, header.origin or reply.peer)
         if (
@@ -158,8 +160,12 @@ class OffsetCommits(Component):
         if header.sys_flag & PullFlag.SUBSCRIPTION:
             usage = Usage("pull", header.subscription, header.expression_type)
         self._subscriptions.check_unbound(header.consumer_group)
-        with suppress(Refused, Overloaded):  # the next pull retries
+        try:
             self._subscriptions.observe(header.consumer_group, header.topic, usage, start, spelled=header.subscription)
+        except OverQuota:
+            raise
+        except (Refused, Overloaded):
+            pass  # the next pull retries
 
     def _is_tool(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo) -> bool:
         """Return whether the commit comes from a RocketMQ tool, which clones and resets offsets with plain updates.

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec import structs
 
-from broker.consuming.topic_patterns import TopicPatterns
 from broker.hooks import Component, leader_task, on_term_end
+from broker.log.charging import require_room
 from broker.log.requests import Refused
 from broker.metadata.groups import PATTERNS_MAX, SINCE, GroupInfo, patterns_of, retry_policy
 from broker.metadata.lite import bound_topic
@@ -25,6 +25,7 @@ from broker.metadata.retry_topics import pop_retries
 from broker.metadata.subscriptions import Subscription
 from trimq.message import names
 from trimq.message.retry import RetryPolicy
+from trimq.wire.body.quotas import Quota
 from trimq.wire.body.subscriptions import ConsumeMode, StartPolicy, SubscriptionRecord
 from trimq.wire.codes import ResponseCode
 
@@ -69,7 +70,6 @@ class SubscriptionRegistry(Component):
         self._admission = admission
         self._state = admission.state
         self._queues = queues
-        self.patterns = TopicPatterns(self._state)
         self._observed: dict[str, dict[str, Usage]] = {}
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
         self._changed: dict[tuple[int, str], Usage] = {}
@@ -166,7 +166,7 @@ class SubscriptionRegistry(Component):
         found = [topics.by_id.get(tid) for tid in {tid_of(key) for key in self._state.offsets.of_group(group.gid)}]
         found += [topics.get(name.encode()) for name in self._state.tables.subscriptions.topics(group.gid)]
         for pattern, record in self._patterns(group).items():
-            found += [topic for topic in self.patterns.matching(pattern) if self._covers(pattern, record, topic.name)]
+            found += [topic for topic in topics.matching(pattern) if self._covers(pattern, record, topic.name)]
         by_id = {each.tid: each for each in found if each is not None}
         return [by_id[tid] for tid in sorted(by_id)]
 
@@ -232,6 +232,15 @@ class SubscriptionRegistry(Component):
                 ResponseCode.INVALID_PARAMETER,
                 f"consumer group {group} is bound to the lite topics of {parent}: use a lite consumer or another group",
             )
+
+    def check_quota(self, group: str, name: str) -> None:
+        """Raise `OverQuota` if the current request's account could not create the subscription that it needs."""
+        if self.is_known(group, name) or not self._access.on or not self._is_tracked(group, name):
+            return
+        tables = self._tables
+        info, topic = tables.groups.get(group), tables.topics.get(name.encode())
+        if topic is not None and (info is None or self.get(info, topic) is None):
+            require_room(tables, Quota.SUBSCRIPTIONS)
 
     def forget(self, group: str) -> None:
         """Clear the cached usage of a group after a member's heartbeat has changed."""

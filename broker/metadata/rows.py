@@ -179,6 +179,10 @@ class Rows:
         """Return the rows of a kind whose key has this topic's id, or the key of one of its queues."""
         return self._listed(kind, (Part.TOPIC, tid))
 
+    def of_topic_name(self, kind: RowKind[K, V], name: str) -> dict[K, V]:
+        """Return the rows of a kind whose `Part.TOPIC_NAME_OR_PATTERN` is this name."""
+        return self._listed(kind, (Part.TOPIC_NAME_OR_PATTERN, name))
+
     def _listed(self, kind: RowKind[K, V], owner: Owner) -> dict[K, V]:
         table, decode = self._table, kind.value.decode
         return {kind.decode_key(key): decode(table.values[kind.name, key]) for key in table.keys(kind.name, owner)}

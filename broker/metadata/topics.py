@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, fields, replace
-from itertools import islice
+from fnmatch import fnmatchcase
+from itertools import islice, takewhile
 from typing import Any, ClassVar
 
 from broker.index import Index
@@ -333,6 +334,13 @@ class Topics:
     def after(self, name: str | None) -> Iterator[Topic]:
         """Yield the applied topics after a name, or all, in order of their names. The table may change meanwhile."""
         return filter(None, (self.get(later.encode()) for later in self.sorted_names.after(name or "")))
+
+    def matching(self, pattern: str) -> list[Topic]:
+        """Return the applied topics whose names match, sorted by id. Only those with its prefix are examined."""
+        prefix = pattern.partition("*")[0]
+        near = [prefix, *takewhile(lambda name: name.startswith(prefix), self.sorted_names.after(prefix))]
+        found = [self.get(name.encode()) for name in near if fnmatchcase(name, pattern)]
+        return sorted(filter(None, found), key=lambda topic: topic.tid)
 
     def deleted_after(self, name: bytes, position: int) -> bool:
         """Return whether a topic of this name was deleted after the record at `position` was stored."""

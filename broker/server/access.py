@@ -214,7 +214,10 @@ class Access:
             return
         account = self._login(command)
         if self._before_login is not None:
-            self._before_login(account.name, host_of(peer))
+            try:
+                self._before_login(account.name, host_of(peer))
+            except Refused as refusal:
+                raise Refused(refusal.code, refusal.remark, Reason.LOGIN_FAILED.ext) from None
         if account.admin:
             return
         if right is ADMIN:

@@ -10,7 +10,6 @@ import trio
 from trio.testing import MockClock
 
 from broker.consuming.lite import members
-from broker.consuming.topic_patterns import TopicPatterns
 from broker.deferred import cron_schedules
 from broker.metadata.ops import TopicPut
 from broker.metadata.overlay import Stamp
@@ -138,15 +137,14 @@ async def test_schedules_that_are_not_due_cost_nothing(autojump_clock: MockClock
 
 async def test_a_pattern_follows_the_topics_without_scanning_them() -> None:
     state = GroupState()
-    patterns = TopicPatterns(state)
     for tid in range(1, 500):
         state.topics.put(TopicPut(tid, f"t{tid}-a", 1, 1, 6))
-    assert [topic.tid for topic in patterns.matching("*99-*")] == [99, 199, 299, 399, 499]
+    assert [topic.tid for topic in state.topics.matching("*99-*")] == [99, 199, 299, 399, 499]
     state.topics.delete(7)
     state.topics.put(TopicPut(500, "t7-b", 1, 1, 6))
     state.topics.put(TopicPut(8, "t8-a", 2, 2, 6))
-    assert [topic.name for topic in patterns.matching("t7-*") + patterns.matching("t8-*")] == ["t7-b", "t8-a"]
-    assert calls(lambda: patterns.matching("t7-*")) < 50
+    assert [topic.name for topic in state.topics.matching("t7-*") + state.topics.matching("t8-*")] == ["t7-b", "t8-a"]
+    assert calls(lambda: state.topics.matching("t7-*")) < 50
 
 
 async def test_the_rows_of_a_group_are_deleted_in_bulk() -> None:

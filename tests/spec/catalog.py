@@ -259,7 +259,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=200, help="number of histories")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()
-    logging.disable(logging.WARNING)
+    logging.disable(logging.CRITICAL)  # a killed broker logs errors
     reached, differences = Counter[str](), 0
     for seed in range(options.first, options.first + options.seeds):
         if report := explore(seed, reached):

@@ -445,7 +445,7 @@ class Instance:
             try:
                 response = await (await self.links.get(addr)).channel.invoke(self._heartbeat())
                 if response.code == ResponseCode.NO_PERMISSION:
-                    self._denied = Denied(f"{addr} denied the heartbeat: {response.remark}")
+                    self._denied = Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
                 conflicts = response.ext.get("conflicts")
                 reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
             except Disconnected as error:

@@ -579,7 +579,7 @@ class Sender:
             return
         elif accumulator.responded(request, stored=False):
             slots = [slot for slot in request.slots if slot.outcome is None]
-            is_unread = isinstance(error, Denied) and error.reason in (Reason.MISSING_RIGHT, Reason.LOGIN_FAILED)
+            is_unread = isinstance(error, Denied) and error.reason in _DENIED_UNREAD
             for slot in slots:
                 if not (slot.again and is_unread):  # otherwise an earlier call may have stored it in this queue
                     forget_queue(slot)
@@ -654,6 +654,10 @@ def remember_queues(slots: Sequence[Slot]) -> None:
         message = slot.message.message
         if message._sent_to is None:
             object.__setattr__(message, "_sent_to", slot.target or slot.queue)
+
+
+_DENIED_UNREAD = (Reason.MISSING_RIGHT, Reason.LOGIN_FAILED, Reason.OVER_QUOTA)
+"""The denials that a broker makes before it looks for an earlier copy."""
 
 
 def forget_queue(slot: Slot) -> None:

@@ -32,7 +32,7 @@ class Reason(StrEnum):
     HOST_NOT_ALLOWED = "host_not_allowed"
     """There are no accounts, and the client's host may not administer this server."""
     LOGIN_FAILED = "login_failed"
-    """The account is unknown or disabled, or the secret is wrong."""
+    """The account is unknown or disabled, the secret is wrong, or an extension refuses the login."""
     MISSING_RIGHT = "missing_right"
     """The account has logged in, and lacks a right on the topic, the consumer group or the cluster."""
     OVER_QUOTA = "over_quota"

@@ -25,11 +25,13 @@ from broker.metadata.change_times import configured
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op, RequestMode
 from broker.metadata.state import GroupState
+from broker.metadata.subscriptions import SUBSCRIPTIONS
 from broker.metadata.tables import Tables
 from broker.metadata.topic_kinds import all_kinds_elsewhere, kind_of
 from broker.peers import Peers
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused
+from broker.slices import Sliced
 from trimq.errors import BadName
 from trimq.message import names
 from trimq.wire.body.base import convert_body
@@ -93,18 +95,20 @@ class Catalog:
                 value = SetRequestModeRequest(topic=topic, consumerGroup=group, mode=mode, popShareQueueNum=share)
                 found.append(CatalogEntry.of(REQUEST_MODE, group, value, group_times.get(group, 0), topic))
         readers = {entry.name for entry in found}
+        groups = filter(None, map(state.groups.get, sorted(readers))) if topics else state.groups.all()
         found += [
             CatalogEntry.of(CONSUMER_GROUP, info.name, group_config(info), group_times.get(info.name, 0))
-            for info in state.groups.all()
-            if (not topics or info.name in readers) and configured(info.settings) and not _is_tool(info.name)
+            async for info in Sliced(groups)
+            if configured(info.settings) and not _is_tool(info.name)
         ]
         if topics:
-            return [*map(self._with_generation, found), *(gone for gone in self._deletions() if gone.kind != ACCOUNT)]
+            return [self._with_generation(entry) async for entry in Sliced(found)] + self._deletions(CONSUMER_GROUP)
         found += [
             CatalogEntry.of(ACCOUNT, name, _record(account), changed[ACCOUNT].get(name, 0))
             for name, account in state.accounts.by_name.items()
         ]
-        return [*map(self._with_generation, found), *self._topic_kinds(), *self._deletions()]
+        found = [self._with_generation(entry) async for entry in Sliced(found)]
+        return [*found, *await self._topic_kinds(), *self._deletions(ACCOUNT), *self._deletions(CONSUMER_GROUP)]
 
     async def _subscription_entries(self, topics: Collection[str]) -> list[CatalogEntry]:
         """List the subscriptions, yielding to other tasks between slices.
@@ -112,7 +116,7 @@ class Catalog:
         The entries of a group that is deleted in the meantime are superseded by its deletion entry.
         """
         groups, found, work = self._state.groups, [], 0
-        for gid in list(groups.by_id):
+        for gid in self._readers_of(topics) if topics else list(groups.by_id):
             if work >= SLICE:
                 work = 0
                 await trio.lowlevel.checkpoint()
@@ -121,6 +125,14 @@ class Catalog:
                 found += [entry for entry in entries if not topics or entry.topic in topics]
                 work += 1 + len(entries)
         return found
+
+    def _readers_of(self, names: Iterable[str]) -> list[int]:
+        found: set[int] = set()
+        for name in names:
+            found.update(gid for gid, _ in self._state.rows.of_topic_name(SUBSCRIPTIONS, name))
+            if (topic := self._state.topics.get(name.encode(errors="replace"))) is not None:
+                found |= self._state.offsets.readers(topic.tid)
+        return sorted(found)
 
     def subscriptions_of(self, group: GroupInfo) -> list[CatalogEntry]:
         """Return a group's subscriptions. They postdate its last deletion here, even if derived from offsets."""
@@ -135,17 +147,16 @@ class Catalog:
     def _with_generation(self, entry: CatalogEntry) -> CatalogEntry:
         return msgspec.structs.replace(entry, generation=_version_of(self._state.tables, entry).generation)
 
-    def _topic_kinds(self) -> Iterator[CatalogEntry]:
+    async def _topic_kinds(self) -> Iterator[CatalogEntry]:
         kinds = all_kinds_elsewhere(self._state.tables)
-        for info in self._state.topics.all():
+        async for info in Sliced(self._state.topics.all()):
             if kind := kind_of(info):
                 kinds.setdefault(info.name, {})[self._config.broker_name] = kind
         return (CatalogEntry.of(TOPIC, topic, value) for topic, value in kinds.items())
 
-    def _deletions(self) -> Iterator[CatalogEntry]:
-        for kind, times in self._state.change_times.deleted.items():
-            for name, time_ms in times.items():
-                yield CatalogEntry(kind=kind, name=name, timeMs=time_ms)
+    def _deletions(self, kind: str) -> list[CatalogEntry]:
+        times = self._state.change_times.deleted[kind]
+        return [CatalogEntry(kind=kind, name=name, timeMs=time_ms) for name, time_ms in times.items()]
 
     def _is_deleted(self, entry: CatalogEntry) -> bool:
         """Return whether an entry is from before the last known deletion of its account or consumer group."""

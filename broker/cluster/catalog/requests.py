@@ -103,7 +103,7 @@ class CatalogRequests(Component):
         who, known = self._access.account_of(request.command), self._state.accounts.by_name
         challenge = request.ext.get("challenge")
         deletions = [each for each in entries if each.value is None]
-        live = [each for each in entries if each.value is not None]
+        live = [each for each in entries if each.value is not None and each.name in known]
         if who is None or not live:
             return deletions if who is not None and who.admin else []
         if not who.admin:
