@@ -20,6 +20,7 @@ import errno
 import os
 import socket
 import sys
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -162,27 +163,36 @@ class TrioStream(PortableTrioStream):
 _wrap = TrioStream if SOCKETS_ARE_FILES else PortableTrioStream
 
 
+class _ReadBuffer(threading.local):
+    """`os.read` allocates the full size and then shrinks it, which fragments glibc's heap without bound."""
+
+    view = memoryview(bytearray())
+
+
+_buffer = _ReadBuffer()
+
+
 def _read(fd: int, max_bytes: int) -> bytes:
     """Read the available bytes. After a large read, read again, so that one burst becomes one batch.
 
     The kernel wakes the reader after the first 64 KiB of a burst. Without the second read, those bytes would become one
     log entry and the rest another.
     """
-    data = os.read(fd, max_bytes)
-    if len(data) < READ_ON_BYTES:
-        return data
-    parts = [data]
-    left = max_bytes - len(data)
-    while left:
+    if sys.platform == "win32":
+        raise NotImplementedError
+    if len(_buffer.view) < max_bytes:
+        _buffer.view = memoryview(bytearray(max_bytes))
+    view = _buffer.view[:max_bytes]
+    size = os.readv(fd, [view])
+    while READ_ON_BYTES <= size < max_bytes:
         try:
-            more = os.read(fd, left)
+            more = os.readv(fd, [view[size:]])
         except OSError:  # no more data for now, or an error that the next read will raise
             break
         if not more:
             break
-        parts.append(more)
-        left -= len(more)
-    return b"".join(parts)
+        size += more
+    return bytes(view[:size])
 
 
 class AnyioStream:
