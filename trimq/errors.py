@@ -167,8 +167,10 @@ class Busy(TrimqError):
     default_advice = "wait retry_after seconds, then try again"
     retriable = True
 
-    def __init__(self, message: str = "", *, retry_after: float = 0.1, advice: str | None = None) -> None:
-        super().__init__(message, advice=advice)
+    def __init__(
+        self, message: str = "", *, retry_after: float = 0.1, advice: str | None = None, reason: str = ""
+    ) -> None:
+        super().__init__(message, advice=advice, reason=reason)
         self.retry_after = retry_after
 
 

@@ -149,10 +149,10 @@ class Backlog:
         """
         budget, found = ScanBudget(), list[Unprocessed]()
         readers = [each for each in self._subscriptions.subscribers(topic) if not names.is_system_group(each.name)]
+        marks = self._state.rows.of_topic(REDRIVEN, topic.tid) if _holds_dead_letters(topic) else {}
         for queue, first, end in spans:
-            groups = readers
-            if _holds_dead_letters(topic):  # redrive marks do not create a subscription
-                groups = [each for each in self._state.groups.all() if each in readers or self._redriven(each, queue)]
+            redrivers = {gid for (gid, key), offsets in marks.items() if key == queue.key and offsets}
+            groups = self._state.groups.among(redrivers.union(each.gid for each in readers))
             owed: dict[str, int] = {}
             for group in groups:
                 subscription, by_pattern = self._subscription(group, topic)

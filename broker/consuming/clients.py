@@ -108,7 +108,7 @@ class ClientProcessor(Component):
         self._check_totals(request.reply, data)
         for each in data.consumerDataSet:
             self._check(each)
-        known, refusal = await self._within_quotas(data)
+        known, refusals = await self._within_quotas(data)
         if request.reply.closed:
             return request.success()  # the connection has closed, so nothing would ever unregister the client
         self._check_totals(request.reply, data)  # other heartbeats may have been recorded in the meantime
@@ -127,26 +127,30 @@ class ClientProcessor(Component):
             self._notices.joined(group, request.reply)
         if changed:
             self._members.changed(changed)
-        if refusal is not None:
-            raise refusal
-        if client_of(request.reply) is None:
-            return request.success(HeartbeatResponse().to_ext())
-        conflicts = {each.groupName: text for each in known if (text := self._members.losing_conflict(each.groupName))}
-        return request.success(HeartbeatResponse(conflicts=encode_body(conflicts).decode()).to_ext())
+        response = HeartbeatResponse()
+        if client_of(request.reply) is not None:
+            found = {each.groupName: text for each in known if (text := self._members.losing_conflict(each.groupName))}
+            response = HeartbeatResponse(conflicts=encode_body(found).decode())
+        if refusals:
+            first = next(iter(refusals.values()))
+            ext = {**response.to_ext(), **first.ext, "refusedGroups": ",".join(refusals)}
+            raise Refused(first.code, first.remark, ext)
+        return request.success(response.to_ext())
 
-    async def _within_quotas(self, data: HeartbeatData) -> tuple[list[ConsumerData], OverQuota | None]:
-        """Return the consumers to register, and a refusal if any is over a quota. That does not affect the others."""
+    async def _within_quotas(self, data: HeartbeatData) -> tuple[list[ConsumerData], dict[str, OverQuota]]:
+        """Return the consumers to register, and the groups that are over a quota. These do not affect the others."""
         known: list[ConsumerData] = []
-        refusal = None
+        refusals: dict[str, OverQuota] = {}
         for consumer in data.consumerDataSet:
             try:
                 if await self._known(consumer.groupName, consumer.unitMode):
                     known.append(consumer)
-                for subscription in consumer.subscriptionDataSet if self._replicator.admitting else ():
-                    self._subscriptions.check_quota(consumer.groupName, subscription.topic)
+                if self._replicator.admitting:
+                    topics = {each.topic for each in consumer.subscriptionDataSet}
+                    self._subscriptions.check_quota(consumer.groupName, topics)
             except OverQuota as error:
-                refusal = error
-        return known, refusal
+                refusals[consumer.groupName] = error
+        return known, refusals
 
     def _check_totals(self, link: ClientLink, data: HeartbeatData) -> None:
         """Raise `Refused` if this heartbeat, together with earlier ones, would put the connection over a limit."""

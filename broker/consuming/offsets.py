@@ -101,7 +101,7 @@ class OffsetCommits(Component):
                     f"this offset belongs to an earlier, deleted topic named {header.topic}",
                 )
         key = (header.consumer_group, header.topic, header.queue_id)
-        self._subscriptions.check_quota(header.consumer_group, header.topic)
+        self._subscriptions.check_quota(header.consumer_group, [header.topic])
         self._counters.offsets_committed += 1
         newest_puller = self.pulled_last(*key, header.origin or reply.peer)
         if (

@@ -7,7 +7,7 @@ message if the queue was added later. Changes of filter, mode and limit are writ
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -172,13 +172,13 @@ class SubscriptionRegistry(Component):
 
     def subscribers(self, topic: Topic) -> list[GroupInfo]:
         """Return the consumer groups that subscribe to a topic, by name or by pattern."""
-        stored, readers = self._tables.subscriptions, self._tables.offsets.readers(topic.tid)
-        found: list[GroupInfo] = []
-        for group in self._state.groups.all():
-            may_be_named = group.gid in readers or stored.get(group.gid, topic.name) is not None
-            if (may_be_named and self.get(group, topic)) or (group.settings and self.by_pattern(group, topic.name)):
-                found.append(group)
-        return found
+        groups = self._state.groups
+        named = self._tables.subscriptions.groups(topic.name) | self._tables.offsets.readers(topic.tid)
+        return [
+            group
+            for group in groups.among(named | groups.with_patterns)
+            if (group.gid in named and self.get(group, topic)) or self.by_pattern(group, topic.name)
+        ]
 
     @staticmethod
     def _is_tracked(group: str, topic: str) -> bool:
@@ -233,14 +233,17 @@ class SubscriptionRegistry(Component):
                 f"consumer group {group} is bound to the lite topics of {parent}: use a lite consumer or another group",
             )
 
-    def check_quota(self, group: str, name: str) -> None:
-        """Raise `OverQuota` if the current request's account could not create the subscription that it needs."""
-        if self.is_known(group, name) or not self._access.on or not self._is_tracked(group, name):
+    def check_quota(self, group: str, wanted: Iterable[str]) -> None:
+        """Raise `OverQuota` if the current request's account could not subscribe a group to all of these topics."""
+        if not self._access.on:
             return
-        tables = self._tables
-        info, topic = tables.groups.get(group), tables.topics.get(name.encode())
-        if topic is not None and (info is None or self.get(info, topic) is None):
-            require_room(tables, Quota.SUBSCRIPTIONS)
+        tables, needed = self._tables, 0
+        info = tables.groups.get(group)
+        for name in wanted:
+            if not self.is_known(group, name) and self._is_tracked(group, name):
+                topic = tables.topics.get(name.encode())
+                needed += topic is not None and (info is None or self.get(info, topic) is None)
+        require_room(tables, Quota.SUBSCRIPTIONS, needed)
 
     def forget(self, group: str) -> None:
         """Clear the cached usage of a group after a member's heartbeat has changed."""

@@ -20,6 +20,7 @@ from broker.metadata.subscriptions import SUBSCRIPTIONS
 from broker.metadata.tables import Tables
 from trimq.message import names
 from trimq.message.imports import REDRIVE_PREFIX
+from trimq.message.trace import TRACE_TOPIC
 from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
@@ -81,9 +82,9 @@ def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
     return [*ops, *charges]
 
 
-def require_room(tables: Tables, quota: Quota) -> None:
-    """Raise `OverQuota` unless the current request may create one more."""
-    _require_room(tables, _paying_account(), quota, 1)
+def require_room(tables: Tables, quota: Quota, count: int) -> None:
+    """Raise `OverQuota` unless the current request may create this many more."""
+    _require_room(tables, _paying_account(), quota, count)
 
 
 def _require_room(tables: Tables, name: str, quota: str, count: int) -> None:
@@ -108,8 +109,7 @@ def _charge(tables: Tables, op: Op, entry: Sequence[Op]) -> ProgressPut | Progre
         case TopicPut():
             return _topic_charge(tables, op, entry)
         case GroupPut(gid=gid, name=name) if gid not in tables.groups.by_id:
-            is_bookkeeping = name.startswith(REDRIVE_PREFIX) and tables.groups.get(name.removeprefix(REDRIVE_PREFIX))
-            if not is_bookkeeping and name != names.ANONYMOUS and (account := _paying_account()):
+            if not _is_bookkeeping(tables, name) and (account := _paying_account()):
                 return CHARGES[Quota.GROUPS].put(gid, Charge(account))
         case ProgressPut(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
             if tables.progress.get(kind, key) is None and (account := _paying_account()):
@@ -119,17 +119,23 @@ def _charge(tables: Tables, op: Op, entry: Sequence[Op]) -> ProgressPut | Progre
     return None
 
 
+def _is_bookkeeping(tables: Tables, group: str) -> bool:
+    """Return whether clients use this group for reads without a group, or to track another group's redrives."""
+    owner = group.removeprefix(REDRIVE_PREFIX)
+    if owner == group:
+        return group == names.ANONYMOUS
+    return not owner.startswith(REDRIVE_PREFIX) and tables.groups.get(owner) is not None
+
+
 def _topic_charge(tables: Tables, op: TopicPut, entry: Sequence[Op]) -> ProgressPut | None:
-    """A topic stays with the account that created it. An uncharged one goes to the account that adds queues."""
+    """A topic counts for the account that created it, or that last added queues."""
     kind, queues = CHARGES[Quota.TOPICS], max(op.read_queues, op.write_queues)
-    if (charge := tables.rows.get(kind, op.tid)) is not None:
-        return kind.put(op.tid, Charge(charge.account, queues))
-    known = tables.topics.by_id.get(op.tid)
-    if known is not None and queues <= max(known.read_queues, known.write_queues):
-        return None
-    if names.is_reserved(op.name) or (queues == 1 and _serves_a_group(tables, op.name, entry)):
-        return None
-    account = _paying_account()
+    known, charge = tables.topics.by_id.get(op.tid), tables.rows.get(kind, op.tid)
+    account = charge.account if charge else ""
+    grows = known is None or queues > max(known.read_queues, known.write_queues)
+    is_free = queues == 1 and (op.name == TRACE_TOPIC or _serves_a_group(tables, op.name, entry))
+    if grows and not is_free and not names.is_reserved(op.name):
+        account = _paying_account() or account
     return kind.put(op.tid, Charge(account, queues)) if account else None
 
 
@@ -137,6 +143,9 @@ def _serves_a_group(tables: Tables, topic: str, entry: Sequence[Op]) -> bool:
     """Return whether a topic holds a group's retries or dead letters, which no quota may keep from being stored."""
     group = names.owned_by(topic)
     if not group:
+        return False
+    _, plus, origin = topic.partition("+")
+    if plus and ("+" in origin or tables.topics.get(origin.encode()) is None):
         return False
     is_new = any(isinstance(op, GroupPut) and op.name == group for op in entry)
     return is_new or group == names.QUARANTINE_GROUP or tables.groups.get(group) is not None

@@ -61,6 +61,7 @@ from broker.replication.master_slave.rules import RAFT
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.slices import Sliced
 from broker.store.message_store import MessageStore
 from broker.topics.owners import AGAIN_S, Owners, succeeded
 from broker.topics.resolver import Queues
@@ -294,7 +295,7 @@ class Moves(Component):
         # Check deferred messages first, because they move from there into the topics.
         if [oldest for oldest in self._store.waiting if await oldest() is not None]:
             left.append("delayed messages, retries or undecided transactions are pending")
-        for info in list(self._state.topics.all()):
+        async for info in Sliced(self._state.topics.all(), size=32):
             if isinstance(info, LogicalTopic):
                 if count := len(info.mapping.owned) + len(info.mapping.leaving):
                     left.append(f"{info.name}: logical queues not moved yet: {count}")

@@ -105,7 +105,7 @@ GroupInfo: TypeAlias = GroupPut
 class Groups:
     """Every consumer group, by name and by id."""
 
-    __slots__ = ("by_id", "by_name", "highest", "retired")
+    __slots__ = ("by_id", "by_name", "highest", "retired", "with_patterns")
 
     def __init__(
         self,
@@ -119,12 +119,18 @@ class Groups:
         self.retired: MutableMapping[str, int] = {} if retired is None else retired
         """Name → id of deleted groups whose offsets were kept. A recreated group gets this id back."""
         self.highest = highest
+        self.with_patterns: set[int] = set()
+        """The ids of the groups that have subscribed to a pattern. It is complete only in the applied table."""
 
     def get(self, name: str) -> GroupInfo | None:
         return self.by_name.get(name)
 
     def all(self) -> Iterable[GroupInfo]:
         return self.by_id.values()
+
+    def among(self, gids: Iterable[int]) -> list[GroupInfo]:
+        """Return those of these groups that exist, sorted by id."""
+        return [self.by_id[gid] for gid in sorted(gids) if gid in self.by_id]
 
     def next_id(self, name: str) -> int:
         """Return the id for a new group with this name."""
@@ -135,6 +141,8 @@ class Groups:
         self.by_id[info.gid] = info
         self.retired.pop(info.name, None)
         self.highest = max(self.highest, info.gid)
+        if patterns_of(info.settings):
+            self.with_patterns.add(info.gid)
 
     def delete(self, gid: int, *, drop_offsets: bool) -> GroupInfo | None:
         """Remove a group and return it, or None if it does not exist."""
@@ -143,6 +151,7 @@ class Groups:
             return None
         del self.by_id[gid]
         del self.by_name[info.name]
+        self.with_patterns.discard(gid)
         if not drop_offsets:
             self.retired[info.name] = gid
         return info
@@ -158,6 +167,7 @@ class Groups:
         self.by_name.clear()
         self.by_id.clear()
         self.retired.clear()
+        self.with_patterns.clear()
         self.highest = 0
         for row in data["groups"]:
             self.put(GroupPut.read(row))

@@ -72,6 +72,10 @@ class SubscriptionTable:
         """Return the topics and patterns for which a group has a record."""
         return [topic for _, topic in self._rows.keys_of_group(SUBSCRIPTIONS, gid)]
 
+    def groups(self, topic: str) -> set[int]:
+        """Return the ids of the groups that have a record for a topic."""
+        return {gid for gid, _ in self._rows.of_topic_name(SUBSCRIPTIONS, topic)}
+
     def drop_topic(self, topic: str, gids: Iterable[int]) -> None:
         """Delete the subscriptions of these groups to a topic."""
         for gid in gids:

@@ -118,12 +118,8 @@ class Throttle:
             pacing.meter = use.rates[Quota.READ_RATE].spend
             self._require_credit(account, Quota.READ_RATE, ResponseCode.FLOW_CONTROL, reply)
         elif command.code in _SENDS:
-            rate = use.rates[Quota.SEND_RATE]
-            if command.is_oneway:  # its client would never learn of a refusal
-                pacing.pause(rate.wait_s())
-            else:
-                self._require_credit(account, Quota.SEND_RATE, ResponseCode.SYSTEM_BUSY, reply)
-            rate.spend(size)
+            self._require_credit(account, Quota.SEND_RATE, ResponseCode.SYSTEM_BUSY, reply)
+            use.rates[Quota.SEND_RATE].spend(size)
 
     def _use(self, name: str) -> _Use:
         if name not in self._uses:

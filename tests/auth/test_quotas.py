@@ -182,3 +182,50 @@ async def test_the_command_changes_only_the_named_quotas(cluster, root, shop):
 async def test_quotas_are_refused_while_a_rollback_must_stay_possible(cluster, root, shop):
     with pytest.raises(TrimqError, match="need feature level 7"):
         await root.admin.set_quotas("shop", {"topics": 1})
+
+
+@with_quotas(topics=1, queues=4)
+async def test_neither_a_name_nor_the_topic_of_another_account_avoids_a_quota(cluster, root, shop):
+    await root.admin.create_account("other", secret=SECRET, rights=RIGHTS)
+    async with cluster.connect("other") as other, other.pop("jobs", group="g"):
+        await other.admin.create_topic("theirs", queues=1)
+    with pytest.raises(Denied, match="quota of 4 queues"):
+        await shop.admin.create_topic("theirs", queues=5)
+    await shop.admin.create_topic("theirs", queues=2)
+    with pytest.raises(Denied, match="quota of 1 topics"):
+        await shop.admin.create_topic("%RETRY%g+anything", queues=1)
+
+
+@pytest.mark.parametrize("mode", ["pop", "subscribe"])
+def test_a_refused_consumer_does_not_fail_one_that_opens_beside_it(mode):
+    @with_quotas(groups=1)
+    async def scenario(cluster, root, shop):
+        async def consume(group):
+            try:
+                async with getattr(shop, mode)("jobs", group=group):
+                    await trio.sleep(1)
+            except Denied:
+                refused.append(group)
+
+        refused = []
+        await consume("old")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(consume, "old")
+            nursery.start_soon(consume, "new")
+        assert refused == ["new"]
+
+    scenario()
+
+
+@with_quotas(read_rate=1_000)
+async def test_reads_wait_for_the_rate_beyond_the_default_timeout(cluster, root, shop):
+    await root.admin.create_topic("prices", compacted=True, queues=1)
+    async with root.table("prices") as writer, cluster.connect("shop", timeout=2) as impatient:
+        for key in "abcdefgh":
+            await writer.put(key, "x" * 1_000)
+        for _ in range(2):
+            async with impatient.table("prices") as prices:
+                assert len(prices) == 8
+        async with impatient.pull() as reader:
+            (queue,) = await reader.queues("prices")
+            assert len((await reader.read(queue, 0)).messages) == 8

@@ -209,7 +209,7 @@ class Assignment:
 
     async def _join(self) -> None:
         patience = anyio.current_time() + MISSING_S
-        await self._instance.heartbeat_all()
+        await self._instance.heartbeat_all(self._group)
         for topic in self._missing():
             await self._instance.routes.refresh(topic)  # the leaders have created the group's retry topic by now
         while not await self._rebalance():

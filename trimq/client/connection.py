@@ -245,7 +245,6 @@ class Instance:
         self._producers: dict[str, int] = {}
         self._consumers: list[Consuming] = []
         self._heartbeat_due = anyio.Event()
-        self._denied: Denied | None = None
         self._conflicts = FilterConflicts()
         self._served: dict[int, Callable[[str, Command], Command | None]] = {}
         self._features: dict[object, Any] = {}  # Any: maps each feature class to its single instance
@@ -423,31 +422,33 @@ class Instance:
         """Schedule an immediate heartbeat to all brokers."""
         self._heartbeat_due.set()
 
-    async def heartbeat_all(self) -> list[ConflictReport]:
+    async def heartbeat_all(self, joining: str | None = None) -> list[ConflictReport]:
         """Send a heartbeat to every known broker, and wait up to 3 s for the responses.
 
         Returns each responding broker's report on members that subscribe differently. Raises `Denied` if a broker
-        rejects this client, for example because its group subscribes differently or its id is in use.
+        rejects this client, for example because its group subscribes differently or its id is in use. With `joining`,
+        a refusal that concerns only other consumer groups is ignored.
         """
-        self._denied = None
         addresses = dict.fromkeys(addr for view in self.routes.groups for addr in view.all_addresses)
-        reports: list[ConflictReport] = []
+        responses: dict[str, Command] = {}
         async with anyio.create_task_group() as group:
             for addr in addresses:
-                group.start_soon(self._send_heartbeat, addr, reports)
-        if self._denied is not None:
-            raise self._denied
+                group.start_soon(self._send_heartbeat, addr, responses)
+        reports: list[ConflictReport] = []
+        for addr, response in responses.items():
+            if response.code == ResponseCode.NO_PERMISSION:
+                refused = response.ext.get("refusedGroups")
+                if joining is None or refused is None or joining in refused.split(","):
+                    raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
+            conflicts = response.ext.get("conflicts")
+            reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
         self._conflicts.note(reports)
         return reports
 
-    async def _send_heartbeat(self, addr: str, reports: list[ConflictReport]) -> None:
+    async def _send_heartbeat(self, addr: str, responses: dict[str, Command]) -> None:
         with anyio.move_on_after(ATTEMPT_S):
             try:
-                response = await (await self.links.get(addr)).channel.invoke(self._heartbeat())
-                if response.code == ResponseCode.NO_PERMISSION:
-                    self._denied = Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
-                conflicts = response.ext.get("conflicts")
-                reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
+                responses[addr] = await (await self.links.get(addr)).channel.invoke(self._heartbeat())
             except Disconnected as error:
                 log.debug("cannot send heartbeat", extra={"addr": addr, "error": error})
 
@@ -501,7 +502,7 @@ def refusal(response: Command, addr: str) -> TrimqError:
     remark = response.remark or "no reason given"
     match response.code:
         case ResponseCode.SYSTEM_BUSY | ResponseCode.FLOW_CONTROL:
-            return Busy(f"{addr} is busy: {remark}", retry_after=0.2)
+            return Busy(f"{addr} is busy: {remark}", retry_after=0.2, reason=reason_of(response))
         case ResponseCode.NO_PERMISSION:
             return Denied(f"{addr} denied the request: {remark}", reason=reason_of(response))
         case ResponseCode.TOPIC_NOT_EXIST:

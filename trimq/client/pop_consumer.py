@@ -287,7 +287,7 @@ class PopConsumer:
 
     async def _join(self) -> None:
         """Register with the brokers and start polling."""
-        await self._instance.heartbeat_all()
+        await self._instance.heartbeat_all(self.group)
         for topic in self._topics:
             self._pollers.follow(topic)
 
@@ -496,7 +496,7 @@ async def open_pop_consumer(
             stop_responding = instance.feature(AdminRequests).add_report(options.group, consumer._running_info)
             try:
                 if options.strict_filter:
-                    require_no_conflict(options.group, await instance.heartbeat_all())
+                    require_no_conflict(options.group, await instance.heartbeat_all(options.group))
                 await consumer._join()
                 tasks.start_soon(consumer._outstanding.watch)
                 if options.process_s is not None and not options.ordered:

@@ -29,9 +29,10 @@ from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.requests import ANONYMOUS, BrokerApi, Pulled
 from trimq.client.timing import open_background
-from trimq.errors import BadRequest, Disconnected, TrimqError
+from trimq.errors import BadRequest, Busy, Disconnected, TrimqError
 from trimq.message.retry import Failure
 from trimq.wire.codes import ResponseCode
+from trimq.wire.reasons import Reason
 
 __all__ = ["Following", "PullConsumer", "Replay", "keyed", "open_pull_consumer"]
 
@@ -62,6 +63,8 @@ class PullConsumer:
         self.group = options.group
         self._options = options
         self._instance = instance
+        self._throttled = 0
+        """How often a read has waited for the account's read rate."""
         self._api = BrokerApi(instance)
         self._tasks = tasks
         self._readers: dict[Queue, Reader] = {}
@@ -141,13 +144,19 @@ class PullConsumer:
         routes = self._instance.routes
         addresses = [replica] if replica else routes.group(await routes.find_owner(queue)).targets(replicas=True)
         failure: Disconnected | None = None
-        for addr in addresses:
+        while addresses:
+            addr = addresses[0]
             try:
                 return await self._api.pull(
                     addr, self.group or ANONYMOUS, queue, at, filter, count=max, hold_s=wait, uid=uid, inspect=inspect
                 )
             except Disconnected as error:
-                failure = error
+                failure, addresses = error, addresses[1:]
+            except Busy as error:
+                if error.reason != Reason.OVER_QUOTA:
+                    raise
+                self._throttled += 1
+                await anyio.sleep(error.retry_after)
         raise failure or Disconnected(f"no address is known for replica group {queue.group}")
 
     # Replay

@@ -394,7 +394,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
             stop_responding = instance.feature(AdminRequests).add(consumer)
             try:
                 if options.strict_filter:
-                    require_no_conflict(options.group, await instance.heartbeat_all())
+                    require_no_conflict(options.group, await instance.heartbeat_all(options.group))
                 await assignment.join()
                 if options.patterns:
                     wildcards = Wildcards(instance, options, consumer._take_matches, broadcast=options.broadcast)

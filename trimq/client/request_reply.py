@@ -119,7 +119,7 @@ class PendingReplies:
         for cluster in {group.cluster: None for group in route.groups} if route is not None else {}:
             self._instance.routes.want(reply_topic(cluster))
             await self._instance.routes.refresh(reply_topic(cluster))
-        await self._instance.heartbeat_all()
+        await self._instance.heartbeat_all(joining="")
         if route is not None:
             self._reachable_for.add(topic)
 

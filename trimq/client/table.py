@@ -142,10 +142,11 @@ class Table(Mapping[str, bytes]):
 
     async def _reach(self, queue: Queue, offset: int) -> None:
         while (at := self._read[queue]) < max(offset, self._goals[queue]):
+            throttled = self._reader._throttled
             with anyio.CancelScope(deadline=deadline_for(self._instance.default_timeout)) as patience:
                 await self._until(lambda: self._read[queue] > at)
             self._check()
-            if patience.cancelled_caught:
+            if patience.cancelled_caught and self._reader._throttled == throttled:
                 raise self._errors.get(queue) or Disconnected(f"timed out reading {queue} at offset {at}")
 
     async def _until(self, holds: Callable[[], object]) -> None:
