@@ -1,49 +1,19 @@
 """Quotas by account, through clients and commands in a simulated cluster."""
 
 import json
-from dataclasses import replace
-from math import inf
 
 import pytest
 import trio
 
 from broker.admin.quotas import quota_metrics
 from broker.metadata.state import GroupState
-from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
+from tests.auth.helpers.quotas import RIGHTS, with_quotas
+from tests.spec.deployment import SECRET
 from tests.spec.grpc_calls import GrpcCaller
 from trimq import Message, Start
-from trimq.admin.accounts import rights_of
 from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
-from trimq.sim import run_simulation
-
-RIGHTS = [*rights_of(send=["*"], read=["*"], use=["*"]), ("Topic:*", "Create")]
-
-
-def with_quotas(nodes=1, config=None, **limits):
-    """Turn `scenario(cluster, admin, shop's client)` into a test. The admin has created the topic `jobs`."""
-    setup = Setup(accounts=True, nodes=nodes)
-    settings = setup.settings(groups=1)
-    settings = replace(settings, broker={**settings.broker, "auto_create_topic": True, **(config or {})})
-
-    def decorate(scenario):
-        async def main(sim):
-            cluster = Deployment(sim, setup)
-            await trio.sleep(1)
-            async with cluster.connect() as root, cluster.connect("shop") as shop:
-                await root.admin.create_account("shop", secret=SECRET, rights=RIGHTS)
-                await root.admin.create_topic("jobs", queues=1)
-                await root.admin.set_quotas("shop", limits)
-                await scenario(cluster, root, shop)
-
-        def test():
-            with simulated_tools():
-                run_simulation(main, seed=1, settings=settings, limit_s=inf)
-
-        return test
-
-    return decorate
 
 
 async def used(mq):
@@ -192,8 +162,8 @@ async def test_neither_a_name_nor_the_topic_of_another_account_avoids_a_quota(cl
     with pytest.raises(Denied, match="quota of 4 queues"):
         await shop.admin.create_topic("theirs", queues=5)
     await shop.admin.create_topic("theirs", queues=2)
-    with pytest.raises(Denied, match="quota of 1 topics"):
-        await shop.admin.create_topic("%RETRY%g+anything", queues=1)
+    with pytest.raises(TrimqError, match="quota of 1 topics"):
+        await shop.admin.put_topic("%RETRY%g+anything", read_queues=1, write_queues=1)
 
 
 @pytest.mark.parametrize("mode", ["pop", "subscribe"])
@@ -226,6 +196,6 @@ async def test_reads_wait_for_the_rate_beyond_the_default_timeout(cluster, root,
         for _ in range(2):
             async with impatient.table("prices") as prices:
                 assert len(prices) == 8
-        async with impatient.pull() as reader:
+        async with impatient.pull() as reader, root.pull() as unlimited:
             (queue,) = await reader.queues("prices")
-            assert len((await reader.read(queue, 0)).messages) == 8
+            assert (await reader.read(queue, 0)).next_offset == (await unlimited.read(queue, 0)).next_offset > 0

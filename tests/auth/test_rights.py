@@ -79,6 +79,7 @@ def fields(code: int, user: str) -> dict[str, str]:
     named = {field: NAMES[need.kind] for need in needs for field in need.names}
     own = {Code.AUTH_GET_USER: {"username": user}, Code.AUTH_GET_ACL: {"subject": f"User:{user}"}}
     own |= {each: {"topic": NAMES[TOPIC]} for each in (Code.ACK_MESSAGE, Code.CHANGE_MESSAGE_INVISIBLETIME)}
+    own[Code.GET_QUOTAS] = own[Code.AUTH_GET_USER]
     own[Code.RELAY_LITE_REQUEST] = own[Code.ACK_MESSAGE]
     return named | own.get(Code(code), {}) if code in RIGHTS else {}
 

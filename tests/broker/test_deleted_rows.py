@@ -1,10 +1,11 @@
-"""Deleting a topic or a consumer group leaves none of its rows behind."""
+"""Deleting a topic or a consumer group leaves none of its rows behind, except the group's tombstone."""
 
 from datetime import timedelta
 
 import trio
 
 import trimq
+from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.row_kinds import KINDS, SINGLE_ROWS
 from trimq.sim import SimSettings, simulate
 from trimq.wire.codes import RequestCode
@@ -57,4 +58,6 @@ async def test_no_row_remains_of_deleted_topics_and_groups(sim):
         await mq.admin.delete_group("web")
         await mq.admin.delete_topic("chat")
         await trio.sleep(1)
-        assert kinds_stored(replica) == set()
+        assert kinds_stored(replica) == {VERSIONS.name}
+        tombstones = {name for _, name in replica.state.rows.keys(VERSIONS)}
+        assert tombstones == {"web", *(f"workers-{number}" for number in range(COUNT))}

@@ -25,6 +25,7 @@ from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.machines import Cluster, open_cluster
 from tests.broker.support import SLOW_TIMERS, LoopClock, World, local_config
 from trimq.cli import main
+from trimq.wire.signature import Credentials
 
 OPERATOR = "10.0.8.1"
 """Commands run on the name server's host."""
@@ -94,7 +95,8 @@ class Site:
 
 
 @asynccontextmanager
-async def open_site(monkeypatch: pytest.MonkeyPatch, clock: MockClock) -> AsyncIterator[Site]:
+async def open_site(monkeypatch: pytest.MonkeyPatch, clock: MockClock, *, secured: bool = False) -> AsyncIterator[Site]:
+    """With `secured`, the admin `root` exists from the start, and brokers and commands log in as it."""
     world = _World()
     network = world.at(OPERATOR)
 
@@ -111,6 +113,8 @@ async def open_site(monkeypatch: pytest.MonkeyPatch, clock: MockClock) -> AsyncI
     monkeypatch.setattr("trimq.client.client.SystemClock", LoopClock)
     monkeypatch.setattr("trimq.admin.doctor.SystemClock", LoopClock)
     shared = {"namesrv": (NAMESRV,), "admin_allow": (f"{OPERATOR}/32",)}
+    if secured:
+        shared["first_account"] = shared["inner_account"] = Credentials("root", "secret-of-root")
 
     async def run_b(task_status: trio.TaskStatus[trio.CancelScope]) -> None:
         config = local_config(broker_name="broker-b", broker_ip="10.0.0.9", **shared)
@@ -125,7 +129,7 @@ async def open_site(monkeypatch: pytest.MonkeyPatch, clock: MockClock) -> AsyncI
         open_cluster(world=world, **shared, **SLOW_TIMERS) as a,
         trio.open_nursery() as nursery,
     ):
-        site = Site(world, a, clock, await nursery.start(run_b))
+        site = Site(world, a, clock, await nursery.start(run_b), login("root") if secured else NO_LOGIN)
         await a.ready()
         await trio.sleep(1)
         await _fill(site)

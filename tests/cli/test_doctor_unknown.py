@@ -29,14 +29,15 @@ async def findings(site: Site, environment: Mapping[str, str | None] | None = No
 
 
 async def make_healthy(site: Site) -> None:
-    await site.add_accounts()
+    await site.succeed("account add idle --secret secret-of-idle")
+    await trio.sleep(1)
     await site.succeed("admin consumer skip g T")
     await site.succeed("dlq purge g --yes")
     assert await findings(site) == {}
 
 
 async def test_a_refused_login_is_unknown(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> None:
-    async with open_site(monkeypatch, autojump_clock) as site:
+    async with open_site(monkeypatch, autojump_clock, secured=True) as site:
         await make_healthy(site)
         for refused in (NO_LOGIN, login("root", "a-wrong-secret"), login("idle")):
             assert await findings(site, refused) == {
@@ -69,7 +70,7 @@ async def test_a_dead_replica_has_no_figures(monkeypatch: pytest.MonkeyPatch, au
 
 
 async def test_a_group_that_is_down_is_reported(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> None:
-    async with open_site(monkeypatch, autojump_clock) as site:
+    async with open_site(monkeypatch, autojump_clock, secured=True) as site:
         await make_healthy(site)
         await site.lose_group()
         assert await findings(site) == {"broker-a is down": "unhealthy"}
@@ -81,7 +82,7 @@ async def test_a_group_that_is_down_is_reported(monkeypatch: pytest.MonkeyPatch,
 
 
 async def test_every_name_server_is_checked(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> None:
-    async with open_site(monkeypatch, autojump_clock) as site:
+    async with open_site(monkeypatch, autojump_clock, secured=True) as site:
         await make_healthy(site)
         second = "10.0.8.2:9876"
         both = {"NAMESRV_ADDR": f"{NAMESRV};{second}"}

@@ -190,6 +190,8 @@ async def test_a_message_for_direct_consumption_is_not_a_prefetched_one(sim):
         await fill_t(mq, range(5))
         *_, last = [message async for message in reader.iterate("t")]
         worker = await Workers(sim, handle, concurrency=1).start()
+        await trio.sleep(0.2)
+        assert seen == ["0"]
         nursery.start_soon(consume_directly)
         await trio.sleep(0.5)
         await mq.admin.update_group("g", enabled=False)

@@ -10,6 +10,7 @@ import pytest
 
 import broker.metadata
 from broker.metadata import row_kinds as kinds
+from broker.metadata.charges import CHARGES
 from broker.metadata.ops import (
     LEVEL_6,
     LEVEL_7,
@@ -96,6 +97,7 @@ def test_a_single_row_has_the_released_form_and_is_in_no_listing(
 def test_every_declared_kind_is_listed_once() -> None:
     names = [module.name for module in pkgutil.iter_modules(broker.metadata.__path__, "broker.metadata.")]
     values = [value for name in names for value in vars(importlib.import_module(name)).values()]
+    values += CHARGES.values()
     assert {value for value in values if isinstance(value, RowKind)} == set(kinds.KINDS)
     assert {value for value in values if isinstance(value, SingleRow)} == set(kinds.SINGLE_ROWS)
     assert len({kind.name for kind in kinds.KINDS}) == len(kinds.KINDS)

@@ -215,8 +215,8 @@ async def test_settings_of_consumer_groups_without_an_effect_are_refused_by_name
 
 ACCOUNTS = {*range(3001, 3011), *range(50, 54), Code.LIST_AUDIT}
 """Tested in `tests/auth/test_access.py`."""
-CATALOG = {Code.GET_CATALOG, Code.MERGE_CATALOG}
-"""Tested in `tests/broker/cluster/test_catalog.py`."""
+CATALOG = {Code.GET_CATALOG, Code.MERGE_CATALOG, Code.GET_CATALOG_CHANGES, Code.GET_CATALOG_PROBLEMS}
+"""Tested in `tests/broker/cluster/`."""
 
 
 OF_OPERATORS = (
