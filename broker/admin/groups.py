@@ -128,7 +128,7 @@ class GroupAdmin(Component):
         """List the configurations of the consumer groups that the account may see."""
         version = data_version(self._state, self._replicator)
         page, table, by_name = Page(request.ext), dict[str, SubscriptionGroupConfig](), attrgetter("name")
-        for count, info in enumerate(page.select(sorted(self._state.groups.all(), key=by_name), by_name), 1):
+        for count, info in enumerate(page.select(self._state.groups.starting_at(page.after or ""), by_name), 1):
             if self._access.sees(request, GROUP, info.name):
                 table[info.name] = config = group_config(info)
                 page.size += len(config.to_json())

@@ -119,7 +119,7 @@ class ProgressAdmin(Component):
         budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
         page, found = Page(request.ext), ConsumeStatsList(self._config.broker_name)
         first = (page.after or "").partition("\t")[0]
-        groups = sorted((group for group in self._state.groups.all() if group.name >= first), key=_NAME)
+        groups = self._state.groups.starting_at(first)
         # None represents the group itself, so that a long run of groups without topics does not block the event loop.
         pairs = ((group, info) for group in groups for info in (None, *sorted(self._read_by(group), key=_NAME)))
         for group, info in page.select(pairs, lambda pair: f"{pair[0].name}\t{pair[1].name if pair[1] else ''}"):
@@ -208,7 +208,8 @@ class ProgressAdmin(Component):
         header = CorrectionOffsetHeader.from_ext(request.ext)
         info = self._topic(header.topic)
         names = [name for name in header.filter_groups.split(",") if name]
-        groups = [group for group in self._state.groups.all() if not names or group.name in names]
+        readers = self._state.groups.among(self._state.offsets.readers(info.tid))
+        groups = [group for group in readers if not names or group.name in names]
         compared = self._state.groups.get(header.compare_group)
         found: dict[str, int] = {}
         for queue in self._queues.served(info):

@@ -6,14 +6,16 @@ that does not exist yet but may be created behaves like one with all defaults.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, fields
 from functools import lru_cache
+from itertools import chain
 from typing import Any, TypeAlias
 
 from broker.metadata.ops import GroupPut, Scalar
 from trimq.message.retry import RetryPolicy
 from trimq.wire.body.retry import GroupRetryPolicy, read_policy
+from trimq.wire.sorted_names import SortedNames
 
 __all__ = [
     "DEFAULTS",
@@ -105,7 +107,7 @@ GroupInfo: TypeAlias = GroupPut
 class Groups:
     """Every consumer group, by name and by id."""
 
-    __slots__ = ("by_id", "by_name", "highest", "retired", "with_patterns")
+    __slots__ = ("_sorted_names", "by_id", "by_name", "highest", "retired", "with_patterns")
 
     def __init__(
         self,
@@ -121,12 +123,18 @@ class Groups:
         self.highest = highest
         self.with_patterns: set[int] = set()
         """The ids of the groups that have subscribed to a pattern. It is complete only in the applied table."""
+        self._sorted_names = SortedNames() if by_name is None else None
 
     def get(self, name: str) -> GroupInfo | None:
         return self.by_name.get(name)
 
     def all(self) -> Iterable[GroupInfo]:
         return self.by_id.values()
+
+    def starting_at(self, name: str) -> Iterator[GroupInfo]:
+        """Yield the applied groups in order of their names, from this one on. The table may change meanwhile."""
+        assert self._sorted_names is not None
+        return filter(None, map(self.get, chain([name], self._sorted_names.after(name))))
 
     def among(self, gids: Iterable[int]) -> list[GroupInfo]:
         """Return those of these groups that exist, sorted by id."""
@@ -137,6 +145,8 @@ class Groups:
         return self.retired.get(name, self.highest + 1)
 
     def put(self, info: GroupInfo) -> None:
+        if self._sorted_names is not None and info.name not in self.by_name:
+            self._sorted_names.add(info.name)
         self.by_name[info.name] = info
         self.by_id[info.gid] = info
         self.retired.pop(info.name, None)
@@ -152,6 +162,8 @@ class Groups:
         del self.by_id[gid]
         del self.by_name[info.name]
         self.with_patterns.discard(gid)
+        if self._sorted_names is not None:
+            self._sorted_names.remove(info.name)
         if not drop_offsets:
             self.retired[info.name] = gid
         return info
@@ -168,6 +180,7 @@ class Groups:
         self.by_id.clear()
         self.retired.clear()
         self.with_patterns.clear()
+        self._sorted_names = SortedNames()
         self.highest = 0
         for row in data["groups"]:
             self.put(GroupPut.read(row))

@@ -2,15 +2,17 @@
 
 from collections import Counter
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
 
-from broker.cluster.catalog import feed, reconciling
+from broker.cluster.catalog import feed, reconciling, requests
 from tests.spec.catalog import AGREE_S, explore, run_cluster
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from trimq import Message, Queue, Start
 from trimq.admin.accounts import rights_of
+from trimq.admin.catalog import catalog_at
 from trimq.admin.doctor import examine_with
 from trimq.admin.session import ChangeFailed
 from trimq.errors import TrimqError
@@ -235,3 +237,25 @@ def test_a_mirror_copies_changed_settings_and_keeps_the_destinations_own(tmp_pat
 
     with simulated_tools():
         run_simulation(scenario, seed=1, settings=Setup().settings(groups=1))
+
+
+@in_cluster
+async def test_pages_of_any_size_add_up_to_the_catalog(cluster, mq, a, b):
+    for topic in ("one", "two"):
+        await mq.admin.create_topic(topic, queues=1)
+    await mq.admin.create_topic("prices", compacted=True)
+    for group in ("g-2", "g", "gone", "g%1"):
+        async with mq.subscribe(["one", "two"], group=group):
+            await mq.admin.update_group(group, max_retries=3)
+            await trio.sleep(1)
+    await mq.admin.delete_group("gone")
+    await trio.sleep(AGREE_S)
+
+    async def keys():
+        return [entry.key for entry in await catalog_at(mq.admin.session, "10.0.0.1:10911")]
+
+    whole = await keys()
+    assert Counter(kind for kind, _, _ in whole) == {"account": 1, "consumer group": 4, "subscription": 6, "topic": 1}
+    for count in range(1, 8):
+        with patch.object(requests, "PAGE_ENTRIES", count):
+            assert await keys() == whole

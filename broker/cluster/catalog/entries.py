@@ -6,7 +6,8 @@ ignored if the replica group deleted its object after the entry was written, or 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from math import inf
 from typing import TypeVar
 
 import msgspec
@@ -25,7 +26,6 @@ from broker.metadata.change_times import configured
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op, RequestMode
 from broker.metadata.state import GroupState
-from broker.metadata.subscriptions import SUBSCRIPTIONS
 from broker.metadata.tables import Tables
 from broker.metadata.topic_kinds import all_kinds_elsewhere, kind_of
 from broker.peers import Peers
@@ -53,7 +53,7 @@ from trimq.wire.body.subscriptions import SubscriptionRecord
 from trimq.wire.codes import ResponseCode
 from trimq.wire.signature import check_name, check_secret
 
-__all__ = ["Catalog"]
+__all__ = ["Catalog", "position"]
 
 T = TypeVar("T")
 
@@ -83,56 +83,54 @@ class Catalog:
         self._peers = peers
         self._kinds = kinds
 
-    async def entries(self, topics: Collection[str] = ()) -> list[CatalogEntry]:
-        """Return all entries, including account secrets, or only those that the consumer groups of `topics` need."""
+    async def entries(self, topics: Collection[str] = (), after: str = "", limit: float = inf) -> list[CatalogEntry]:
+        """Return all entries, including account secrets, or only those that the consumer groups of `topics` need.
+
+        They are unsorted. For a page, they include at least the first `limit` of those whose `position` follows
+        `after`. The entries of a group that is deleted in the meantime are superseded by its deletion entry.
+        """
         state, changed = self._state, self._state.change_times.changed
         if topics and all(state.topics.get(topic.encode(errors="replace")) is None for topic in topics):
             return []
-        group_times = changed[CONSUMER_GROUP]
-        found = await self._subscription_entries(topics)
-        for (topic, group), (mode, share) in state.pop.modes().items():
+        found = []
+        async for (topic, group), (mode, share) in Sliced(state.pop.modes().items()):
             if (not topics or topic in topics) and state.groups.get(group) is not None:
                 value = SetRequestModeRequest(topic=topic, consumerGroup=group, mode=mode, popShareQueueNum=share)
-                found.append(CatalogEntry.of(REQUEST_MODE, group, value, group_times.get(group, 0), topic))
-        readers = {entry.name for entry in found}
-        groups = filter(None, map(state.groups.get, sorted(readers))) if topics else state.groups.all()
-        found += [
-            CatalogEntry.of(CONSUMER_GROUP, info.name, group_config(info), group_times.get(info.name, 0))
-            async for info in Sliced(groups)
-            if configured(info.settings) and not _is_tool(info.name)
-        ]
+                found.append(CatalogEntry.of(REQUEST_MODE, group, value, changed[CONSUMER_GROUP].get(group, 0), topic))
         if topics:
+            subscriptions = await _collect(self._readers_of(topics), self.subscriptions_of)
+            found += [entry for entry in subscriptions if entry.topic in topics]
+            groups = filter(None, map(state.groups.get, sorted({entry.name for entry in found})))
+            found += await _collect(groups, self._settings_of)
             return [self._with_generation(entry) async for entry in Sliced(found)] + self._deletions(CONSUMER_GROUP)
+        for kind, entries_of in (CONSUMER_GROUP, self._settings_of), (SUBSCRIPTION, self.subscriptions_of):
+            if after < kind or after.startswith(kind):
+                first = "" if after < kind else after[len(kind) + 1 :].partition(" ")[0]
+                listed = await _collect(state.groups.starting_at(first), entries_of, after, limit)
+                found += listed
+                limit -= len(listed)
         found += [
             CatalogEntry.of(ACCOUNT, name, _record(account), changed[ACCOUNT].get(name, 0))
             for name, account in state.accounts.by_name.items()
         ]
         found = [self._with_generation(entry) async for entry in Sliced(found)]
-        return [*found, *await self._topic_kinds(), *self._deletions(ACCOUNT), *self._deletions(CONSUMER_GROUP)]
+        if limit > 0:
+            found += await self._topic_kinds()
+        return [*found, *self._deletions(ACCOUNT), *self._deletions(CONSUMER_GROUP)]
 
-    async def _subscription_entries(self, topics: Collection[str]) -> list[CatalogEntry]:
-        """List the subscriptions, yielding to other tasks between slices.
+    def _settings_of(self, group: GroupInfo) -> list[CatalogEntry]:
+        if not configured(group.settings) or _is_tool(group.name):
+            return []
+        changed_ms = self._state.change_times.changed[CONSUMER_GROUP].get(group.name, 0)
+        return [CatalogEntry.of(CONSUMER_GROUP, group.name, group_config(group), changed_ms)]
 
-        The entries of a group that is deleted in the meantime are superseded by its deletion entry.
-        """
-        groups, found, work = self._state.groups, [], 0
-        for gid in self._readers_of(topics) if topics else list(groups.by_id):
-            if work >= SLICE:
-                work = 0
-                await trio.lowlevel.checkpoint()
-            if (group := groups.by_id.get(gid)) is not None:
-                entries = self.subscriptions_of(group)
-                found += [entry for entry in entries if not topics or entry.topic in topics]
-                work += 1 + len(entries)
-        return found
-
-    def _readers_of(self, names: Iterable[str]) -> list[int]:
+    def _readers_of(self, names: Iterable[str]) -> Iterator[GroupInfo]:
         found: set[int] = set()
         for name in names:
-            found.update(gid for gid, _ in self._state.rows.of_topic_name(SUBSCRIPTIONS, name))
+            found |= self._state.tables.subscriptions.groups(name)
             if (topic := self._state.topics.get(name.encode(errors="replace"))) is not None:
                 found |= self._state.offsets.readers(topic.tid)
-        return sorted(found)
+        return filter(None, map(self._state.groups.by_id.get, sorted(found)))
 
     def subscriptions_of(self, group: GroupInfo) -> list[CatalogEntry]:
         """Return a group's subscriptions. They postdate its last deletion here, even if derived from offsets."""
@@ -332,3 +330,28 @@ def _subscription(entry: CatalogEntry) -> SubscriptionRecord:
 
 def _bad(text: str) -> Refused:
     return Refused(ResponseCode.INVALID_PARAMETER, text)
+
+
+def position(entry: CatalogEntry) -> str:
+    """Return the key by which entries are paged."""
+    return " ".join((*entry.key, "deleted" if entry.value is None else ""))
+
+
+async def _collect(
+    groups: Iterable[GroupInfo],
+    entries_of: Callable[[GroupInfo], list[CatalogEntry]],
+    after: str = "",
+    limit: float = inf,
+) -> list[CatalogEntry]:
+    """List the entries of one group after another until there are `limit`, yielding to other tasks between slices."""
+    found, work = list[CatalogEntry](), 0
+    for group in groups:
+        if len(found) >= limit:
+            break
+        entries = entries_of(group)
+        found += [entry for entry in entries if position(entry) > after]
+        work += 1 + len(entries)
+        if work >= SLICE:
+            work = 0
+            await trio.lowlevel.checkpoint()
+    return found

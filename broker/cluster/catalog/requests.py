@@ -15,6 +15,7 @@ import msgspec
 
 from broker.accounts import Account
 from broker.auth.rights import INSPECT
+from broker.cluster.catalog.entries import position
 from broker.cluster.catalog.feed import ChangeFeed
 from broker.config import BrokerConfig
 from broker.hooks import Component
@@ -34,6 +35,7 @@ from trimq.wire.signature import is_signed
 __all__ = ["CatalogRequests"]
 
 PAGE_BYTES = 2 << 20
+PAGE_ENTRIES = 4_096
 
 
 class CatalogRequests(Component):
@@ -62,14 +64,14 @@ class CatalogRequests(Component):
         body, after = request.command.body, request.ext.get("after", "")
         topics = decode_body(body, set[str]) if body else set()
         await self._replicator.barrier()
-        entries = await self._catalog.entries(topics)
+        entries = await self._catalog.entries(topics, after, PAGE_ENTRIES + 1)
         accounts = await self._shown(request, [each for each in entries if each.kind == ACCOUNT])
         page: list[CatalogEntry] = []
         size = 0
-        for entry in sorted([*accounts, *(each for each in entries if each.kind != ACCOUNT)], key=_position):
-            if size >= PAGE_BYTES:
-                return request.success(self._now(), body=CatalogPage(entries=page, next=_position(page[-1])).to_json())
-            if _position(entry) > after:
+        for entry in sorted([*accounts, *(each for each in entries if each.kind != ACCOUNT)], key=position):
+            if size >= PAGE_BYTES or len(page) == PAGE_ENTRIES:
+                return request.success(self._now(), body=CatalogPage(entries=page, next=position(page[-1])).to_json())
+            if position(entry) > after:
                 page.append(entry)
                 size += len(entry.to_json())
         return request.success(self._now(), body=CatalogPage(entries=page).to_json())
@@ -131,10 +133,6 @@ class CatalogRequests(Component):
         added = await self._catalog.merge(entries, by=by, restore=request.ext.get("restore") == "true")
         listed = [msgspec.structs.replace(each, value={}) for each in added]
         return request.success(body=CatalogPage(entries=listed).to_json())
-
-
-def _position(entry: CatalogEntry) -> str:
-    return " ".join((*entry.key, "deleted" if entry.value is None else ""))
 
 
 def _sealed(request: Request, who: Account, context: str, value: object) -> str:

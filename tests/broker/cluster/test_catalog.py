@@ -230,6 +230,9 @@ async def test_a_large_catalog_comes_in_pages_and_its_times_survive_a_snapshot(
         await user.request(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": "g1"})
         await configure(user, "g1", 7)
         whole = await read(user)
+        for count in (1, 2, 5):
+            monkeypatch.setattr(requests, "PAGE_ENTRIES", count)
+            assert await read(user) == whole
         monkeypatch.setattr(requests, "PAGE_BYTES", 1)
         assert len(whole) == 6
         assert await read(user) == whole
