@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from broker.accounts import SUB, TOPIC
+from broker.accounts import GROUP, SUB, TOPIC
 from broker.auth.rights import LOGIN
 from broker.consuming.cursor import Cursor, Cursors
 from broker.consuming.expiry import uses_attempt
@@ -43,16 +43,19 @@ class DeletedRetries(Component):
 
     @route(RequestCode.LIST_DELETED_RETRIES, pool="query", right=LOGIN)
     async def list_page(self, request: Request) -> bytes:
-        """Return a page of the records in the topics that the account may read."""
+        """Return a page of the records in the topics that the account may read, and the groups that it may see."""
         after = tuple(int(part) for part in request.ext.get("after", "").split() if part.isdecimal())
-        body = bytearray()
+        body, sees = bytearray(), self._access.sees
         for number, cursor in enumerate(self._cursors.leased(applied=True), 1):
             if number % SLICE == 0:
                 await trio.lowlevel.checkpoint()
-            queue = self._queues.find(cursor.key)
-            if queue is None or not self._access.sees(request, TOPIC, queue.topic.name, (SUB,)):
+            queue, group = self._queues.find(cursor.key), self._state.groups.by_id.get(cursor.gid)
+            if queue is None or group is None or (cursor.gid, cursor.key) < after[:2]:
                 continue
-            for offset in list(takewhile(queue.bounds()[0].__gt__, cursor.offsets())):
+            if not (sees(request, TOPIC, queue.topic.name, (SUB,)) and sees(request, GROUP, group.name)):
+                continue
+            first = await queue.first_offset()  # of a moved queue, only an earlier owner knows it
+            for offset in list(takewhile(first.__gt__, cursor.offsets())):
                 if (cursor.gid, cursor.key, offset) > after:
                     body += await self._retry(cursor, offset)
                 if len(body) >= PAGE_BYTES:

@@ -131,10 +131,14 @@ def test_an_offset_query_of_a_pop_member_is_no_change_to_pull():
 
 
 @pytest.mark.parametrize("by", ["backup", "mirror"])
-def test_a_waiting_retry_of_a_purged_message_reaches_a_copy_of_the_cluster(by, tmp_path):
+@pytest.mark.parametrize("moved", [False, True])
+def test_a_waiting_retry_of_a_purged_message_reaches_a_copy_of_the_cluster(by, moved, tmp_path):
     async def scenario(cluster, mq):
-        await mq.admin.create_topic("t", queues=1)
-        await mq.send("t", "job")
+        if moved:
+            await send_and_move(cluster, mq)
+        else:
+            await mq.admin.create_topic("t", queues=1)
+            await mq.send("t", "job")
         async with mq.pop("t", **FIRST) as jobs:
             await (await anext(jobs)).retry(timedelta(seconds=20))
         await mq.admin.purge_topic("t")
