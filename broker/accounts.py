@@ -218,14 +218,15 @@ class Account:
         return any(policy is not None and policy.allow for policy in found)
 
 
-def merged(old: Sequence[Policy], new: Sequence[Policy]) -> tuple[Policy, ...]:
+def merged(old: Sequence[Policy], new: Sequence[Policy], *, verbatim: bool = False) -> tuple[Policy, ...]:
     """Merge two policy lists. A `new` policy replaces the `old` ones for the same resource.
 
-    A namespace that is granted for the first time is granted without the encoded names that begin like it.
+    Unless `verbatim`, the first grant of a namespace leaves out the encoded names that begin like it.
     """
     known = {policy.resource for policy in old if policy.allow}
     first = [policy.resource for policy in new if policy.grants_namespace and policy.resource not in known]
     excluded = set(map(encoded_names_of, first)) - {policy.resource for policy in new}
-    new = [*new, *(Policy(resource, (ALL,), allow=False) for resource in sorted(excluded))]
+    if not verbatim:
+        new = [*new, *(Policy(resource, (ALL,), allow=False) for resource in sorted(excluded))]
     replaced = {(policy.resource, policy.fallback) for policy in new}
     return (*(policy for policy in old if (policy.resource, policy.fallback) not in replaced), *new)

@@ -177,7 +177,7 @@ class AccountAdmin(Component):
             raise _bad(str(problem)) from None
         if not new:
             raise _bad("the request body contains no policy")
-        changed = replace(account, policies=merged(account.policies, new))
+        changed = replace(account, policies=merged(account.policies, new, verbatim="verbatim" in request.ext))
         await self.put(changed, request, f"changed {account.name}: {'; '.join(map(str, new))}")
         return request.success()
 

@@ -63,12 +63,10 @@ class Version(msgspec.Struct, frozen=True, omit_defaults=True):
             known, value = stamps.get(field, _UNCHANGED), other_fields.get(field)
             if stamp[:2] <= known[:2]:
                 continue
-            if stamp.digest != digest_of(value):
-                # The other copy has had a local change since. If this one has that too, it stays.
-                if stamp.digest != digest_of(stamp.value):
+            if stamp.digest != digest_of(value):  # the other copy has had a local change since
+                value = stamp.value
+                if stamp.digest != digest_of(value):
                     continue
-                if value != values.get(field):
-                    value = stamp.value
             stamps[field] = stamp
             if value is None:
                 values.pop(field, None)

@@ -15,9 +15,11 @@ from trimq.admin.accounts import rights_of
 from trimq.admin.catalog import catalog_at
 from trimq.admin.doctor import examine_with
 from trimq.admin.session import ChangeFailed
+from trimq.backup.accounts import copy_accounts
 from trimq.errors import TrimqError
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
+from trimq.wire.codes import RequestCode
 
 
 def in_cluster(scenario):
@@ -259,3 +261,48 @@ async def test_pages_of_any_size_add_up_to_the_catalog(cluster, mq, a, b):
     for count in range(1, 8):
         with patch.object(requests, "PAGE_ENTRIES", count):
             assert await keys() == whole
+
+
+@in_cluster
+async def test_a_missed_change_applies_even_if_its_source_has_undone_it_locally(cluster, mq, a, b):
+    await mq.admin.create_account("shop", secret=SECRET)
+    await mq.admin.update_group("billing", max_retries=1)
+    await b.kill()
+    await partly(mq.admin.delete_account("shop"))
+    await partly(mq.admin.update_group("billing", max_retries=5))
+    await mq.admin.create_account("shop", secret=SECRET, broker="broker-a")
+    await mq.admin.update_group("billing", max_retries=1, broker="broker-a")
+    await b.boot()
+    await trio.sleep(AGREE_S)
+    assert [await machine.logs_in("shop", SECRET) for machine in (a, b)] == [True, False]
+    assert [machine.facts()["billing", "retries"] for machine in (a, b)] == [1, 5]
+
+
+@in_cluster
+async def test_a_new_replica_group_keeps_what_was_changed_in_each_of_the_others(cluster, mq, a, b):
+    await mq.admin.create_account("shop")
+    await mq.admin.delete_account("shop")
+    await mq.admin.update_group("recreated")
+    await mq.admin.delete_group("recreated")
+    for group in ("billing", "recreated"):
+        await mq.admin.update_group(group, max_retries=5)
+    for broker in ("broker-a", "broker-b"):
+        await mq.admin.create_account("shop", secret=SECRET, broker=broker)
+        for group in ("billing", "recreated"):
+            await mq.admin.update_group(group, max_retries=1, broker=broker)
+    added = await cluster.add()
+    await trio.sleep(AGREE_S)
+    assert added.facts() == a.facts()
+
+
+@in_cluster
+async def test_a_copied_account_has_the_same_namespace_and_quotas(cluster, mq, a, b):
+    await mq.admin.create_account("shop", secret=SECRET, rights=[("Namespace:live", "Pub")])
+    await mq.admin.set_quotas("shop", {"topics": 3})
+    denial = {"subject": "User:shop", "resource": "Namespace:live.*"}
+    for broker in ("broker-a", "broker-b"):
+        await mq.admin.session.request(broker, RequestCode.AUTH_DELETE_ACL, denial)
+    async with (await cluster.start_another(groups=1)).connect() as other:
+        await copy_accounts(mq, other)
+        assert (await other.admin.account("shop")).rules == (await mq.admin.account("shop")).rules
+        assert [use.limit for use in await other.admin.quotas("shop") if use.limit] == [3]

@@ -708,7 +708,7 @@ async def put_account(session: Session, broker: str, user: UserInfo, acl: AclInf
     named = {"username": user.username or ""}
     await session.request(broker, RequestCode.AUTH_CREATE_USER, named, user.to_json())
     if acl is not None and (policies := [policy for policy in acl.policies or () if policy.entries]):
-        subject = {"subject": f"User:{user.username}"}
+        subject = {"subject": f"User:{user.username}", "verbatim": "true"}
         try:
             await session.request(
                 broker, RequestCode.AUTH_CREATE_ACL, subject, replace(acl, policies=policies).to_json()

@@ -11,12 +11,14 @@ from trimq.backup.catalog import read_accounts
 from trimq.backup.cluster import replica_groups
 from trimq.errors import BadRequest, BrokerError
 from trimq.wire.body.account import AclInfo, UserInfo
-from trimq.wire.body.base import convert_body
+from trimq.wire.body.base import convert_body, encode_body
 from trimq.wire.body.catalog import AccountRecord
+from trimq.wire.codes import RequestCode
 
 __all__ = ["CopiedAccounts", "copy_accounts"]
 
-_Account = tuple[UserInfo, AclInfo | None]
+_Account = tuple[UserInfo, AclInfo | None, dict[str, int]]
+"""An account, its policies and its quotas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +41,11 @@ async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAcc
         present = {user.username for user in await users_at(session, group.name)}
         # The first account enables authentication, so it must be the one that signs our requests.
         for name in sorted(accounts.keys() - present, key=lambda name: (name != own, name)):
+            user, acl, quotas = accounts[name]
             try:
-                await put_account(session, group.name, *accounts[name])
+                await put_account(session, group.name, user, acl)
+                if quotas:
+                    await session.request(group.name, RequestCode.SET_QUOTAS, {"username": name}, encode_body(quotas))
                 created.add(name)
             except BrokerError as error:
                 refused[name] = f"{name} ({error.remark})"
@@ -60,20 +65,21 @@ async def _read(mq: trimq.Client) -> dict[str, _Account]:
     session = mq.admin.session
     accounts: dict[str, _Account] = {}
     for group in await replica_groups(mq):
-        secrets = {}
+        records = {}
         if await is_trimq(session, group.name):
             entries = [each for each in await read_accounts(mq, [group.name]) if each.value is not None]
-            secrets = {each.name: convert_body(each.value, AccountRecord).secrets[0][0] for each in entries}
+            records = {each.name: convert_body(each.value, AccountRecord) for each in entries}
         for listed in await users_at(session, group.name):
             name = listed.username or ""
+            record = records.get(name)
             user = UserInfo(
                 username=name,
-                password=secrets.get(name, listed.password),
+                password=record.secrets[0][0] if record else listed.password,
                 userType=listed.userType,
                 userStatus=listed.userStatus,
             )
             acl = await acl_of(session, group.name, name)
-            first_user, first_acl = accounts.setdefault(name, (user, acl))
+            first_user, first_acl, _ = accounts.setdefault(name, (user, acl, record.quotas if record else {}))
             if first_user != user or _policies(first_acl) != _policies(acl):
                 raise BadRequest(
                     f"account {name} differs between the source's brokers",

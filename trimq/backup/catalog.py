@@ -180,7 +180,7 @@ async def read_accounts(mq: trimq.Client, groups: Collection[str]) -> list[Catal
 
 def _portable(entries: Sequence[CatalogEntry]) -> list[CatalogEntry]:
     """Combine the catalogs of a cluster into one that is valid in any cluster."""
-    return [msgspec.structs.replace(entry, generation=None) for entry in combine(entries)]
+    return [msgspec.structs.replace(entry, generation=None, version=None) for entry in combine(entries)]
 
 
 # --- writing

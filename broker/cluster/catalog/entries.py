@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from broker.accounts import Account, Policy, Secret
+from broker.cluster.catalog import shared_accounts, shared_groups
 from broker.cluster.catalog.topic_kinds import TopicKinds
 from broker.cluster.group_settings import check_config, copied_settings, settings_ops
 from broker.cluster.wire_forms import group_config, group_scalars
@@ -102,7 +103,7 @@ class Catalog:
             found += [entry for entry in subscriptions if entry.topic in topics]
             groups = filter(None, map(state.groups.get, sorted({entry.name for entry in found})))
             found += await _collect(groups, self._settings_of)
-            return [self._with_generation(entry) async for entry in Sliced(found)] + self._deletions(CONSUMER_GROUP)
+            return [self._with_version(entry) async for entry in Sliced(found)] + self._deletions(CONSUMER_GROUP)
         for kind, entries_of in (CONSUMER_GROUP, self._settings_of), (SUBSCRIPTION, self.subscriptions_of):
             if after < kind or after.startswith(kind):
                 first = "" if after < kind else after[len(kind) + 1 :].partition(" ")[0]
@@ -113,7 +114,7 @@ class Catalog:
             CatalogEntry.of(ACCOUNT, name, _record(account), changed[ACCOUNT].get(name, 0))
             for name, account in state.accounts.by_name.items()
         ]
-        found = [self._with_generation(entry) async for entry in Sliced(found)]
+        found = [self._with_version(entry) async for entry in Sliced(found)]
         if limit > 0:
             found += await self._topic_kinds()
         return [*found, *self._deletions(ACCOUNT), *self._deletions(CONSUMER_GROUP)]
@@ -142,8 +143,10 @@ class Catalog:
             for record in self._subscriptions.records(group)
         ]
 
-    def _with_generation(self, entry: CatalogEntry) -> CatalogEntry:
-        return msgspec.structs.replace(entry, generation=_version_of(self._state.tables, entry).generation)
+    def _with_version(self, entry: CatalogEntry) -> CatalogEntry:
+        version = _version_of(self._state.tables, entry)
+        whole = msgspec.to_builtins(version) if entry.kind in (ACCOUNT, CONSUMER_GROUP) else None
+        return msgspec.structs.replace(entry, generation=version.generation, version=whole or None)
 
     async def _topic_kinds(self) -> Iterator[CatalogEntry]:
         kinds = all_kinds_elsewhere(self._state.tables)
@@ -208,13 +211,21 @@ class Catalog:
         modes = [_mode(each) for each in missing if each.kind == REQUEST_MODE]
         subscriptions = [_subscription(each) for each in missing if each.kind == SUBSCRIPTION]
         kinds = {each.name: _value(each, dict[str, str]) for each in missing if each.kind == TOPIC}
+        versions = {each.owner: convert_body(each.version, Version) for each in missing if each.version}
 
         if accounts:
-            self._admission.put_ops(self._account_ops(accounts, by))
+            ops = self._account_ops(accounts, by)
+            for account in accounts:
+                if version := versions.get((ACCOUNT, account.name)):
+                    ops += shared_accounts.copy_ops(self._admission.view.tables, account.name, version)
+            self._admission.put_ops(ops)
         for config in configs:
             await self._replicator.capacity()
             settings = copied_settings(self._admission, config.groupName, group_scalars(config, None))
-            self._admission.put_ops(settings_ops(self._admission, config.groupName, settings))
+            ops = settings_ops(self._admission, config.groupName, settings)
+            if version := versions.get((CONSUMER_GROUP, config.groupName)):
+                ops += shared_groups.copy_ops(self._admission.view.tables, config.groupName, version)
+            self._admission.put_ops(ops)
         for mode in modes:
             await self._replicator.capacity()
             group = mode.group

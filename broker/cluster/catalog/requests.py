@@ -131,7 +131,7 @@ class CatalogRequests(Component):
         who = access.account_of(request.command)
         by = who.name if who else "", request.reply.peer
         added = await self._catalog.merge(entries, by=by, restore=request.ext.get("restore") == "true")
-        listed = [msgspec.structs.replace(each, value={}) for each in added]
+        listed = [msgspec.structs.replace(each, value={}, version=None) for each in added]
         return request.success(body=CatalogPage(entries=listed).to_json())
 
 

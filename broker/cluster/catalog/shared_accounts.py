@@ -19,7 +19,7 @@ from broker.server.request import Refused
 from trimq.wire.body.catalog import ACCOUNT
 from trimq.wire.codes import ResponseCode
 
-__all__ = ["adoption_ops", "export", "is_outdated", "require_admin_remains", "version_op"]
+__all__ = ["adoption_ops", "copy_ops", "export", "is_outdated", "require_admin_remains", "version_op"]
 
 _RULE = "rule "
 _QUOTA = "quota "
@@ -35,6 +35,11 @@ def version_op(tables: Tables, name: str, account: Account | None) -> Op:
     else:
         version = version.edited(before, _fields(account))
     return VERSIONS.put((ACCOUNT, name), version)
+
+
+def copy_ops(tables: Tables, name: str, version: Version) -> list[Op]:
+    """Return the ops that give a copied account its version, so that older changes are not applied to it again."""
+    return [] if _own(tables, name)[0].supersedes(version) else [VERSIONS.put((ACCOUNT, name), version)]
 
 
 def export(tables: Tables, name: str) -> tuple[Version, Fields | None]:
@@ -103,7 +108,7 @@ def _merged(tables: Tables, name: str, version: Version, fields: Fields | None) 
         stamps = {field: stamp for field, stamp in version.stamps.items() if not field.startswith(_QUOTA)}
         version = structs.replace(version, stamps=stamps)
     if version.supersedes(known):
-        if version.generation % 2 == 0 and (own is None or fields is None or own["secrets"] != fields["secrets"]):
+        if version.generation % 2 == 0:
             return Version(version.generation), None  # whatever has this name there was created there alone
         return version, fields
     if known.supersedes(version) or own is None or fields is None:

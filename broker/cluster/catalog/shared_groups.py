@@ -24,7 +24,7 @@ from trimq.message.names import MAX_GROUP_BYTES, dlq_topic, retry_topic
 from trimq.wire.body.catalog import CONSUMER_GROUP
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 
-__all__ = ["adopt", "edit_ops", "export", "tombstone_op"]
+__all__ = ["adopt", "copy_ops", "edit_ops", "export", "tombstone_op"]
 
 _KEEPS_OFFSETS = " keeps offsets"
 """Ends the identity of a deletion that leaves the offsets to a later group of the same name."""
@@ -68,6 +68,14 @@ def tombstone_op(admission: Admission, name: str, token: str, *, drop_offsets: b
     return VERSIONS.put((CONSUMER_GROUP, name), known)
 
 
+def copy_ops(tables: Tables, name: str, version: Version) -> list[Op]:
+    """Return the ops that give copied settings their stamps. A deletion that is unknown here is left to `adopt`."""
+    known = export(tables, name)[0]
+    if known.identity != version.identity:
+        return []
+    return [VERSIONS.put((CONSUMER_GROUP, name), structs.replace(known, stamps=version.stamps))]
+
+
 def adopt(admission: Admission, name: str, version: Version, fields: Fields | None) -> None:
     """Write what is newer in another replica group's copy. Raises the errors of `Admission.put_ops`."""
     tables = admission.view.tables
@@ -78,7 +86,9 @@ def adopt(admission: Admission, name: str, version: Version, fields: Fields | No
             return
         merged = structs.replace(version, stamps={})
         _delete_unless_used(admission, name, merged)
-        after = before if before == fields else None  # a new replica group has copied the settings of the new group
+        after = None
+        if before is not None and before == fields:  # a new replica group has copied the settings of the new group
+            merged, after = version, before
         before = export(tables, name)[1]
     if fields is not None or tables.groups.get(name) is not None:
         stamps = merged.stamps
