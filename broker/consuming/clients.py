@@ -145,7 +145,7 @@ class ClientProcessor(Component):
             try:
                 if await self._known(consumer.groupName, consumer.unitMode):
                     known.append(consumer)
-                if self._replicator.admitting:
+                if self._replicator.admitting and consumer.messageModel != "BROADCASTING":
                     topics = {each.topic for each in consumer.subscriptionDataSet}
                     self._subscriptions.check_quota(consumer.groupName, topics)
             except OverQuota as error:

@@ -199,3 +199,10 @@ async def test_reads_wait_for_the_rate_beyond_the_default_timeout(cluster, root,
         async with impatient.pull() as reader, root.pull() as unlimited:
             (queue,) = await reader.queues("prices")
             assert (await reader.read(queue, 0)).next_offset == (await unlimited.read(queue, 0)).next_offset > 0
+
+
+@with_quotas(subscriptions=0)
+async def test_a_broadcast_consumer_needs_no_subscription(cluster, root, shop):
+    await shop.send("jobs", "x")
+    async with shop.subscribe("jobs", group="g", mode="broadcast", start=Start.FIRST) as jobs:
+        await (await anext(jobs)).ack()
