@@ -232,15 +232,19 @@ class Moves(Component):
     async def move(self, request: Request) -> bytes:
         """Move queues to another replica group, with no gap in their offsets. Respond once they have arrived."""
         requested = MoveQueues.from_json(request.command.body)
-        owned = (await self._owners.topic(requested.topic)).mapping.owned
-        if requested.to == self._name or not owned.keys() >= set(requested.queues):
+        mapping = (await self._owners.topic(requested.topic)).mapping
+        owned = mapping.owned
+        # The request is repeated if the leader changes before it has responded.
+        sealed = {queue for queue, chain in mapping.chains.items() if chain[-1].group == requested.to}
+        remaining = [queue for queue in requested.queues if queue not in sealed]
+        if requested.to == self._name or not owned.keys() >= set(remaining):
             raise _bad(
                 f"{self._name} can move only its own queues {list(owned)} of topic {requested.topic}, and only to "
                 "another replica group"
             )
-        away = {
-            queue: ChainItem(owned[queue][-1].generation + 1, requested.to, 0, UNDECIDED) for queue in requested.queues
-        }
+        away = {queue: ChainItem(owned[queue][-1].generation + 1, requested.to, 0, UNDECIDED) for queue in remaining}
+        for queue in sorted(sealed.intersection(requested.queues)):
+            await self._owners.after_handover(requested.topic, queue)
         await self._move(requested.topic, away, gap=False)
         return request.success()
 

@@ -194,12 +194,15 @@ class Session:
     async def _outlast_transfer(self, addr: str, command: Command) -> Command:
         """Repeat a request that a replica refuses because it has just stepped down. It then forwards the request."""
         deadline = anyio.current_time() + TRANSFER_S
-        while True:
-            response = await self._invoke(addr, command)
-            is_not_leader = response.code == ResponseCode.SERVICE_NOT_AVAILABLE and "leaderTerm" in response.ext
-            if not is_not_leader or anyio.current_time() >= deadline:
-                return response
+        response = await self._invoke(addr, command)
+        if response.ext.get("leaderAddr"):  # it may have stepped down at the end of a slow request
+            deadline = anyio.current_time() + TRANSFER_S
+        while response.code == ResponseCode.SERVICE_NOT_AVAILABLE and "leaderTerm" in response.ext:
+            if anyio.current_time() >= deadline:
+                break
             await anyio.sleep(POLL_S)
+            response = await self._invoke(addr, command)
+        return response
 
     async def _invoke(self, addr: str, command: Command) -> Command:
         try:
