@@ -23,7 +23,7 @@ from trimq.admin.session import ELECTION_S, POLL_S, ChangeFailed, Changes, Outco
 from trimq.errors import BadRequest, BrokerError, ConnectFailed, Denied, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
-from trimq.wire.body.base import convert_body, decode_body
+from trimq.wire.body.base import convert_body, decode_body, encode_body
 from trimq.wire.body.catalog import ACCOUNT, AccountRecord, CatalogEntry, combine, scope
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.reasons import Reason
@@ -703,8 +703,10 @@ async def users_at(session: Session, broker: str) -> list[UserInfo]:
     return decode_body((await session.request(broker, RequestCode.AUTH_LIST_USER)).body or b"[]", list[UserInfo])
 
 
-async def put_account(session: Session, broker: str, user: UserInfo, acl: AclInfo | None) -> None:
-    """Create an account with its policies. If the policies are rejected, delete the account again."""
+async def put_account(
+    session: Session, broker: str, user: UserInfo, acl: AclInfo | None, quotas: Mapping[str, int] | None = None
+) -> None:
+    """Create an account with its policies and quotas. If the policies are rejected, delete the account again."""
     named = {"username": user.username or ""}
     await session.request(broker, RequestCode.AUTH_CREATE_USER, named, user.to_json())
     if acl is not None and (policies := [policy for policy in acl.policies or () if policy.entries]):
@@ -716,3 +718,5 @@ async def put_account(session: Session, broker: str, user: UserInfo, acl: AclInf
         except BrokerError:
             await session.request(broker, RequestCode.AUTH_DELETE_USER, named)
             raise
+    if quotas:
+        await session.request(broker, RequestCode.SET_QUOTAS, named, encode_body(quotas))

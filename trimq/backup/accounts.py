@@ -11,9 +11,8 @@ from trimq.backup.catalog import read_accounts
 from trimq.backup.cluster import replica_groups
 from trimq.errors import BadRequest, BrokerError
 from trimq.wire.body.account import AclInfo, UserInfo
-from trimq.wire.body.base import convert_body, encode_body
+from trimq.wire.body.base import convert_body
 from trimq.wire.body.catalog import AccountRecord
-from trimq.wire.codes import RequestCode
 
 __all__ = ["CopiedAccounts", "copy_accounts"]
 
@@ -41,11 +40,8 @@ async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAcc
         present = {user.username for user in await users_at(session, group.name)}
         # The first account enables authentication, so it must be the one that signs our requests.
         for name in sorted(accounts.keys() - present, key=lambda name: (name != own, name)):
-            user, acl, quotas = accounts[name]
             try:
-                await put_account(session, group.name, user, acl)
-                if quotas:
-                    await session.request(group.name, RequestCode.SET_QUOTAS, {"username": name}, encode_body(quotas))
+                await put_account(session, group.name, *accounts[name])
                 created.add(name)
             except BrokerError as error:
                 refused[name] = f"{name} ({error.remark})"
