@@ -229,3 +229,29 @@ def test_a_probe_that_a_pause_has_overtaken_starts_no_local_retry(monkeypatch):
         assert attempts == [1, 2]
 
     run(scenario)
+
+
+@pytest.mark.parametrize("behind_a_slow_job", [False, True])
+def test_a_crash_after_a_failure_repeats_only_the_retry(behind_a_slow_job):
+    attempts = []
+
+    async def handle(worker, message):
+        if message.text == "flaky":
+            attempts.append(message.attempt)
+            if message.attempt == 1:
+                raise RuntimeError("not now")
+        elif behind_a_slow_job:
+            await trio.sleep(3)
+
+    async def scenario(sim, mq):
+        await fill(mq, ["flaky"])
+        workers = Workers(sim, handle)
+        first = await workers.start()
+        await trio.sleep(0.5)
+        await first.kill()
+        second = await workers.start()
+        await trio.sleep(90)
+        await second.stop()
+        assert attempts == [1, 2]
+
+    run(scenario)

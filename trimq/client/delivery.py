@@ -469,7 +469,7 @@ class HandlerQueue:
         A retry runs locally instead if the broker refuses it, or certainly does not have it when it is due. A dead
         letter that the broker refuses is left to the queue's next owner.
         """
-        began, is_unconfirmed, warned = self._now(), False, False
+        is_unconfirmed = warned = False
 
         async def try_once() -> bool:
             """Return False if it must be repeated."""
@@ -488,8 +488,7 @@ class HandlerQueue:
                 await self._offer_later(lease, message, max(due - self._now(), REDELIVER_S))
             else:
                 lease.finished(message)
-                if self._now() > began + REDELIVER_S:  # it has missed the commit that follows an outage
-                    self._commit_soon()
+                self._commit_soon()  # after a crash, both the original and its copy would run
             return True
 
         if not await try_once():
