@@ -702,7 +702,8 @@ class InFlight:
             if other is not None:
                 slot.queue = other
                 self._put(slot)
-            elif isinstance(error, NoRoute):  # the topic may have been recreated in other replica groups
+            elif isinstance(error, NoRoute) or not (error.reason or slot.pinned):
+                # The topic may have been recreated in other replica groups, or be read-only here after a drain.
                 self.rerouter.refused([slot], error)
             else:
                 slot.settle(error)

@@ -19,7 +19,7 @@ from trimq.client.connection import Instance
 from trimq.client.model import Queue
 from trimq.client.partitioner import ROUTE_WAIT_S, Partitioner, Partitioners
 from trimq.client.timing import Backoff
-from trimq.errors import TrimqError
+from trimq.errors import Denied, TrimqError
 
 __all__ = ["Rerouter"]
 
@@ -92,6 +92,8 @@ class Rerouter:
                 await anyio.sleep(backoff.next_s())
                 with suppress(TrimqError):
                     await self._instance.routes.refresh(topic)
+                if all(isinstance(error, Denied) for error in hold.refusals.values()):
+                    break  # a drained topic refuses sends only long after its route has changed
         if topic in known:
             known[topic].stop_waiting_for(hold.refusals)
         while topic in known and self._has_strays(topic, known[topic]):  # noqa: ASYNC110  (several accumulators)
