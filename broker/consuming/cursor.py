@@ -13,6 +13,7 @@ A cursor reads the leader's view. It holds no state itself, and what it returns 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise, takewhile
@@ -409,8 +410,9 @@ class Cursor:
     def failures(self, offsets: Sequence[int]) -> dict[int, int]:
         """Return the attempts that have failed in place, under pop or push, for those messages that have any."""
         leases, pushed = self._leases, dict(self.pushed.attempts)
-        if pushed and self._is_lite:  # a seek delivers its messages anew
-            pushed = {}
+        if pushed and self._is_lite:  # its own leases have taken the counts over, and a seek clears them
+            ordered = leases.batch()
+            pushed = {at: attempt for at, attempt in pushed.items() if at >= self.next or at in ordered}
         counts = {offset: pushed[offset] - 1 for offset in offsets if pushed.get(offset, 1) > 1} if pushed else {}
         for offset in offsets if offsets and offsets[0] < leases.next else ():
             if (lease := leases.lease(offset)) is not None and lease.failures > counts.get(offset, 0):
@@ -490,12 +492,15 @@ class Cursor:
     def enqueue(self, change: Change, lite_topics: Mapping[int, int], following: int) -> None:
         """Make messages ready for their first attempt, even if they were in flight or finished.
 
-        `lite_topics` has the value of `Lease.lite_topic` for each of their ascending offsets.
+        Unread ones keep the attempts that a push consumer has used. `lite_topics` has the value of `Lease.lite_topic`
+        for each of the ascending offsets.
         """
         offsets, hashes = list(lite_topics), dict.fromkeys(lite_topics.values())
-        if any(hashes) and self._all.has_states:
+        failures = self.failures(offsets[bisect_left(offsets, self.next) :])
+        if (failures or any(hashes)) and self._all.has_states:
             leases = {name: replace(_UNDELIVERED, lite_topic=name) for name in hashes}
             by_offset = {offset: leases[name] for offset, name in lite_topics.items()}
+            by_offset |= {offset: replace(by_offset[offset], failures=count) for offset, count in failures.items()}
             self._lease(change, LeasePut.grouped(self.gid, self.key, following, by_offset))
         else:
             self.take(change, offsets, _UNDELIVERED, following)
@@ -518,17 +523,36 @@ class Cursor:
             batch = self._leases.batch()
             self._change(change, {at: replace(lease, **released) for at, lease in batch.items() if lease.is_ready})
 
-    def keep_in_order(self, change: Change, *, is_ordered: bool) -> None:
-        """Make the released messages that a new holder will pull ordered, so that they are not copied for it too.
+    def end_order(self, change: Change, below: int) -> None:
+        """Make the ordered leases below an offset ordinary ones, with what a push consumer has done to them since."""
+        batch, finished = self._leases.batch(), self._pushed_in_batch()
+        failures, leases = self.failures([*batch]), dict[int, Lease]()
+        for offset, lease in batch.items():
+            if offset < below and offset not in finished:
+                # the push consumer has counted a failure that the lease counts only at the end of its delay
+                count = max(lease.failures, failures.get(offset, 0) - (lease.state is LeaseState.FAILED))
+                leases[offset] = replace(lease, ordered=False, request="", failures=count)
+        self._change(change, leases)
+        self.finish(change, sorted(offset for offset in finished if offset < below))
 
-        An ordered holder pulls all that come after the last message that is in flight or has failed.
+    def keep_in_order(self, change: Change, *, is_ordered: bool) -> None:
+        """Divide the leased messages between a new holder and the retry topic, so that none reaches both.
+
+        The holder pulls those with ordered leases. All must come after the last message that is copied because it is
+        in flight or waits out a delay. An ordered holder also pulls the released ones after the last that has failed.
         """
-        start, committed = self.pull_start() or 0, self.committed or 0
+        committed = self.committed or 0
         leases = {at: lease for at in self.offsets() if at >= committed and (lease := self.lease(at)) is not None}
+        if copied := [at for at, lease in leases.items() if not (lease.ordered or lease.is_ready)]:
+            self.end_order(change, below=copied[-1])
+            leases = {at: lease for at, lease in leases.items() if at > copied[-1]}
+            start = next((at for at, lease in leases.items() if lease.ordered), self.next)
+        else:
+            start = self.pull_start() or 0
         if is_ordered:
             released = takewhile(lambda at: leases[at].is_ready and not leases[at].failures, reversed(leases))
             start = min([start, *released])
-        pulled = [at for at, lease in leases.items() if at >= start and lease.is_ready and not lease.ordered]
+        pulled = [at for at, lease in leases.items() if at >= start and not lease.ordered]
         self._change(change, {at: replace(leases[at], ordered=True) for at in pulled})
 
     def revoke_hold(self, change: Change) -> None:

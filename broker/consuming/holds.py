@@ -230,8 +230,8 @@ class QueueHolds(Component):
         if change.action != "take" or decision.result.status != "held":
             return decision.result
         tables, cursor = self._admission.view.tables, self._cursors.at(gid, key)
-        if cursor.ready:
-            cursor.keep_in_order(kept := Change(), is_ordered=tables.locks.owner(gid, key) is not None)
+        cursor.keep_in_order(kept := Change(), is_ordered=tables.locks.owner(gid, key) is not None)
+        if kept:
             self._cursors.write(kept)
         self._cursors.hand_to_pullers(tables.groups.by_id[gid], key)
         result = replace(decision.result, progress=cursor.with_popped(decision.result.progress))

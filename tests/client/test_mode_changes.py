@@ -5,19 +5,12 @@ from datetime import timedelta
 import pytest
 import trio
 
-from tests.client.helpers.jobs import ONE, fill
+from tests.client.helpers.jobs import ONE, fill, opening
 from tests.client.helpers.workers import Workers
-from trimq import Message, Start
+from trimq import Message
 from trimq.sim import simulate
 
 SOON = timedelta(seconds=1)
-
-
-def opening(mq, mode):
-    if mode == "lite":
-        return mq.lite("jobs", group="g", lite_topics="a")
-    open_consumer = mq.pop if mode.endswith("pop") else mq.subscribe
-    return open_consumer("jobs", group="g", start=Start.FIRST, ordered=mode.startswith("ordered"))
 
 
 @pytest.mark.parametrize(

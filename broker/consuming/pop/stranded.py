@@ -159,8 +159,8 @@ class StrandedRetries(Component):
         if group is None:
             return None
         unread = [queue for queue in queues if queue.count_from(self._unread(group.gid, queue))]
-        ordered = [queue for queue in queues if self._cursors.at(group.gid, queue.key).first_ordered is not None]
-        if not unread and not ordered:
+        leased = [cursor for queue in queues if (cursor := self._cursors.at(group.gid, queue.key)).unfinished]
+        if not unread and not leased:  # any lease may become an ordered one, without a change of its queue
             return None
         subscription = view.tables.subscriptions.get(group.gid, owner.topic)
         if subscription is None or members is None or not members.has_push_members:
@@ -174,8 +174,8 @@ class StrandedRetries(Component):
                 self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
         change = Change()
-        for queue in ordered:
-            self._cursors.at(group.gid, queue.key).adopt_ordered(change)
+        for cursor in leased:
+            cursor.adopt_ordered(change)
         for queue in unread:
             self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
         if change:

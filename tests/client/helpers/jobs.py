@@ -2,6 +2,7 @@
 
 import trio
 
+from trimq import Start
 from trimq.sim import SimSettings
 from trimq.sim.cluster import CLIENT_IP
 
@@ -15,6 +16,13 @@ async def fill(mq, count, **options):
     lite = {"lite_topic": "a"} if options else {}
     for number in range(count):
         await mq.send("jobs", str(number), **lite)
+
+
+def opening(mq, mode):
+    if mode == "lite":
+        return mq.lite("jobs", group="g", lite_topics="a")
+    open_consumer = mq.pop if mode.endswith("pop") else mq.subscribe
+    return open_consumer("jobs", group="g", start=Start.FIRST, ordered=mode.startswith("ordered"))
 
 
 async def letters(mq):

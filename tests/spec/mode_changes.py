@@ -1,0 +1,125 @@
+"""Random histories of one consumer group that keeps changing its mode while messages are unfinished.
+
+The programs of the specification rarely change a mode more than twice. These histories do nothing else, so they are
+cheap. Every message must be finished exactly once, and each delivery must have the right attempt number.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import logging
+import random
+import sys
+from collections import Counter
+from datetime import timedelta
+from typing import NamedTuple
+
+import trio
+
+from tests.client.helpers.jobs import ONE, fill, opening
+from trimq import Client, Received
+from trimq.errors import BrokerError, first_cause
+from trimq.sim import Simulation, run_simulation
+
+MODES = ("pop", "ordered pop", "push", "ordered push")
+OUTCOMES = ("ack", "retry", "retry", "retry late", "release", "release late", "hold", "hold")
+"""A message on "hold" is released when its consumer closes."""
+SOON, LATE = timedelta(seconds=1), timedelta(seconds=5)
+
+
+class Phase(NamedTuple):
+    """A consumer gives these outcomes to its first messages and closes. The next one starts after the pause."""
+
+    mode: str
+    outcomes: tuple[str, ...]
+    pause_s: float = 0
+
+
+def draw(seed: int) -> tuple[int, list[Phase], str]:
+    """Return the arguments of `check`."""
+    rng = random.Random(seed)
+    phases = [
+        Phase(rng.choice(MODES), tuple(rng.choices(OUTCOMES, k=rng.randint(1, 4))), rng.choice((0, 0, 3)))
+        for _ in range(rng.randint(2, 5))
+    ]
+    return rng.choice((1, 2, 3, 4, 6)), phases, rng.choice((*MODES, "lite"))
+
+
+def check(count: int, phases: list[Phase], last: str) -> None:
+    """Send `count` messages, run the phases, and let a consumer of the mode `last` finish the rest."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with sim.client() as mq:
+            await fill(mq, count, lite=last == "lite")
+            group = _Group(mq)
+            for phase in phases:
+                await group.run(phase)
+            try:
+                await group.run(Phase(last, ("ack",) * (count + 1), 0.5), wait_s=LATE.seconds + 3)
+            except BrokerError as error:
+                if last != "lite" or "as an ordinary topic" not in error.message:  # it has pop retries
+                    raise
+                await group.run(Phase("pop", ("ack",) * (count + 1), 0.5), wait_s=LATE.seconds + 3)
+            assert len(group.finished) == count, f"only {sorted(group.finished)} were delivered"
+            assert (await mq.admin.lag("g")).messages == 0, "a lag remains"
+
+    run_simulation(scenario, seed=1, settings=ONE)
+
+
+class _Group:
+    def __init__(self, mq: Client) -> None:
+        self.finished: set[str] = set()
+        self._mq = mq
+        self._failures = Counter[str]()
+
+    async def run(self, phase: Phase, wait_s: float = 0.5) -> None:
+        held: list[Received] = []
+        async with opening(self._mq, phase.mode) as jobs:
+            for outcome in phase.outcomes:
+                with trio.move_on_after(wait_s) as waiting:
+                    message = await anext(jobs)
+                if waiting.cancelled_caught:
+                    break
+                assert message.text not in self.finished, f"{phase.mode} repeats {message.text}"
+                attempt = self._failures[message.text] + 1
+                assert message.attempt == attempt, f"{phase.mode} gets attempt {message.attempt}, not {attempt}"
+                if outcome == "hold":
+                    held.append(message)
+                else:
+                    await self._settle(message, outcome)
+            for message in held:
+                await message.release()
+        await trio.sleep(phase.pause_s)
+
+    async def _settle(self, message: Received, outcome: str) -> None:
+        if outcome == "ack":
+            self.finished.add(message.text)
+            await message.ack()
+        elif outcome.startswith("retry"):
+            self._failures[message.text] += 1
+            await message.retry(LATE if outcome.endswith("late") else SOON)
+        else:
+            await message.release(LATE if outcome.endswith("late") else timedelta())
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.spec.mode_changes", description=__doc__)
+    parser.add_argument("--seeds", type=int, default=200, help="number of histories")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    options = parser.parse_args()
+    logging.disable(logging.CRITICAL)
+    gc.freeze()  # each run starts with a full collection
+    differences = 0
+    for seed in range(options.first, options.first + options.seeds):
+        try:
+            check(*draw(seed))
+        except Exception as error:
+            differences += 1
+            print(f"seed {seed}: {first_cause(error)}\ncheck{draw(seed)}", flush=True)
+    print(f"{options.seeds} histories: {differences} differences")
+    return 1 if differences else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,29 @@
+"""Histories of changes between push, pop and lite consumers: a few random ones, and those that have found a fault."""
+
+import pytest
+
+from tests.spec.mode_changes import Phase, check, draw
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_random_history(seed):
+    check(*draw(seed))
+
+
+def test_a_retry_that_an_ordered_pop_has_taken_over_reaches_a_push_consumer():
+    phases = [Phase("pop", ("retry",), 3), Phase("pop", ("release late",), 6), Phase("ordered pop", ("retry",), 3)]
+    check(1, phases, "push")
+
+
+@pytest.mark.parametrize("outcome", ["retry late", "release late"])
+def test_a_push_consumer_does_not_pull_what_waits_behind_an_ordered_message(outcome):
+    check(2, [Phase("pop", ("hold", outcome)), Phase("ordered pop", ("retry",))], "push")
+
+
+@pytest.mark.parametrize("before", [[], [Phase("pop", ("hold",))]], ids=["unread", "released"])
+def test_a_lite_consumer_continues_the_attempts_of_a_push_consumer(before):
+    check(1, [*before, Phase("ordered push", ("retry",))], "lite")
+
+
+def test_a_lite_consumer_skips_a_released_message_that_a_push_consumer_has_finished():
+    check(2, [Phase("pop", ("hold", "hold")), Phase("ordered push", ()), Phase("push", ("hold", "ack"))], "lite")
