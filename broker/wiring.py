@@ -390,7 +390,7 @@ class Wiring:
                 config, state, admission, replicator, clients, Departures(forwarder, trio.current_time, INHERIT_S)
             )
         )
-        notices = PrefetchNotices(state, clients)
+        notices = PrefetchNotices(state, clients, subscriptions)
         state.on_group_put.append(notices.group_put)
         state.on_topics.append(notices.topics_changed)
         admission.leader_term.on_flush.append(members.log_sets)

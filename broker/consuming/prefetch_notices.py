@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.metadata.clients import ClientLink, ClientTable
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import GroupPut
@@ -22,9 +23,10 @@ __all__ = ["PrefetchNotices"]
 
 
 class PrefetchNotices:
-    def __init__(self, state: GroupState, clients: ClientTable) -> None:
+    def __init__(self, state: GroupState, clients: ClientTable, subscriptions: SubscriptionRegistry) -> None:
         self._state = state
         self._clients = clients
+        self._subscriptions = subscriptions
         self._topic_changes = state.topics.changes
 
     def group_put(self, op: GroupPut) -> None:
@@ -32,20 +34,26 @@ class PrefetchNotices:
             _notify(self._clients.links(op.name), op.name, ALL_TOPICS)
 
     def joined(self, group: str, link: ClientLink) -> None:
-        """Tell a member of a pause that it may have missed while it was not connected."""
+        """Tell a member of a pause or a deletion that it may have missed while it was not connected."""
         info = self._state.groups.get(group)
         if info is not None and not settings_of(info.settings).consume_enable:
             _notify([link], group, ALL_TOPICS)
+        topics, members = self._state.topics, self._clients.consumer_group(group)
+        for topic in members.members[link].subscriptions if members is not None else ():
+            if topic.encode() in topics.deleted and topics.get(topic.encode()) is None:
+                _notify([link], group, topic)
 
     def topics_changed(self) -> None:
         topics = self._state.topics
         changed, self._topic_changes = topics.changed_since(self._topic_changes), topics.changes
-        deleted = {name for name in changed or () if topics.get(name.encode()) is None}
+        deleted = sorted(name for name in changed or () if topics.get(name.encode()) is None)
         if not deleted:
             return
         for name, group in self._clients.consumer_groups().items():
-            for topic in sorted(deleted & group.subscriptions().keys()):
-                _notify(group.members, name, topic)
+            named, info = group.subscriptions(), self._state.groups.get(name)
+            for topic in deleted:  # heartbeats omit the topics that match a pattern
+                if topic in named or (info is not None and self._subscriptions.by_pattern(info, topic) is not None):
+                    _notify(group.members, name, topic)
 
 
 def _notify(links: Iterable[ClientLink], group: str, topic: str) -> None:

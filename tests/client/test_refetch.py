@@ -66,6 +66,26 @@ async def test_no_prefetched_message_or_retry_of_a_deleted_topic_starts(sim, opt
     assert 0 < len(seen) == started
 
 
+@pytest.mark.parametrize(("source", "is_connected"), [("jo*", True), ("jobs", False)])
+@simulate(seeds=1, settings=ONE)
+async def test_a_consumer_of_a_pattern_or_one_that_was_away_learns_of_a_deletion(sim, source, is_connected):
+    host, client = sim.worker(1)
+    async with sim.client() as mq, client as worker:
+        await fill(mq, 20)
+        async with worker.subscribe(source, group="g", start=Start.FIRST, limits=Limits(messages=16)) as jobs:
+            first = await anext(jobs)
+            await trio.sleep(1)
+            if not is_connected:
+                sim.net.reset(host, sim.nodes[0].ip)
+                sim.net.partition(host, sim.nodes[0].ip)
+            await mq.admin.delete_topic("jobs")
+            await sim.heal()
+            await trio.sleep(0.5)
+            await first.ack()
+            with trio.move_on_after(10):
+                pytest.fail(f"message {(await anext(jobs)).text} of the deleted topic was delivered")
+
+
 @pytest.mark.parametrize("options", [{"mode": "broadcast"}, {"ordered": True}], ids=str)
 @simulate(seeds=1, settings=ONE)
 async def test_a_retry_in_memory_outlasts_the_deletion_of_unread_messages(sim, options):
