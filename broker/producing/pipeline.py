@@ -158,7 +158,8 @@ class Pipeline:
     def _writable(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         config = self._config
         if not config.permission & _WRITE:
-            raise Refused(ResponseCode.NO_PERMISSION, f"broker {config.broker_name} is read-only (brokerPermission)")
+            remark = f"broker {config.broker_name} is read-only (brokerPermission)"
+            raise Refused(ResponseCode.NO_PERMISSION, remark, Reason.READ_ONLY.ext)
         if self._store.closed_to_producers and not names.is_derived(message.topic.decode()):
             raise Refused(
                 ResponseCode.SERVICE_NOT_AVAILABLE,

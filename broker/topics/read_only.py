@@ -16,6 +16,7 @@ from broker.metadata.topics import Topic
 from trimq.message import names
 from trimq.wire.codes import LanguageCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.reasons import Reason
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -47,4 +48,5 @@ def read_only(topic: str, config: BrokerConfig) -> Refused:
         ResponseCode.NO_PERMISSION,
         f"topic {topic} is read-only on {config.broker_name}: run `trimq topic update TOPIC --permission "
         "read-write` to make it writable",
+        Reason.READ_ONLY.ext,
     )

@@ -50,6 +50,7 @@ from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.transaction import read_handle
+from trimq.wire.reasons import Reason
 
 __all__ = ["InFlight", "Producer", "ProducerStatistics", "SendStream", "open_producer"]
 
@@ -696,14 +697,14 @@ class InFlight:
     def _refused_here(self, slots: list[Slot], error: TrimqError) -> None:
         """Try other replica groups for messages whose group rejects their topic. Fail them if none is left."""
         self._instance.routes.doubt(slots[0].queue.topic)
+        may_have_left = isinstance(error, NoRoute) or error.reason == Reason.READ_ONLY  # recreated, or drained
         for slot in slots:
             slot.refused_by += (slot.queue.group,)
             other = None if slot.pinned else self.partitioners.outside(slot.queue.topic, slot.refused_by)
             if other is not None:
                 slot.queue = other
                 self._put(slot)
-            elif isinstance(error, NoRoute) or not (error.reason or slot.pinned):
-                # The topic may have been recreated in other replica groups, or be read-only here after a drain.
+            elif may_have_left and slot.target is None:  # an atomic send stays in its replica group
                 self.rerouter.refused([slot], error)
             else:
                 slot.settle(error)

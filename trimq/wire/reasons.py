@@ -41,6 +41,8 @@ class Reason(StrEnum):
     """An operator has turned off reading for the topic, whoever asks."""
     WRITE_ONLY = "write_only"
     """The same for the whole broker."""
+    READ_ONLY = "read_only"
+    """An operator has turned off sending for the topic or the broker, for example to drain it."""
     MESSAGE_GONE = "message_gone"
     """A message that is sent back is no longer in the log."""
     NO_CONSUMER_ONLINE = "no_consumer_online"
@@ -62,6 +64,7 @@ FRAGMENTS: Final = (
     (Reason.MISSING_RIGHT, ResponseCode.NO_PERMISSION, "trimq account grant"),
     (Reason.NOT_READABLE, ResponseCode.NO_PERMISSION, "is not readable (perm"),
     (Reason.WRITE_ONLY, ResponseCode.NO_PERMISSION, "is write-only"),
+    (Reason.READ_ONLY, ResponseCode.NO_PERMISSION, "is read-only"),
     (Reason.MESSAGE_GONE, ResponseCode.SYSTEM_ERROR, "it expired or belongs to another replica group"),
     (Reason.NO_CONSUMER_ONLINE, ResponseCode.SYSTEM_ERROR, "No Any Consumer online"),
     (Reason.NOT_FOUND, ResponseCode.SYSTEM_ERROR, "not exist"),
