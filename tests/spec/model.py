@@ -137,6 +137,10 @@ class Debt:
     not_before: float = -inf
     """The end of the retry delay that the group's policy has set."""
 
+    @property
+    def is_in_retry_topic(self) -> bool:
+        return self.is_retry or self.redriven
+
 
 @dataclass(eq=False)
 class Run:
@@ -457,7 +461,7 @@ class Model:
                 if message.due < self.now() + 1:
                     debt = sub.owed.pop(message.number, None)
                     if debt and (debt.redriven or not debt.in_order):
-                        sub.tolerate([message.number], RESET, in_order=False)
+                        sub.tolerate([message.number], RESET, in_order=not debt.is_in_retry_topic)
                     if to == "first":
                         self._offer(sub, message)
                     if to == "first" and message.dropped:
@@ -474,7 +478,7 @@ class Model:
             if debt.message.topic is topic:
                 del sub.owed[number]
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
-                    sub.tolerate([number], RESET, in_order=debt.in_order)
+                    sub.tolerate([number], RESET, in_order=not debt.is_in_retry_topic)
         self._start(sub, topic, to)
 
     def reset_confirmed(self, sub: Subscription) -> None:

@@ -1,5 +1,6 @@
 """Every tolerance has a sentence in the manual, a count and an end."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -52,3 +53,21 @@ def test_an_idle_group_has_had_its_repeats():
     group.now += IDLE_S + 1
     with pytest.raises(Violation, match="duplicate"):
         group.deliver()
+
+
+@pytest.mark.parametrize(("handling", "may_overtake"), [("fail once", True), ("release once", False)])
+def test_after_a_reset_only_a_retry_may_overtake(handling, may_overtake):
+    now = 0.0
+    model = Model(lambda: now)
+    model.create_topic("orders", "plain", 1)
+    sub = model.join("billing", "orders", None, "first", "pop")
+    for fields in ({}, {"handling": handling}):
+        model.store(message := model.new_message("orders", key="k", **fields))
+        model.deliver("billing", message.number, 1, "orders", "red", "")
+    model.leave("billing", crashed=True)
+    model.reset("billing", "orders", "first")
+    model.reset_confirmed(sub)
+    now += 1
+    model.join("billing", "orders", None, "first", "pop-ordered")
+    with nullcontext() if may_overtake else pytest.raises(Violation, match="order"):
+        model.deliver("billing", 2, 2, "orders", "red", "")
