@@ -2,12 +2,13 @@
 
 from collections import Counter
 from functools import partial
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 import trio
 
-from broker.cluster.catalog import feed, reconciling, requests
+from broker.cluster.catalog import entries, feed, reconciling, requests
 from tests.spec.catalog import AGREE_S, explore, run_cluster
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from trimq import Message, Queue, Start
@@ -36,6 +37,13 @@ async def partly(change):
     await trio.sleep(1)
     with pytest.raises(ChangeFailed, match="applied in"):
         await change
+
+
+async def catalog_of(mq):
+    """Return the `Catalog` of broker-a."""
+    with patch.object(entries.Catalog, "entries", autospec=True, side_effect=entries.Catalog.entries) as listing:
+        await catalog_at(mq.admin.session, "broker-a")
+    return listing.call_args.args[0]
 
 
 @pytest.mark.parametrize("seed", [0, 1])
@@ -306,3 +314,36 @@ async def test_a_copied_account_has_the_same_namespace_and_quotas(cluster, mq, a
         await copy_accounts(mq, other)
         assert (await other.admin.account("shop")).rules == (await mq.admin.account("shop")).rules
         assert [use.limit for use in await other.admin.quotas("shop") if use.limit] == [3]
+
+
+@in_cluster
+async def test_a_listing_pairs_each_value_with_its_own_version(cluster, mq, a, b):
+    async def listed():
+        found = await catalog.entries()
+        return next((entry.value["retryMaxTimes"], entry.version) for entry in found if entry.name == "billing")
+
+    async def collect_and_change(*arguments):
+        found = await collect(*arguments)
+        await mq.admin.update_group("billing", max_retries=5)
+        return found
+
+    await mq.admin.update_group("billing", max_retries=1)
+    catalog, collect = await catalog_of(mq), entries._collect
+    before = await listed()
+    with patch.object(entries, "_collect", collect_and_change):
+        assert await listed() == before
+
+
+@in_cluster
+async def test_a_copy_does_not_overwrite_a_change_that_arrives_while_it_waits(cluster, mq, a, b):
+    async def change_meanwhile():
+        waiting.stop()
+        await mq.admin.update_group("billing", max_retries=5)
+
+    await mq.admin.update_group("billing", max_retries=1, broker="broker-b")
+    copied = [entry for entry in await catalog_at(mq.admin.session, "broker-b") if entry.name == "billing"]
+    catalog = await catalog_of(mq)
+    waiting = patch.object(catalog, "_replicator", SimpleNamespace(capacity=change_meanwhile))
+    waiting.start()
+    assert await catalog.merge(copied) == []
+    assert a.facts()["billing", "retries"] == 5

@@ -89,21 +89,23 @@ class Catalog:
 
         They are unsorted. For a page, they include at least the first `limit` of those whose `position` follows
         `after`. The entries of a group that is deleted in the meantime are superseded by its deletion entry.
+        Each value is read together with its version: an old value with newer stamps would never be corrected.
         """
         state, changed = self._state, self._state.change_times.changed
         if topics and all(state.topics.get(topic.encode(errors="replace")) is None for topic in topics):
             return []
         found = []
-        async for (topic, group), (mode, share) in Sliced(state.pop.modes().items()):
-            if (not topics or topic in topics) and state.groups.get(group) is not None:
+        async for topic, group in Sliced(state.pop.modes()):
+            if (not topics or topic in topics) and state.groups.get(group) and (known := state.pop.mode(topic, group)):
+                mode, share = known
                 value = SetRequestModeRequest(topic=topic, consumerGroup=group, mode=mode, popShareQueueNum=share)
-                found.append(CatalogEntry.of(REQUEST_MODE, group, value, changed[CONSUMER_GROUP].get(group, 0), topic))
+                found.append(self._entry(REQUEST_MODE, group, value, changed[CONSUMER_GROUP].get(group, 0), topic))
         if topics:
             subscriptions = await _collect(self._readers_of(topics), self.subscriptions_of)
             found += [entry for entry in subscriptions if entry.topic in topics]
             groups = filter(None, map(state.groups.get, sorted({entry.name for entry in found})))
             found += await _collect(groups, self._settings_of)
-            return [self._with_version(entry) async for entry in Sliced(found)] + self._deletions(CONSUMER_GROUP)
+            return found + self._deletions(CONSUMER_GROUP)
         for kind, entries_of in (CONSUMER_GROUP, self._settings_of), (SUBSCRIPTION, self.subscriptions_of):
             if after < kind or after.startswith(kind):
                 first = "" if after < kind else after[len(kind) + 1 :].partition(" ")[0]
@@ -111,10 +113,10 @@ class Catalog:
                 found += listed
                 limit -= len(listed)
         found += [
-            CatalogEntry.of(ACCOUNT, name, _record(account), changed[ACCOUNT].get(name, 0))
-            for name, account in state.accounts.by_name.items()
+            self._entry(ACCOUNT, name, _record(account), changed[ACCOUNT].get(name, 0))
+            async for name in Sliced(state.accounts.by_name)
+            if (account := state.accounts.by_name.get(name)) is not None
         ]
-        found = [self._with_version(entry) async for entry in Sliced(found)]
         if limit > 0:
             found += await self._topic_kinds()
         return [*found, *self._deletions(ACCOUNT), *self._deletions(CONSUMER_GROUP)]
@@ -123,7 +125,7 @@ class Catalog:
         if not configured(group.settings) or _is_tool(group.name):
             return []
         changed_ms = self._state.change_times.changed[CONSUMER_GROUP].get(group.name, 0)
-        return [CatalogEntry.of(CONSUMER_GROUP, group.name, group_config(group), changed_ms)]
+        return [self._entry(CONSUMER_GROUP, group.name, group_config(group), changed_ms)]
 
     def _readers_of(self, names: Iterable[str]) -> Iterator[GroupInfo]:
         found: set[int] = set()
@@ -139,11 +141,13 @@ class Catalog:
             return []
         earliest_ms = self._state.change_times.deleted[CONSUMER_GROUP].get(group.name, -1) + 1
         return [
-            CatalogEntry.of(SUBSCRIPTION, record.group, record, max(record.sinceMs, earliest_ms), record.topic)
+            self._entry(SUBSCRIPTION, record.group, record, max(record.sinceMs, earliest_ms), record.topic)
             for record in self._subscriptions.records(group)
         ]
 
-    def _with_version(self, entry: CatalogEntry) -> CatalogEntry:
+    def _entry(self, kind: str, name: str, value: object, time_ms: int, topic: str = "") -> CatalogEntry:
+        """Return an entry with its owner's present version. `value` must have been read since the last checkpoint."""
+        entry = CatalogEntry.of(kind, name, value, time_ms, topic)
         version = _version_of(self._state.tables, entry)
         whole = msgspec.to_builtins(version) if entry.kind in (ACCOUNT, CONSUMER_GROUP) else None
         return msgspec.structs.replace(entry, generation=version.generation, version=whole or None)
@@ -200,18 +204,26 @@ class Catalog:
         if any(entry.kind == ACCOUNT and entry.value is not None for entry in entries):
             await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
         await self._admission.settle()
-        current = [
-            entry
-            for entry in entries
-            if entry.value is None or (restore and entry.kind != ACCOUNT) or not self._is_deleted(entry)
-        ]
-        missing = [each for each in combine(current) if self._lacks(each, restore=restore)]
+
+        def is_current(entry: CatalogEntry) -> bool:
+            return entry.value is None or (restore and entry.kind != ACCOUNT) or not self._is_deleted(entry)
+
+        missing = [each for each in combine(filter(is_current, entries)) if self._lacks(each, restore=restore)]
         accounts = [_account(each) for each in missing if each.kind == ACCOUNT]
-        configs = [_config(each) for each in missing if each.kind == CONSUMER_GROUP]
-        modes = [_mode(each) for each in missing if each.kind == REQUEST_MODE]
+        configs = [(each, _config(each)) for each in missing if each.kind == CONSUMER_GROUP]
+        modes = [(each, _mode(each)) for each in missing if each.kind == REQUEST_MODE]
         subscriptions = [_subscription(each) for each in missing if each.kind == SUBSCRIPTION]
         kinds = {each.name: _value(each, dict[str, str]) for each in missing if each.kind == TOPIC}
         versions = {each.owner: convert_body(each.version, Version) for each in missing if each.version}
+
+        unchanged: set[tuple[str, str, str]] = set()
+
+        async def is_overtaken(entry: CatalogEntry) -> bool:
+            """Wait for room in the log, and return whether the entry's object was set or deleted in the meantime."""
+            await self._replicator.capacity()
+            if not (is_current(entry) and self._lacks(entry, restore=restore)):
+                unchanged.add(entry.key)
+            return entry.key in unchanged
 
         if accounts:
             ops = self._account_ops(accounts, by)
@@ -219,19 +231,21 @@ class Catalog:
                 if version := versions.get((ACCOUNT, account.name)):
                     ops += shared_accounts.copy_ops(self._admission.view.tables, account.name, version)
             self._admission.put_ops(ops)
-        for config in configs:
-            await self._replicator.capacity()
+        for entry, config in configs:
+            if await is_overtaken(entry):
+                continue
             settings = copied_settings(self._admission, config.groupName, group_scalars(config, None))
             ops = settings_ops(self._admission, config.groupName, settings)
             if version := versions.get((CONSUMER_GROUP, config.groupName)):
                 ops += shared_groups.copy_ops(self._admission.view.tables, config.groupName, version)
             self._admission.put_ops(ops)
-        for mode in modes:
-            await self._replicator.capacity()
+        for entry, mode in modes:
+            if await is_overtaken(entry):
+                continue
             group = mode.group
             created = self._admission.group_ops(group) if self._admission.view.group(group) is None else []
             self._admission.put_ops([*created, mode])
-        unchanged = {(TOPIC, topic, "") for topic, value in kinds.items() if not self._kinds.add(topic, value)}
+        unchanged |= {(TOPIC, topic, "") for topic, value in kinds.items() if not self._kinds.add(topic, value)}
         if subscriptions:
             unchanged |= {(SUBSCRIPTION, each.group, each.topic) for each in subscriptions if self._has(each)}
             await self._subscriptions.merge(subscriptions)
