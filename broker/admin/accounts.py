@@ -10,17 +10,17 @@ therefore rejected until every replica has reported that it supports accounts.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from broker.accounts import Account, Policy, Secret, merged
+from broker.accounts import ACTIONS, Account, Policy, Secret, merged
 from broker.auth.plain_acl import read_plain_files, updated_policies
 from broker.auth.rights import ACCOUNT_CODES, LOGIN, is_administrative
-from broker.cluster.catalog.shared_accounts import require_admin_remains, version_op
+from broker.cluster.catalog.shared_accounts import require_admin_remains, rule_fields, version_op
 from broker.config import BrokerConfig
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
@@ -40,7 +40,7 @@ from trimq.remoting.listening import host_of
 from trimq.typed_text import decode
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.catalog import CLUSTER_WIDE
+from trimq.wire.body.catalog import CLUSTER_WIDE, REVOKED
 from trimq.wire.codes import RequestCode, ResponseCode, code_name
 from trimq.wire.paging import Page
 from trimq.wire.signature import check_name, check_secret
@@ -141,7 +141,8 @@ class AccountAdmin(Component):
         if not words:
             why = f"{old.name} has only one secret" if user.finish is True else "set password, userType or userStatus"
             raise _bad(f"nothing to change: {why}")
-        await self.put(new, request, f"changed {old.name}: {', '.join(words)}")
+        withdrawn = ["admin"] * (admin is False) + ["disabled"] * (user.userStatus == "disable")
+        await self.put(new, request, f"changed {old.name}: {', '.join(words)}", withdrawn)
         return request.success()
 
     @route(RequestCode.AUTH_DELETE_USER, destructive=True)
@@ -178,7 +179,7 @@ class AccountAdmin(Component):
         if not new:
             raise _bad("the request body contains no policy")
         changed = replace(account, policies=merged(account.policies, new, verbatim="verbatim" in request.ext))
-        await self.put(changed, request, f"changed {account.name}: {'; '.join(map(str, new))}")
+        await self.put(changed, request, f"changed {account.name}: {'; '.join(map(str, new))}", _revoked(request))
         return request.success()
 
     @route(RequestCode.AUTH_DELETE_ACL, destructive=True)
@@ -191,8 +192,8 @@ class AccountAdmin(Component):
             for policy in account.policies
             if (resource and policy.resource != resource) or (kind and policy.fallback is not (kind == "Default"))
         )
-        what = resource or "any resource"
-        await self.put(replace(account, policies=left), request, f"changed {account.name}: no policy for {what}")
+        what = f"changed {account.name}: no policy for {resource or 'any resource'}"
+        await self.put(replace(account, policies=left), request, what, _revoked(request, ACTIONS))
         return request.success()
 
     @route(RequestCode.AUTH_GET_ACL, right=LOGIN, destructive=True)
@@ -322,7 +323,7 @@ class AccountAdmin(Component):
 
     # --- changing accounts
 
-    async def put(self, account: Account, request: Request | None, what: str) -> None:
+    async def put(self, account: Account, request: Request | None, what: str, withdrawn: Collection[str] = ()) -> None:
         """Store the account and an audit record. Raises `Refused`, `NotLeading` or `Overloaded`."""
         known = self._find(account.name)
         if account.admin and account.quotas and not (known and known.admin and known.quotas):
@@ -331,7 +332,7 @@ class AccountAdmin(Component):
             if not account.admin or account.disabled:
                 raise _bad("the first account must be an enabled admin, because creating it turns on authentication")
             await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
-        await self._apply(account.name, account, request, what)
+        await self._apply(account.name, account, request, what, withdrawn)
 
     @leader_task
     async def first(self) -> None:
@@ -390,13 +391,15 @@ class AccountAdmin(Component):
         await self._apply(account.name, None, request, f"deleted {account.name}")
         return request.success()
 
-    async def _apply(self, name: str, account: Account | None, request: Request | None, what: str) -> None:
+    async def _apply(
+        self, name: str, account: Account | None, request: Request | None, what: str, withdrawn: Collection[str] = ()
+    ) -> None:
         """Store an account, or delete it if `account` is None."""
         tables = self._admission.view.tables
         require_admin_remains(tables, name, account)
         ops: list[Op] = [AccountDel(name) if account is None else AccountPut(account)]
         if request is not None and CLUSTER_WIDE in request.ext:
-            ops.append(version_op(tables, name, account))
+            ops.append(version_op(tables, name, account, withdrawn))
         who = self._access.account_of(request.command) if request else None
         address = request.reply.peer if request else self._config.node_id
         await self._admission.apply([*ops, Audited(who.name if who else "", address, what)])
@@ -458,6 +461,14 @@ class AccountAdmin(Component):
 
 def _bad(text: str) -> Refused:
     return Refused(ResponseCode.INVALID_PARAMETER, text)
+
+
+def _revoked(request: Request, default: Sequence[str] = ()) -> list[str]:
+    """Return the fields of the rights that a request revokes. `default` are their actions if it lists none."""
+    ext = request.ext
+    named = ext[REVOKED].split(",") if REVOKED in ext else default
+    actions = tuple(action for action in ACTIONS if action in named and ext.get("resource"))
+    return rule_fields(Policy(ext.get("resource", ""), actions, fallback=ext.get("policyType") == "Default"))
 
 
 def _valid(check: Callable[[str], str], value: str) -> str:

@@ -56,6 +56,17 @@ class Version(msgspec.Struct, frozen=True, omit_defaults=True):
                 stamps[field] = Stamp(stamp.changes + 1, digest, after.get(field) if field in named else None)
         return msgspec.structs.replace(self, stamps=stamps)
 
+    def withdrawn(self, after: Fields, fields: Collection[str]) -> Version:
+        """Return the version after an edit that takes access away, even if these fields had their value already.
+
+        It adds two changes, and so wins against a grant that this replica group has not seen.
+        """
+        stamps = dict(self.stamps)
+        for field in fields:
+            value = after.get(field)
+            stamps[field] = Stamp(stamps.get(field, _UNCHANGED).changes + 2, digest_of(value), value)
+        return msgspec.structs.replace(self, stamps=stamps)
+
     def merged(self, fields: Fields, other: Version, other_fields: Fields) -> tuple[Version, Fields]:
         """Return the version and the fields with the newer edits of another copy of the same object."""
         stamps, values = dict(self.stamps), dict(fields)

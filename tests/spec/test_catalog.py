@@ -347,3 +347,29 @@ async def test_a_copy_does_not_overwrite_a_change_that_arrives_while_it_waits(cl
     waiting.start()
     assert await catalog.merge(copied) == []
     assert a.facts()["billing", "retries"] == 5
+
+
+@pytest.mark.parametrize("had_it_before", [False, True])
+def test_a_withdrawal_that_changes_nothing_reaches_the_replica_group_that_has_the_grant(had_it_before):
+    async def scenario(cluster, mq, a, b):
+        orders, refunds = rights_of(send=["orders"]), rights_of(send=["refunds"])
+        await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(read=["orders"]))
+        if had_it_before:
+            await mq.admin.grant("shop", orders + refunds)
+            await mq.admin.revoke("shop", orders + refunds)
+        await mq.admin.enable_account("shop", False)
+        await a.kill()
+        await partly(mq.admin.grant("shop", orders + refunds + rights_of(read=["other"])))
+        await partly(mq.admin.enable_account("shop"))
+        await b.kill()
+        await a.boot()
+        await partly(mq.admin.revoke("shop", orders + rights_of(send=["other"])))
+        await partly(mq.admin.delete_rule("shop", "Topic:refunds"))
+        await partly(mq.admin.enable_account("shop", False))
+        await b.boot()
+        await trio.sleep(AGREE_S)
+        for machine in (a, b):
+            assert not any(machine.facts()["shop", fact] for fact in ("orders", "refunds", "enabled"))
+            assert machine.state.accounts.by_name["shop"].deciding("Topic", "other", "Sub")
+
+    in_cluster(scenario)()

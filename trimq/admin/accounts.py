@@ -24,7 +24,7 @@ from trimq.errors import BadRequest, BrokerError, ConnectFailed, Denied, Disconn
 from trimq.logs import library_log
 from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
 from trimq.wire.body.base import convert_body, decode_body, encode_body
-from trimq.wire.body.catalog import ACCOUNT, AccountRecord, CatalogEntry, combine, scope
+from trimq.wire.body.catalog import ACCOUNT, REVOKED, AccountRecord, CatalogEntry, combine, scope
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -660,11 +660,12 @@ async def change_rights(
         entries = _restrictions(before, resource, lifted=set() if take else named)
         if actions:
             entries.insert(0, PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow"))
+        ext = {**subject, "resource": resource, REVOKED: ",".join(sorted(named))} if take else subject
         if not entries:
-            await session.request(leader, RequestCode.AUTH_DELETE_ACL, {**subject, "resource": resource})
+            await session.request(leader, RequestCode.AUTH_DELETE_ACL, ext)
             continue
         acl = AclInfo(subject=subject["subject"], policies=[PolicyInfo(policyType="Custom", entries=entries)])
-        await session.request(leader, RequestCode.AUTH_UPDATE_ACL, subject, acl.to_json())
+        await session.request(leader, RequestCode.AUTH_UPDATE_ACL, ext, acl.to_json())
     rules = [rule for rule in (_rules(before) if before else ()) if rule.allow and not rule.default]
     had = {(rule.resource, action) for rule in rules for action in rule.actions}
     return [right for right in rights if right in had]

@@ -7,6 +7,7 @@ replica group, so they agree on that even if they have counted differently.
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 
 from msgspec import structs
 
@@ -19,22 +20,32 @@ from broker.server.request import Refused
 from trimq.wire.body.catalog import ACCOUNT
 from trimq.wire.codes import ResponseCode
 
-__all__ = ["adoption_ops", "copy_ops", "export", "is_outdated", "require_admin_remains", "version_op"]
+__all__ = ["adoption_ops", "copy_ops", "export", "is_outdated", "require_admin_remains", "rule_fields", "version_op"]
 
 _RULE = "rule "
 _QUOTA = "quota "
 
 
-def version_op(tables: Tables, name: str, account: Account | None) -> Op:
-    """Return the op that makes a change cluster-wide. `account` is its result, or None for a deletion."""
+def version_op(tables: Tables, name: str, account: Account | None, withdrawn: Collection[str] = ()) -> Op:
+    """Return the op that makes a change cluster-wide. `account` is its result, or None for a deletion.
+
+    `withdrawn` are the fields by which it takes access away, whether or not the account had that access here.
+    """
     version, before = _own(tables, name)
     if account is None:
         version = Version(version.generation + 2 - version.generation % 2)
     elif before is None:
         version = Version(version.generation + 1 + version.generation % 2, digest_of(account.secrets[0].text))
     else:
-        version = version.edited(before, _fields(account))
+        after = _fields(account)
+        version = version.edited(before, after).withdrawn(after, withdrawn)
     return VERSIONS.put((ACCOUNT, name), version)
+
+
+def rule_fields(policy: Policy) -> list[str]:
+    """Each action of a policy is a field, so that a grant does not undo a concurrent revocation."""
+    rule = [policy.resource, policy.addresses, policy.allow, policy.fallback]
+    return [_RULE + json.dumps([*rule, action]) for action in policy.actions]
 
 
 def copy_ops(tables: Tables, name: str, version: Version) -> list[Op]:
@@ -117,15 +128,13 @@ def _merged(tables: Tables, name: str, version: Version, fields: Fields | None) 
 
 
 def _fields(account: Account) -> Fields:
-    """Each action of a policy is a field, so that a grant does not undo a concurrent revocation."""
     fields: dict[str, int | str] = {
         "secrets": json.dumps([secret.text for secret in account.secrets]),
         "admin": int(account.admin),
         "disabled": int(account.disabled),
     }
     for policy in account.policies:
-        for action in policy.actions:
-            fields[_RULE + json.dumps([policy.resource, policy.addresses, policy.allow, policy.fallback, action])] = 1
+        fields |= dict.fromkeys(rule_fields(policy), 1)
     return fields | {_QUOTA + quota: limit for quota, limit in account.quotas}
 
 

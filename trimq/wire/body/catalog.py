@@ -21,6 +21,7 @@ __all__ = [
     "CLUSTER_WIDE",
     "CONSUMER_GROUP",
     "REQUEST_MODE",
+    "REVOKED",
     "SUBSCRIPTION",
     "TOPIC",
     "AccountRecord",
@@ -38,6 +39,8 @@ CLUSTER_WIDE: Final = "clusterWide"
 
 It lists the changed settings of a consumer group, is a random token for a group's deletion, and otherwise "true".
 """
+REVOKED: Final = "revoked"
+"""The header field of a cluster-wide change of policies that lists the actions which it revokes on its `resource`."""
 
 ACCOUNT: Final = "account"
 """The value is an `AccountRecord`. A response has `{"digest": ...}` or `{"sealed": ...}` in its place."""
