@@ -310,7 +310,7 @@ class TopicAdmin(Component):
         if known is None or read >= known.read_queues:
             return
         await self._admission.settle()
-        spans = [(queue, *queue.bounds()) for queue in self._queues.served(known)[read:]]
+        spans = [(queue, 0, queue.bounds()[1]) for queue in self._queues.served(known)[read:]]
         hidden = await self._backlog.unprocessed(known, spans)
         if unread := hidden.messages + sum(queue.pending_end() - end for queue, _, end in spans):
             raise Refused(

@@ -3,7 +3,8 @@
 Lag, metrics, drains and the checks before a topic shrinks all use `Backlog.of`. In each queue, the backlog starts at
 the committed offset, or at the subscription's start if there is no offset. It excludes
 
-- messages that retention deleted, that the filter drops, or that a pop consumer has acknowledged, and
+- messages that retention deleted, unless they wait for a retry,
+- messages that the filter drops, or that a pop consumer has acknowledged, and
 - dead letters that the group has redriven individually.
 
 A subscription's retries are the backlog of its retry topics, including retries that are still delayed. Messages that a
@@ -137,7 +138,7 @@ class Backlog:
         found: list[QueueBacklog] = []
         async for queue in Sliced(self._queues.served(topic)):
             start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
-            found.append(await self._of_queue(group, queue, wanted, start, queue.bounds(), budget))
+            found.append(await self._of_queue(group, queue, wanted, start, (0, queue.bounds()[1]), budget))
         if found and topic.name == names.retry_topic(group.name):
             found[0] = found[0]._replace(pending=found[0].pending + self._delayed.count(topic.name, origins))
         return found
@@ -237,7 +238,8 @@ class Backlog:
         oldest = unread.first
         if leased.unfinished:
             offset, oldest = min(offset, leased.first), leased.first
-        pending, in_flight = leased.unfinished + unread.messages, leased.unfinished - leased.ready
+        retries = len(cursor.failed(span[0], min(first, end)))
+        pending, in_flight = leased.unfinished + unread.messages + retries, leased.unfinished - leased.ready + retries
         return QueueBacklog(queue, offset, delivered, end, pending, oldest, in_flight, leased.first_ready)
 
     async def _count(

@@ -361,6 +361,18 @@ class Cursor:
             found += islice((at for at in below if (lease := leases.lease(at)) and self.was_passed(at, lease)), most)
         return found
 
+    def failed(self, first: int, end: int) -> list[int]:
+        """Return the offsets in this range that will be copied for a retry, even if their messages are deleted."""
+        leases = self._leases
+        if leases.floor >= end:
+            return []
+        found = ((at, leases.lease(at)) for at in takewhile(end.__gt__, leases.offsets()) if at >= first)
+        return [
+            at
+            for at, lease in found
+            if lease and lease.state is LeaseState.FAILED and not self.stays(lease, failed=True)
+        ]
+
     def backlog(self, first: int, end: int) -> tuple[list[int], list[int]]:
         """Return the offsets in this range that have a lease, and those of them that are ready.
 

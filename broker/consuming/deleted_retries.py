@@ -20,6 +20,7 @@ from broker.metadata.state import GroupState
 from broker.server.access import Access
 from broker.server.request import Request
 from broker.server.routes import route
+from broker.store.message_store import Found
 from broker.topics.copies import origin_topic
 from broker.topics.resolver import Queues
 from trimq.message import names, properties
@@ -55,14 +56,16 @@ class DeletedRetries(Component):
             if not (sees(request, TOPIC, queue.topic.name, (SUB,)) and sees(request, GROUP, group.name)):
                 continue
             first = await queue.first_offset()  # of a moved queue, only an earlier owner knows it
-            for offset in list(takewhile(first.__gt__, cursor.offsets())):
+            for offset in list(
+                cursor.offsets() if queue.topic.compacted else takewhile(first.__gt__, cursor.offsets())
+            ):
                 if (cursor.gid, cursor.key, offset) > after:
-                    body += await self._retry(cursor, offset)
+                    body += await self._retry(cursor, offset, is_deleted=offset < first)
                 if len(body) >= PAGE_BYTES:
                     return request.success({"next": f"{cursor.gid} {cursor.key} {offset}"}, body=bytes(body))
         return request.success(body=bytes(body))
 
-    async def _retry(self, cursor: Cursor, offset: int) -> bytes:
+    async def _retry(self, cursor: Cursor, offset: int, *, is_deleted: bool) -> bytes:
         lease, queue = cursor.lease(offset), self._queues.find(cursor.key)
         group = self._state.groups.by_id.get(cursor.gid)
         if (
@@ -73,9 +76,15 @@ class DeletedRetries(Component):
             or cursor.stays(lease, failed=True)
         ):
             return b""
-        found = await queue.fetch_delivered(group.name, offset, 1, PAGE_BYTES)
-        records = [record for part in found.parts for record in unpack_records(part) if record.queue_offset == offset]
-        return b"".join(_as_delayed(record, group.name, lease.until_ms) for record in records)
+        if not is_deleted and _record_at(offset, await queue.fetch_stored(group.name, offset, 1, PAGE_BYTES)):
+            return b""  # compaction has kept it
+        record = _record_at(offset, await queue.fetch_delivered(group.name, offset, 1, PAGE_BYTES))
+        return b"" if record is None else _as_delayed(record, group.name, lease.until_ms)
+
+
+def _record_at(offset: int, found: Found) -> Record | None:
+    records = (record for part in found.parts for record in unpack_records(part))
+    return next((record for record in records if record.queue_offset == offset), None)
 
 
 def _as_delayed(record: Record, group: str, due_ms: int) -> bytes:

@@ -307,7 +307,7 @@ class Moves(Component):
                 left.append(reason)
             elif names.holds_work(info.name, self._config.cluster_name, self._name):
                 queues = [self._queues.resolve(info, number) for number in range(info.queue_count)]
-                unread = await self._backlog.unprocessed(info, [(queue, *queue.bounds()) for queue in queues])
+                unread = await self._backlog.unprocessed(info, [(queue, 0, queue.bounds()[1]) for queue in queues])
                 if unread.messages:
                     left.append(_describe_unread(info.name, unread))
         for row in cron_schedules_of(self._state.tables):

@@ -1,10 +1,12 @@
 """Retries and dead letters of messages that are moved, deleted or expired meanwhile."""
 
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from broker.topics.compaction import Compaction
 from tests.client.helpers.jobs import letters
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from trimq import Start
@@ -155,5 +157,48 @@ def test_a_waiting_retry_of_a_purged_message_reaches_a_copy_of_the_cluster(by, m
             with trio.fail_after(30):
                 async with await anext(jobs) as message:
                     assert (message.topic, message.text) == ("t", "job")
+
+    run(scenario)
+
+
+def test_a_waiting_retry_of_a_purged_message_is_lag_and_keeps_its_queue():
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("t", queues=2, groups=[B])
+        assert (await mq.send("t", "job", order_key="a")).queue.id == 1
+        async with mq.pop("t", **FIRST) as jobs:
+            await (await anext(jobs)).retry(timedelta(seconds=100))
+        await mq.admin.purge_topic("t")
+        assert (await mq.admin.lag("g")).messages == 1
+        shrunk = await cluster.command("admin", "updateTopic", "-t", "t", "-r", 1, "-w", 1)
+        assert "would hide unread messages" in shrunk.stdout + shrunk.errors
+        drained = await cluster.command("admin", "group", "drain", "-g", B, "--yes", "--wait", 40)
+        assert not drained.ok
+        assert "not consumed by g" in drained.stdout + drained.errors
+
+    run(scenario)
+
+
+def test_a_waiting_retry_of_a_compacted_message_reaches_a_backup(tmp_path):
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("t", queues=1, groups=[A], compacted=True)
+        for key, text in (("a", "replaced"), ("b", "kept"), ("a", "new")):
+            await mq.send("t", text, keys=[key])
+        async with mq.pop("t", **FIRST) as jobs:
+            for job in await jobs.receive():
+                await job.retry(timedelta(seconds=100))
+        with patch.object(Compaction, "_is_due", return_value=True):
+            await trio.sleep(30)
+        async with mq.pull() as reader:
+            assert [job.text async for job in reader.iterate("t")] == ["kept", "new"]
+        copy = await cluster.start_another(groups=2)
+        await command(cluster, f"backup {tmp_path}/backup")
+        await command(copy, f"restore {tmp_path}/backup")
+        async with copy.connect() as other, other.pop("t", **FIRST) as jobs:
+            seen = []
+            with trio.move_on_after(100):
+                async for job in jobs:
+                    async with job:
+                        seen.append(job.text)
+        assert seen == ["kept", "new", "replaced"]
 
     run(scenario)
