@@ -1,6 +1,7 @@
 """The catalog converges: a few random histories, and the cases that they do not decide."""
 
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -8,6 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from broker.admin import quotas
 from broker.cluster.catalog import entries, feed, reconciling, requests
 from tests.spec.catalog import AGREE_S, explore, run_cluster
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
@@ -17,7 +19,7 @@ from trimq.admin.catalog import catalog_at
 from trimq.admin.doctor import examine_with
 from trimq.admin.session import ChangeFailed
 from trimq.backup.accounts import copy_accounts
-from trimq.errors import TrimqError
+from trimq.errors import BadRequest, TrimqError
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
 from trimq.wire.codes import RequestCode
@@ -373,3 +375,33 @@ def test_a_withdrawal_that_changes_nothing_reaches_the_replica_group_that_has_th
             assert machine.state.accounts.by_name["shop"].deciding("Topic", "other", "Sub")
 
     in_cluster(scenario)()
+
+
+def test_an_account_is_copied_with_a_warning_to_a_cluster_without_quotas(caplog):
+    def held_back(setup, groups):
+        found = settings(setup, groups)
+        return replace(found, broker={**found.broker, "max_feature_level": 6})
+
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(send=["orders"]))
+        await mq.admin.set_quotas("shop", {"topics": 3})
+        with patch.object(Setup, "settings", held_back):
+            target = await cluster.start_another(groups=1)
+        async with target.connect() as other:
+            assert (await copy_accounts(mq, other)).created == ["shop"]
+            assert (await other.admin.account("shop")).rules == (await mq.admin.account("shop")).rules
+
+    settings = Setup.settings
+    in_cluster(scenario)()
+    assert "shop was created without its quotas (topics 3)" in caplog.text
+
+
+@in_cluster
+async def test_an_account_whose_quotas_are_rejected_is_not_copied(cluster, mq, a, b):
+    await mq.admin.create_account("shop", secret=SECRET)
+    await mq.admin.set_quotas("shop", {"topics": 3})
+    async with (await cluster.start_another(groups=1)).connect() as other:
+        with patch.object(quotas, "check_quotas", side_effect=ValueError("no")), pytest.raises(BadRequest):
+            await copy_accounts(mq, other)
+        assert (await copy_accounts(mq, other)).created == ["shop"]
+        assert [use.limit for use in await other.admin.quotas("shop") if use.limit] == [3]

@@ -707,17 +707,34 @@ async def users_at(session: Session, broker: str) -> list[UserInfo]:
 async def put_account(
     session: Session, broker: str, user: UserInfo, acl: AclInfo | None, quotas: Mapping[str, int] | None = None
 ) -> None:
-    """Create an account with its policies and quotas. If the policies are rejected, delete the account again."""
+    """Create an account with its policies and quotas. If they are rejected, delete the account again.
+
+    On a broker that does not support quotas, create it without them and log a warning.
+    """
     named = {"username": user.username or ""}
     await session.request(broker, RequestCode.AUTH_CREATE_USER, named, user.to_json())
-    if acl is not None and (policies := [policy for policy in acl.policies or () if policy.entries]):
-        subject = {"subject": f"User:{user.username}", "verbatim": "true"}
-        try:
-            await session.request(
-                broker, RequestCode.AUTH_CREATE_ACL, subject, replace(acl, policies=policies).to_json()
-            )
-        except BrokerError:
-            await session.request(broker, RequestCode.AUTH_DELETE_USER, named)
+    try:
+        if acl is not None and (policies := [policy for policy in acl.policies or () if policy.entries]):
+            subject = {"subject": f"User:{user.username}", "verbatim": "true"}
+            body = replace(acl, policies=policies).to_json()
+            await session.request(broker, RequestCode.AUTH_CREATE_ACL, subject, body)
+        if quotas:
+            await _put_quotas(session, broker, user.username or "", quotas)
+    except BrokerError:
+        await session.request(broker, RequestCode.AUTH_DELETE_USER, named)
+        raise
+
+
+async def _put_quotas(session: Session, broker: str, name: str, quotas: Mapping[str, int]) -> None:
+    try:
+        await session.request(broker, RequestCode.SET_QUOTAS, {"username": name}, encode_body(quotas))
+    except BrokerError as error:
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED and "need feature level" not in error.remark:
             raise
-    if quotas:
-        await session.request(broker, RequestCode.SET_QUOTAS, named, encode_body(quotas))
+        log.warning(
+            "warning: account %s was created without its quotas (%s), because %s does not support them: %s",
+            name,
+            ", ".join(f"{quota} {limit}" for quota, limit in quotas.items()),
+            broker,
+            error.remark,
+        )
