@@ -42,6 +42,8 @@ class Version(msgspec.Struct, frozen=True, omit_defaults=True):
     since_ms: int = 0
     """When the generation began, by this replica group's clock. It never decides which version wins."""
     stamps: Mapping[str, Stamp] = msgspec.field(default_factory=dict)
+    copied: str = ""
+    """The identity of another generation, whose settings this replica group copied before it learned of it."""
 
     def supersedes(self, other: Version) -> bool:
         """Return whether this is the version of a later object with the same name."""

@@ -405,3 +405,20 @@ async def test_an_account_whose_quotas_are_rejected_is_not_copied(cluster, mq, a
             await copy_accounts(mq, other)
         assert (await copy_accounts(mq, other)).created == ["shop"]
         assert [use.limit for use in await other.admin.quotas("shop") if use.limit] == [3]
+
+
+@in_cluster
+async def test_settings_that_equal_a_local_change_are_not_taken_for_a_copy(cluster, mq, a, b):
+    await mq.admin.update_group("billing", max_retries=1)
+    await b.kill()
+    files = b.copy()
+    await b.boot()
+    await trio.sleep(1)
+    await mq.admin.delete_group("billing")
+    await mq.admin.update_group("billing", max_retries=5)
+    await b.kill()
+    b.restore(files)
+    await mq.admin.update_group("billing", max_retries=1, broker="broker-a")
+    await b.boot()
+    await trio.sleep(AGREE_S)
+    assert [machine.facts()["billing", "retries"] for machine in (a, b)] == [1, 5]

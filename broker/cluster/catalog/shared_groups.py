@@ -72,7 +72,7 @@ def copy_ops(tables: Tables, name: str, version: Version) -> list[Op]:
     """Return the ops that give copied settings their stamps. A deletion that is unknown here is left to `adopt`."""
     known = export(tables, name)[0]
     if known.identity != version.identity:
-        return []
+        return [VERSIONS.put((CONSUMER_GROUP, name), structs.replace(known, copied=version.identity))]
     return [VERSIONS.put((CONSUMER_GROUP, name), structs.replace(known, stamps=version.stamps))]
 
 
@@ -80,14 +80,14 @@ def adopt(admission: Admission, name: str, version: Version, fields: Fields | No
     """Write what is newer in another replica group's copy. Raises the errors of `Admission.put_ops`."""
     tables = admission.view.tables
     known, before = export(tables, name)
-    merged, after = known, before
+    merged, after, version = known, before, structs.replace(version, copied="")
     if version.identity != known.identity:
         if not version.supersedes(known):
             return
         merged = structs.replace(version, stamps={})
         _delete_unless_used(admission, name, merged)
         after = None
-        if before is not None and before == fields:  # a new replica group has copied the settings of the new group
+        if known.copied == version.identity and before is not None and before == fields:
             merged, after = version, before
         before = export(tables, name)[1]
     if fields is not None or tables.groups.get(name) is not None:
