@@ -11,6 +11,7 @@ import trio
 
 from broker.admin import quotas
 from broker.cluster.catalog import entries, feed, reconciling, requests
+from broker.metadata.catalog_versions import digest_of
 from tests.spec.catalog import AGREE_S, explore, run_cluster
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from trimq import Message, Queue, Start
@@ -422,3 +423,15 @@ async def test_settings_that_equal_a_local_change_are_not_taken_for_a_copy(clust
     await b.boot()
     await trio.sleep(AGREE_S)
     assert [machine.facts()["billing", "retries"] for machine in (a, b)] == [1, 5]
+
+
+@in_cluster
+async def test_the_version_of_an_account_is_sealed_with_it(cluster, mq, a, b):
+    await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(send=["orders"]))
+    for ext in ({}, {"challenge": "abc"}):
+        body = (await mq.admin.session.request("broker-a", RequestCode.GET_CATALOG, ext)).body.decode()
+        assert digest_of(SECRET) not in body
+        assert "Topic:orders" not in body
+    (shop,) = [each for each in await catalog_at(mq.admin.session, "broker-a", challenge="abcd") if each.name == "shop"]
+    assert shop.version["identity"] == digest_of(SECRET)
+    assert "version" not in shop.value

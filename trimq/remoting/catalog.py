@@ -55,8 +55,9 @@ def _unsealed(entry: CatalogEntry, secret: str, challenge: str) -> CatalogEntry:
         sealed = b64decode(entry.value["sealed"])
     except (KeyError, TypeError, ValueError):
         raise ProtocolError(f"{entry} is not sealed") from None
-    plain = unseal(secret, f"{challenge} {entry.name}", sealed)
-    return msgspec.structs.replace(entry, value=decode_body(plain, dict[str, Any]))
+    value = decode_body(unseal(secret, f"{challenge} {entry.name}", sealed), dict[str, Any])
+    version = value.pop("version", None)
+    return msgspec.structs.replace(entry, value=value, version=version)
 
 
 async def merge_catalog(

@@ -116,10 +116,13 @@ class CatalogRequests(Component):
         if not challenge:
             values = [{"digest": _digest([known[each.name]], secrets=True)} for each in live]
         else:
-            values = [{"sealed": _sealed(request, who, f"{challenge} {each.name}", each.value)} for each in live]
+            whole = {each.name: {**(each.value or {}), "version": each.version} for each in live}
+            values = [{"sealed": _sealed(request, who, f"{challenge} {each.name}", whole[each.name])} for each in live]
             if "after" not in request.ext:
                 await self._audit_reading(request, who, len(live))
-        return deletions + [msgspec.structs.replace(each, value=v) for each, v in zip(live, values, strict=True)]
+        # A version names the account's rules, and has digests of its secrets.
+        shown = [msgspec.structs.replace(each, value=v, version=None) for each, v in zip(live, values, strict=True)]
+        return deletions + shown
 
     @route(RequestCode.MERGE_CATALOG)
     async def merge(self, request: Request) -> bytes:
