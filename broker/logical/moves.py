@@ -72,7 +72,7 @@ from trimq.message.imports import REDRIVE_PREFIX
 from trimq.plural import plural
 from trimq.wire.body.base import Body, encode_body
 from trimq.wire.body.route import GLOBAL_SCOPE, MappingDetail, MappingItem
-from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues
+from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues, TopicConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
@@ -243,10 +243,20 @@ class Moves(Component):
                 "another replica group"
             )
         away = {queue: ChainItem(owned[queue][-1].generation + 1, requested.to, 0, UNDECIDED) for queue in remaining}
-        for queue in sorted(sealed.intersection(requested.queues)):
-            await self._owners.after_handover(requested.topic, queue)
+        if repeated := sorted(sealed.intersection(requested.queues)):
+            await self._check_arrived(requested.topic, repeated, requested.to)
         await self._move(requested.topic, away, gap=False)
         return request.success()
+
+    async def _check_arrived(self, topic: str, queues: list[int], group: str) -> None:
+        """Raise `Refused` unless `group` owns the queues sealed for it. Their chains here miss any later move."""
+        for queue in queues:
+            await self._owners.after_handover(topic, queue)
+        command = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": topic, "lo": "true"})
+        detail = TopicConfig.from_json(succeeded(await self._owners.request(topic, group, command)).body).mappingDetail
+        for queue in queues:
+            if not isinstance(detail, MappingDetail) or queue not in detail.hostedQueues:
+                raise _bad(f"queue {queue} of topic {topic} was moved in the meantime: run the command again")
 
     @route(RequestCode.RELEASE_ITEMS, destructive=True)
     async def release(self, request: Request) -> bytes:
