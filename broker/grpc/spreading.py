@@ -13,6 +13,7 @@ from msgspec import structs
 
 from broker.auth.rights import SUBSCRIBE_LITE
 from broker.config import BrokerConfig
+from broker.consuming.lite.origin import client_address
 from broker.consuming.lite.reach import must_reach_all
 from broker.hooks import Component
 from broker.metadata.state import GroupState
@@ -24,7 +25,7 @@ from broker.topics.resolver import Queues
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.lite import SpreadLiteResponse
+from trimq.wire.headers.lite import ORIGIN, SpreadLiteResponse
 
 __all__ = ["LiteSpreading"]
 
@@ -52,6 +53,9 @@ class LiteSpreading(Component):
         if len(changes) != 1:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"expected one subscription, got {len(changes)}")
         change, command = changes[0], structs.replace(request.command, code=RequestCode.LITE_SUBSCRIPTION_CTL)
+        if ORIGIN in command.ext:  # the others trust this replica
+            origin = await client_address(request, change.topic, self._config, self._queues.owners)
+            command = structs.replace(command, ext={**command.ext, ORIGIN: origin})
         responses: dict[str, Command] = {}
 
         async def pass_on(group: str) -> None:

@@ -172,12 +172,17 @@ async def test_lite_subscriptions_are_limited_by_connection(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(members, "PER_CONNECTION_MAX", 4)
-    async with open_local() as (replica, user, world), open_user(world, replica.address, host="10.0.9.2") as other:
+    async with (
+        open_local(namesrv=("10.0.9.2:9876",)) as (replica, user, world),
+        open_user(world, replica.address, host="10.0.9.2") as other,
+    ):
         await create_parent(user)
         assert await subscribe(user, "g", "c1", "ab") == await subscribe(user, "h", "c2", "ab") == 0
         assert await subscribe(user, "h", "c3") == ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED
         assert await subscribe(user, "h", "c2", "bc") == 0, "a set of the same size"
-        assert await subscribe(other, "h", "c4") == await subscribe(user, "h", "c5", origin="10.0.9.3:1") == 0
+        assert await subscribe(other, "h", "c4", "abcd") == 0
+        assert await subscribe(other, "h", "c5", origin="10.0.9.3:1") == 0, "a name server relays a client's request"
+        assert await subscribe(user, "h", "c6", origin="10.0.9.3:1") == ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED
         await delete(user, "g", "none")
         assert await subscribe(user, "h", "c3", "ab") == 0
 

@@ -20,6 +20,7 @@ from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
 from broker.consuming.lite.group import LiteGroup, LiteTerm
+from broker.consuming.lite.origin import client_address
 from broker.consuming.lite.reach import reach_fields
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
 from broker.consuming.pop.server import PopServer, hold_deadline
@@ -47,7 +48,7 @@ from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.lite import ORIGIN, TAKEN_MS, PopLiteHeader, RelayLiteHeader
+from trimq.wire.headers.lite import TAKEN_MS, PopLiteHeader, RelayLiteHeader
 from trimq.wire.headers.pop import PopHeader
 
 __all__ = ["LiteProcessor"]
@@ -269,7 +270,8 @@ class LiteProcessor(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
         for change in changes:
             _validate(change)
-        taken_ms, peer = 0, request.ext.get(ORIGIN, request.reply.peer)[:CLIENT_ID_MAX]
+        peer = (await client_address(request, changes[0].topic, self._config, self._queues.owners))[:CLIENT_ID_MAX]
+        taken_ms = 0
         for change in changes:
             if change.action != "COMPLETE_REMOVE":
                 taken_ms = await (await self._bind(change.group, change.topic, change.clientId)).change(change, peer)
