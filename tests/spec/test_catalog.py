@@ -20,6 +20,7 @@ from trimq.admin.catalog import catalog_at
 from trimq.admin.doctor import examine_with
 from trimq.admin.session import ChangeFailed
 from trimq.backup.accounts import copy_accounts
+from trimq.cli.nouns import topic as topic_commands
 from trimq.errors import BadRequest, TrimqError
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
@@ -435,3 +436,22 @@ async def test_the_version_of_an_account_is_sealed_with_it(cluster, mq, a, b):
     (shop,) = [each for each in await catalog_at(mq.admin.session, "broker-a", challenge="abcd") if each.name == "shop"]
     assert shop.version["identity"] == digest_of(SECRET)
     assert "version" not in shop.value
+
+
+def test_a_topic_has_one_kind_while_a_replica_group_is_drained():
+    async def topic_create(mq, name):
+        with patch.object(topic_commands, "call", return_value=[]) as call:
+            topic_commands.create.main([name], standalone_mode=False)
+        return await call.call_args.args[1](mq.admin)
+
+    async def scenario(cluster, mq, a, b):
+        await mq.admin.put_topic("broker-b", read_queues=1, write_queues=1, perm=4, broker="broker-b")
+        await trio.sleep(1)
+        assert [outcome.broker for outcome in await topic_create(mq, "jobs")] == ["broker-a"]
+        # Brokers remember the kinds in a replica group that is down, even if a restarted name server does not.
+        remembered = patch("broker.admin.topics.kinds_elsewhere", return_value={"broker-c": "lite"})
+        with remembered, pytest.raises(TrimqError, match="is lite in replica group broker-c"):
+            await topic_create(mq, "chats")
+        assert not a.state.topics.get(b"chats")
+
+    in_cluster(scenario)()

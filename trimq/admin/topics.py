@@ -385,10 +385,12 @@ class TopicAdmin(AdminBase):
         force: bool = False,
         cluster: str | None = None,
         broker: str | None = None,
+        groups: Sequence[str] = (),
     ) -> list[Outcome]:
         """Create a topic or replace its queue counts and permission, like mqadmin's `updateTopic`.
 
         `attributes` is a list of edits: `+name=value,-name`. `force` removes queues even if they have unread messages.
+        `groups` limits the change to these replica groups. Unlike with `broker`, the topic cannot get a second kind.
         """
         header = CreateTopicHeader(
             topic=check_topic(name),
@@ -404,7 +406,9 @@ class TopicAdmin(AdminBase):
             ext = {**header.to_ext(), **catalog.scope(broker)}
             await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
 
-        targets = await leaders(self.session, cluster, broker)
+        targets = {} if groups else await leaders(self.session, cluster, broker)
+        for group in groups:
+            targets |= await leaders(self.session, cluster, group)
         if attributes and len(targets) > 1:
             holders = targets.keys() & await _routed_groups(self.session, name)
             if holders and len(holders) < len(targets):  # they refuse another kind before any other group gets it

@@ -143,11 +143,13 @@ class Admin:
         force: bool = False,
         cluster: str | None = None,
         broker: str | None = None,
+        groups: Sequence[str] = (),
         timeout: float | None = None,
     ) -> list[Outcome]:
         """Create a topic or replace its queue counts and permission, like mqadmin's `updateTopic`.
 
         `attributes` is a list of edits: `+name=value,-name`. `force` removes queues even if they have unread messages.
+        `groups` limits the change to these replica groups. Unlike with `broker`, the topic cannot get a second kind.
         """
         return self._portal.call(
             partial(
@@ -161,6 +163,7 @@ class Admin:
                 force=force,
                 cluster=cluster,
                 broker=broker,
+                groups=groups,
             ),
             timeout,
         )

@@ -196,15 +196,12 @@ def create(
         if holders and info.compacted:
             raise BadRequest(f"topic {topic} is compacted, so its keys cannot move out of {', '.join(holders)}")
         active = [] if broker else await not_drained(admin.session, known)
-        return await put_in(admin, active if 0 < len(active) < len(known) else [broker])
+        return await put_in(admin, active if 0 < len(active) < len(known) else [])
 
-    async def put_in(admin: Admin, groups: Sequence[str | None]) -> list[Outcome]:
-        outcomes: list[Outcome] = []
-        for name in groups:
-            outcomes += await admin.put_topic(
-                topic, read_queues=queues, write_queues=queues, attributes=attributes, broker=name
-            )
-        return outcomes
+    async def put_in(admin: Admin, groups: Sequence[str]) -> list[Outcome]:
+        return await admin.put_topic(
+            topic, read_queues=queues, write_queues=queues, attributes=attributes, broker=broker, groups=groups
+        )
 
     outcomes = call(namesrv, put)
     if outcomes or as_json:
