@@ -24,6 +24,8 @@ from trimq.errors import Denied, TrimqError
 __all__ = ["Rerouter"]
 
 DRAIN_POLL_S = 0.01
+REFRESH_S = 0.3
+"""How long a refusal by a read-only replica group may hold up the sends to the others."""
 
 
 @dataclass(slots=True)
@@ -87,13 +89,15 @@ class Rerouter:
 
     async def _reroute(self, topic: str, hold: Hold) -> None:
         known, backoff = self._partitioners.known, Backoff(self._instance.rng)
-        with anyio.move_on_after(ROUTE_WAIT_S):  # the name server may learn of the change later than the client
+        # The name server may learn of a change later than the client, but of a drain long before it refuses sends.
+        is_denied = all(isinstance(error, Denied) for error in hold.refusals.values())
+        with anyio.move_on_after(REFRESH_S if is_denied else ROUTE_WAIT_S):
             while topic in known and any(queue in known[topic].sorted for queue in hold.refusals):
                 await anyio.sleep(backoff.next_s())
                 with suppress(TrimqError):
                     await self._instance.routes.refresh(topic)
-                if all(isinstance(error, Denied) for error in hold.refusals.values()):
-                    break  # a drained topic refuses sends only long after its route has changed
+                if is_denied:
+                    break
         if topic in known:
             known[topic].stop_waiting_for(hold.refusals)
         while topic in known and self._has_strays(topic, known[topic]):  # noqa: ASYNC110  (several accumulators)
