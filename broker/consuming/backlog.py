@@ -3,7 +3,7 @@
 Lag, metrics, drains and the checks before a topic shrinks all use `Backlog.of`. In each queue, the backlog starts at
 the committed offset, or at the subscription's start if there is no offset. It excludes
 
-- messages that retention deleted, unless they wait for a retry,
+- messages that retention deleted, unless they may still be retried,
 - messages that the filter drops, or that a pop consumer has acknowledged, and
 - dead letters that the group has redriven individually.
 
@@ -238,7 +238,7 @@ class Backlog:
         oldest = unread.first
         if leased.unfinished:
             offset, oldest = min(offset, leased.first), leased.first
-        retries = len(cursor.failed(span[0], min(first, end)))
+        retries = cursor.retriable(span[0], min(first, end))
         pending, in_flight = leased.unfinished + unread.messages + retries, leased.unfinished - leased.ready + retries
         return QueueBacklog(queue, offset, delivered, end, pending, oldest, in_flight, leased.first_ready)
 

@@ -361,17 +361,12 @@ class Cursor:
             found += islice((at for at in below if (lease := leases.lease(at)) and self.was_passed(at, lease)), most)
         return found
 
-    def failed(self, first: int, end: int) -> list[int]:
-        """Return the offsets in this range that will be copied for a retry, even if their messages are deleted."""
-        leases = self._leases
-        if leases.floor >= end:
-            return []
-        found = ((at, leases.lease(at)) for at in takewhile(end.__gt__, leases.offsets()) if at >= first)
-        return [
-            at
-            for at, lease in found
-            if lease and lease.state is LeaseState.FAILED and not self.stays(lease, failed=True)
-        ]
+    def retriable(self, first: int, end: int) -> int:
+        """Count the messages in this range that are copied for a retry if they fail, even if they are deleted."""
+        if self.floor >= end:
+            return 0
+        leases = (self.lease(offset) for offset in takewhile(end.__gt__, self.offsets()) if offset >= first)
+        return sum(not (lease.is_released or self.stays(lease, failed=True)) for lease in leases if lease is not None)
 
     def backlog(self, first: int, end: int) -> tuple[list[int], list[int]]:
         """Return the offsets in this range that have a lease, and those of them that are ready.
@@ -432,19 +427,29 @@ class Cursor:
         return counts
 
     def with_popped(self, progress: QueueProgress) -> QueueProgress:
-        """Return the progress for a push consumer that continues with the first message of an ordered pop."""
-        head = self.first_ordered
-        if head is None or (lease := self.lease(head)) is None:
+        """Return the progress for a push consumer that continues with the first message of an ordered pop.
+
+        It skips the later messages that have failed under an unordered pop, because it gets their retries.
+        """
+        batch = self._leases.batch()
+        if not batch:
             return progress
-        unfinished = [*(at for at in self.offsets() if at >= head), self._leases.next]
+        head, lease = next(iter(batch.items()))
+        retried = {at for at in self.offsets() if at not in batch and self._has_failed(at)}
+        unfinished = [*(at for at in self.offsets() if at >= head and at not in retried), self._leases.next]
         gaps = [(at + 1, end) for at, end in pairwise(unfinished) if at + 1 < end]
         progress = replace(progress, finished=union([*progress.finished, *gaps])[:PAIRS_MAX])
         if (left_ms := lease.until_ms - self._all.log_time()) > 0:
             progress = replace(progress, delayed=Delay(offset=head, due_ms=lease.until_ms, length_ms=left_ms))
-        attempt, attempts = lease.failures + (lease.state is LeaseState.FAILED) + 1, dict(progress.attempts)
-        if attempt <= attempts.get(head, 1):
-            return progress
-        return replace(progress, attempts=tuple(sorted({**attempts, head: attempt}.items())))
+        attempts = dict(progress.attempts)
+        for offset, lease in batch.items():
+            attempt = lease.failures + (offset == head and self._has_failed(head)) + 1
+            if attempt > attempts.get(offset, 1):
+                attempts[offset] = attempt
+        return replace(progress, attempts=tuple(sorted(attempts.items())))
+
+    def _has_failed(self, offset: int) -> bool:
+        return (lease := self.lease(offset)) is not None and lease.state is LeaseState.FAILED
 
     def earliest_pop_ms(self, offsets: Iterable[int]) -> int:
         """Return the earliest pop time that tells a new delivery of these messages from all earlier ones."""
@@ -528,44 +533,28 @@ class Cursor:
             offsets = [offset for offset in unread if not includes(finished, offset)]
             self.take_unread(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), unread.stop)
 
-    def adopt_ordered(self, change: Change) -> None:
+    def adopt_ordered(self) -> None:
         """Do the same for the ready messages of an ordered pop, which otherwise wait in their queue."""
-        if self._all.has_states:
-            released = {"state": LeaseState.RELEASED, "until_ms": self._all.log_time(), "ordered": False, "request": ""}
-            batch = self._leases.batch()
-            self._change(change, {at: replace(lease, **released) for at, lease in batch.items() if lease.is_ready})
-
-    def end_order(self, change: Change, below: int) -> None:
-        """Make the ordered leases below an offset ordinary ones, with what a push consumer has done to them since."""
-        batch, finished = self._leases.batch(), self._pushed_in_batch()
-        failures, leases = self.failures([*batch]), dict[int, Lease]()
-        for offset, lease in batch.items():
-            if offset < below and offset not in finished:
-                # the push consumer has counted a failure that the lease counts only at the end of its delay
-                count = max(lease.failures, failures.get(offset, 0) - (lease.state is LeaseState.FAILED))
-                leases[offset] = replace(lease, ordered=False, request="", failures=count)
-        self._change(change, leases)
-        self.finish(change, sorted(offset for offset in finished if offset < below))
+        for lease, offsets in self._leases.rows() if self._leases.ordered else ():
+            if lease.is_ready and lease.ordered:
+                self._all.start_timer(self.gid, self.key, lease, offsets)
 
     def keep_in_order(self, change: Change, *, is_ordered: bool) -> None:
-        """Divide the leased messages between a new holder and the retry topic, so that none reaches both.
+        """Make the released messages that a new holder will pull ordered, so that they are not copied for it too.
 
-        The holder pulls those with ordered leases. All must come after the last message that is copied because it is
-        in flight or waits out a delay. An ordered holder also pulls the released ones after the last that has failed.
+        An ordered holder pulls all that come after the last message that is in flight or has failed.
         """
-        committed = self.committed or 0
+        start, committed = self.pull_start() or 0, self.committed or 0
         leases = {at: lease for at in self.offsets() if at >= committed and (lease := self.lease(at)) is not None}
-        if copied := [at for at, lease in leases.items() if not (lease.ordered or lease.is_ready)]:
-            self.end_order(change, below=copied[-1])
-            leases = {at: lease for at, lease in leases.items() if at > copied[-1]}
-            start = next((at for at, lease in leases.items() if lease.ordered), self.next)
-        else:
-            start = self.pull_start() or 0
         if is_ordered:
             released = takewhile(lambda at: leases[at].is_ready and not leases[at].failures, reversed(leases))
             start = min([start, *released])
-        pulled = [at for at, lease in leases.items() if at >= start and not lease.ordered]
-        self._change(change, {at: replace(leases[at], ordered=True) for at in pulled})
+        pulled = [at for at, lease in leases.items() if at >= start and lease.is_released and not lease.ordered]
+        self._change(change, {at: replace(_ready(leases[at]), ordered=True) for at in pulled})
+
+    def finish_pushed(self, change: Change) -> None:
+        """End the ordered leases of the messages that a push consumer has finished."""
+        self.finish(change, sorted(self._pushed_in_batch()))
 
     def revoke_hold(self, change: Change) -> None:
         """Take the queue from a push consumer that seems dead. If it returns, it must not continue where it was."""

@@ -20,6 +20,7 @@ from broker.metadata.state import GroupState
 from broker.server.access import Access
 from broker.server.request import Request
 from broker.server.routes import route
+from broker.slices import Sliced
 from broker.store.message_store import Found
 from broker.topics.copies import origin_topic
 from broker.topics.resolver import Queues
@@ -56,9 +57,8 @@ class DeletedRetries(Component):
             if not (sees(request, TOPIC, queue.topic.name, (SUB,)) and sees(request, GROUP, group.name)):
                 continue
             first = await queue.first_offset()  # of a moved queue, only an earlier owner knows it
-            for offset in list(
-                cursor.offsets() if queue.topic.compacted else takewhile(first.__gt__, cursor.offsets())
-            ):
+            offsets = cursor.offsets() if queue.topic.compacted else takewhile(first.__gt__, cursor.offsets())
+            async for offset in Sliced(list(offsets)):
                 if (cursor.gid, cursor.key, offset) > after:
                     body += await self._retry(cursor, offset, is_deleted=offset < first)
                 if len(body) >= PAGE_BYTES:

@@ -169,8 +169,9 @@ class LeaseExpiry(Component):
         await self._replicator.capacity()
         expired = _Expired()
         for timer in due:
+            is_blocking = timer.lease.ordered and not timer.lease.is_ready
             try:
-                await (self._expire_ordered(timer) if timer.lease.ordered else self._collect(expired, timer))
+                await (self._expire_ordered(timer) if is_blocking else self._collect(expired, timer))
             except (OSError, StoreError, Overloaded, Refused) as error:
                 log.warning(
                     "cannot read or store popped messages for redelivery, will retry", extra={"error": str(error)}

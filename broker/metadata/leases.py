@@ -67,6 +67,11 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
         return self.state <= LeaseState.FETCHED
 
     @property
+    def is_released(self) -> bool:
+        """Whether it is ready, or will be without using an attempt."""
+        return self.state >= LeaseState.RELEASED
+
+    @property
     def is_ready(self) -> bool:
         return self.state is LeaseState.READY
 

@@ -77,7 +77,7 @@ def _state(pop_ms: int, until_ms: int) -> LeaseState:
 
 
 def _pop_ms(lease: Lease) -> int:
-    return _RELEASED if lease.state >= LeaseState.RELEASED else lease.pop_ms
+    return _RELEASED if lease.is_released else lease.pop_ms
 
 
 # --- applying their ops
@@ -158,7 +158,7 @@ def change_ops(gid: int, key: int, leases: Mapping[int, Lease], table: LeaseTabl
     for offset, lease in leases.items():
         pop_ms, until_ms = _pop_ms(lease), lease.until_ms
         if lease.is_ready:
-            until_ms = _WAITING if is_lite else _EXPIRED
+            until_ms = _WAITING if is_lite and not lease.ordered else _EXPIRED
             if lease.ordered and lease.failures > _failures(table, offset):
                 pop_ms = lease.pop_ms
         ops.append(PopHide(gid, tid_of(key), queue_of(key), offset, pop_ms, until_ms))

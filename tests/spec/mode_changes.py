@@ -1,7 +1,8 @@
 """Random histories of one consumer group that keeps changing its mode while messages are unfinished.
 
 The programs of the specification rarely change a mode more than twice. These histories do nothing else, so they are
-cheap. Every message must be finished exactly once, and each delivery must have the right attempt number.
+cheap. Every message must be finished exactly once, each delivery must have the right attempt number, and no message
+may overtake one that has failed in an ordered consumer.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import trio
 from tests.client.helpers.jobs import ONE, fill, opening
 from trimq import Client, Received
 from trimq.errors import BrokerError, first_cause
-from trimq.sim import Simulation, run_simulation
+from trimq.sim import SimSettings, Simulation, run_simulation
 
 MODES = ("pop", "ordered pop", "push", "ordered push")
 OUTCOMES = ("ack", "retry", "retry", "retry late", "release", "release late", "hold", "hold")
@@ -46,13 +47,17 @@ def draw(seed: int) -> tuple[int, list[Phase], str]:
     return rng.choice((1, 2, 3, 4, 6)), phases, rng.choice((*MODES, "lite"))
 
 
-def check(count: int, phases: list[Phase], last: str) -> None:
-    """Send `count` messages, run the phases, and let a consumer of the mode `last` finish the rest."""
+def check(count: int, phases: list[Phase], last: str, settings: SimSettings = ONE) -> list[str]:
+    """Send `count` messages, run the phases, and let a consumer of the mode `last` finish the rest.
+
+    Returns the messages in the order in which they were finished.
+    """
+    finished: list[str] = []
 
     async def scenario(sim: Simulation) -> None:
         async with sim.client() as mq:
             await fill(mq, count, lite=last == "lite")
-            group = _Group(mq)
+            group = _Group(mq, finished)
             for phase in phases:
                 await group.run(phase)
             try:
@@ -61,17 +66,22 @@ def check(count: int, phases: list[Phase], last: str) -> None:
                 if last != "lite" or "as an ordinary topic" not in error.message:  # it has pop retries
                     raise
                 await group.run(Phase("pop", ("ack",) * (count + 1), 0.5), wait_s=LATE.seconds + 3)
-            assert len(group.finished) == count, f"only {sorted(group.finished)} were delivered"
+            assert len(finished) == count, f"only {finished} were delivered"
             assert (await mq.admin.lag("g")).messages == 0, "a lag remains"
 
-    run_simulation(scenario, seed=1, settings=ONE)
+    run_simulation(scenario, seed=1, settings=settings)
+    return finished
 
 
 class _Group:
-    def __init__(self, mq: Client) -> None:
-        self.finished: set[str] = set()
+    def __init__(self, mq: Client, finished: list[str]) -> None:
+        self._finished = finished
         self._mq = mq
         self._failures = Counter[str]()
+        self._copied: set[str] = set()
+        """The messages that an unordered consumer has seen, and that may therefore come from a retry topic."""
+        self._blocking: set[str] = set()
+        """The others that have failed."""
 
     async def run(self, phase: Phase, wait_s: float = 0.5) -> None:
         held: list[Received] = []
@@ -81,9 +91,10 @@ class _Group:
                     message = await anext(jobs)
                 if waiting.cancelled_caught:
                     break
-                assert message.text not in self.finished, f"{phase.mode} repeats {message.text}"
+                assert message.text not in self._finished, f"{phase.mode} repeats {message.text}"
                 attempt = self._failures[message.text] + 1
                 assert message.attempt == attempt, f"{phase.mode} gets attempt {message.attempt}, not {attempt}"
+                self._check_order(phase.mode, message.text, outcome)
                 if outcome == "hold":
                     held.append(message)
                 else:
@@ -92,9 +103,19 @@ class _Group:
                 await message.release()
         await trio.sleep(phase.pause_s)
 
+    def _check_order(self, mode: str, text: str, outcome: str) -> None:
+        self._blocking.discard(text)
+        if mode in ("pop", "push"):
+            self._copied.add(text)
+            self._blocking.clear()
+        elif text not in self._copied:
+            assert not self._blocking, f"{mode} gets {text} before {self._blocking}"
+            if outcome.startswith("retry"):
+                self._blocking.add(text)
+
     async def _settle(self, message: Received, outcome: str) -> None:
         if outcome == "ack":
-            self.finished.add(message.text)
+            self._finished.append(message.text)
             await message.ack()
         elif outcome.startswith("retry"):
             self._failures[message.text] += 1

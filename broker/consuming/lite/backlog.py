@@ -318,9 +318,9 @@ class LiteBacklog:
         if key in self._scans and unread < self._scans[key].position:  # an operator reset the group's offsets
             self.drop(key)
         if (scan := self._scans.get(key)) is None:
-            cursor.end_order(inherited := Change(), below=unread)
-            if inherited:
-                self._cursors.write(inherited)
+            cursor.finish_pushed(change := Change())
+            if change:
+                self._cursors.write(change)
             scan = self._scans[key] = _Scan(array("q", cursor.offsets()))
         first, end = queue.bounds()
         del scan.inherited[: bisect_left(scan.inherited, max(scan.position, first))]

@@ -1,7 +1,7 @@
 """Moves pop retries that no pop will read to the retry topic that their subscription does read.
 
 This applies to a subscription that has switched to pull, and to retries that earlier releases stored under the name
-`%RETRY%group_topic`. The leader watches the retry topics that have such messages, and sleeps while there are none.
+`%RETRY%group_topic`. The leader watches the retry topics that have unfinished messages, and otherwise sleeps.
 """
 
 from __future__ import annotations
@@ -173,9 +173,9 @@ class StrandedRetries(Component):
                 usage = Usage("pull", subscription.expression, subscription.expression_type)
                 self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
-        change = Change()
         for cursor in leased:
-            cursor.adopt_ordered(change)
+            cursor.adopt_ordered()
+        change = Change()
         for queue in unread:
             self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
         if change:

@@ -161,16 +161,21 @@ def test_a_waiting_retry_of_a_purged_message_reaches_a_copy_of_the_cluster(by, m
     run(scenario)
 
 
-def test_a_waiting_retry_of_a_purged_message_is_lag_and_keeps_its_queue():
+@pytest.mark.parametrize("has_failed", [True, False])
+def test_a_purged_message_that_may_be_retried_is_lag_and_keeps_its_queue(has_failed):
     async def scenario(cluster, mq):
         await mq.admin.create_topic("t", queues=2, groups=[B])
         assert (await mq.send("t", "job", order_key="a")).queue.id == 1
         async with mq.pop("t", **FIRST) as jobs:
-            await (await anext(jobs)).retry(timedelta(seconds=100))
-        await mq.admin.purge_topic("t")
-        assert (await mq.admin.lag("g")).messages == 1
-        shrunk = await cluster.command("admin", "updateTopic", "-t", "t", "-r", 1, "-w", 1)
-        assert "would hide unread messages" in shrunk.stdout + shrunk.errors
+            job = await anext(jobs)
+            if has_failed:
+                await job.retry(timedelta(seconds=100))
+            await mq.admin.purge_topic("t")
+            assert (await mq.admin.lag("g")).messages == 1
+            shrunk = await cluster.command("admin", "updateTopic", "-t", "t", "-r", 1, "-w", 1)
+            assert "would hide unread messages" in shrunk.stdout + shrunk.errors
+            if not has_failed:
+                await job.retry(timedelta(seconds=100))
         drained = await cluster.command("admin", "group", "drain", "-g", B, "--yes", "--wait", 40)
         assert not drained.ok
         assert "not consumed by g" in drained.stdout + drained.errors
