@@ -497,7 +497,8 @@ class Cursor:
                 )
             elif offset in failures:
                 again[offset] = replace(lease, failures=failures[offset])
-        self._change(change, {at: _ready(known) for at, known in self.blocking().items() if at not in again})
+        if (blocking := self.blocking()) and not self._is_lite:  # there they block only their own lite topics
+            self._change(change, {at: _ready(known) for at, known in blocking.items() if at not in again})
         puts = LeasePut.grouped(self.gid, self.key, 0, again)
         if following > unread:
             first_time = [offset for offset in offsets if offset not in again]

@@ -42,3 +42,8 @@ def test_a_delayed_retry_does_not_reorder_the_messages_of_an_ordered_pop():
 
 def test_below_level_7_a_lite_consumer_gets_what_an_ordered_pop_has_failed():
     check(2, [Phase("ordered pop", ("retry late",))], "lite", LEVEL_6)
+
+
+def test_a_lite_consumer_does_not_end_the_retry_delay_of_another_message():
+    phases = [Phase("pop", ("release late",), 3), Phase("ordered pop", ("retry late",))]
+    assert check(2, phases, "lite") == ["0", "1"]
