@@ -33,6 +33,7 @@ from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Topics, op_for, topic_of
 from trimq.message.names import QUARANTINE_GROUP, retry_topic
 from trimq.wire.codes import ResponseCode
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "TEMPLATE_TOPIC",
@@ -193,6 +194,7 @@ def check_ops(ops: Sequence[Op], feature_level: int) -> None:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
                 f"quotas of {op.account.name} need feature level 7: upgrade all replicas, and remove maxFeatureLevel",
+                Reason.LEVEL_TOO_LOW.ext,
             )
         if isinstance(op, ConfigPut):
             try:

@@ -729,7 +729,7 @@ async def _put_quotas(session: Session, broker: str, name: str, quotas: Mapping[
     try:
         await session.request(broker, RequestCode.SET_QUOTAS, {"username": name}, encode_body(quotas))
     except BrokerError as error:
-        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED and "need feature level" not in error.remark:
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED and error.reason != Reason.LEVEL_TOO_LOW:
             raise
         log.warning(
             "warning: account %s was created without its quotas (%s), because %s does not support them: %s",

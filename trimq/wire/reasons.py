@@ -45,6 +45,8 @@ class Reason(StrEnum):
     """An operator has turned off sending for the topic or the broker, for example to drain it."""
     MESSAGE_GONE = "message_gone"
     """A message that is sent back is no longer in the log."""
+    LEVEL_TOO_LOW = "level_too_low"
+    """The replica group's feature level does not support quotas."""
     NO_CONSUMER_ONLINE = "no_consumer_online"
     NOT_FOUND = "not_found"
     """The producer group or statistic that was asked for is unknown."""
