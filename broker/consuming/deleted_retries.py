@@ -57,7 +57,9 @@ class DeletedRetries(Component):
             if not (sees(request, TOPIC, queue.topic.name, (SUB,)) and sees(request, GROUP, group.name)):
                 continue
             first = await queue.first_offset()  # of a moved queue, only an earlier owner knows it
-            offsets = cursor.offsets() if queue.topic.compacted else takewhile(first.__gt__, cursor.offsets())
+            offsets = cursor.offsets()
+            if queue.topic.deletes_oldest_first:
+                offsets = takewhile(first.__gt__, offsets)
             async for offset in Sliced(list(offsets)):
                 if (cursor.gid, cursor.key, offset) > after:
                     body += await self._retry(cursor, offset, is_deleted=offset < first)

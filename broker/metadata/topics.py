@@ -98,6 +98,11 @@ class Topic:
         """Whether store times increase with log position. Compaction rewrites older messages at later positions."""
         return not self.compacted
 
+    @property
+    def deletes_oldest_first(self) -> bool:
+        """Whether every message from a queue's first offset on is still stored. Compaction leaves gaps."""
+        return not self.compacted
+
     def any_queue(self, number: int) -> int:
         """Map an arbitrary number to a queue, for a message without a key or a priority."""
         return 0 if self.prioritised else number % max(1, self.write_count)
