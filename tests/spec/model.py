@@ -594,14 +594,17 @@ class Model:
                 allowances[:] = [kept for kept in allowances if not kept.tolerance.ends_when_idle]
         sub.active_at = self.now()
 
-    def end(self, run: Run) -> str:
-        """Record that a handler is about to return, and return its outcome: "ack", "fail", "reject" or "release"."""
+    def end(self, run: Run, *, timed_out: bool = False) -> str:
+        """Record that a handler is about to return, and return its outcome: "ack", "fail", "reject" or "release".
+
+        A handler that `timed_out` has failed, even if another copy of its message has failed first.
+        """
         sub, number = run.sub, run.message.number
         self._touch(sub)
         sub.running.remove(run)
         action = "ack"
         if run.debt is not None and sub.owed.get(number) is run.debt:
-            action = self._handle(sub, run.debt, run.attempt)
+            action = self._handle(sub, run.debt, run.attempt, timed_out)
         sub.finished_at[number] = self.now()
         sub.outcomes.append(Outcome(self.now(), number, action))
         return action
@@ -633,9 +636,9 @@ class Model:
                 return other
         return None
 
-    def _handle(self, sub: Subscription, debt: Debt, attempt: int) -> str:
+    def _handle(self, sub: Subscription, debt: Debt, attempt: int, timed_out: bool) -> str:
         number, handling, first = debt.message.number, debt.message.handling, not debt.seen
-        fails = self._fails(debt)
+        fails = timed_out or self._fails(debt)
         debt.seen, debt.lowest, debt.highest = True, attempt, attempt
         debt.not_before = -inf
         debt.in_order &= sub.mode in ORDERED

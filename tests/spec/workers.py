@@ -112,11 +112,11 @@ class Worker(LibraryMember):
         await trio.sleep(run.message.takes)
         return self._finish(run)
 
-    def _finish(self, run: Run) -> str:
+    def _finish(self, run: Run, *, timed_out: bool = False) -> str:
         if self._crashed:
             return "ack"
         self._runs.remove(run)
-        return self._model.end(run)
+        return self._model.end(run, timed_out=timed_out)
 
     async def _hang(self, run: Run) -> None:
         """Block until the library cancels the handler, which it must do at the time limit."""
@@ -126,7 +126,7 @@ class Worker(LibraryMember):
         except trio.Cancelled:
             if trio.current_time() >= due - RACE_S:
                 self._model.reached["time limits"] += 1
-                self._finish(run)
+                self._finish(run, timed_out=True)
             raise
         raise Violation("time limit", f"{self._sub.group} did not stop the handler of {run.message}")
 
