@@ -176,6 +176,8 @@ class PullProcessor(Component):
     def pull(self, request: TypedRequest[PullHeader], reply: ReplyTo) -> bytes | None:
         """Serve a pull from memory or from disk, or hold it. Raises `Refused` for an invalid pull."""
         header = request.header
+        self.check_broker_is_readable()
+        self._check_group(header)
         topic = self.readable_topic(header)
         if not 0 <= header.queue_id < (topic.queue_count if header.inspect else topic.read_count):
             raise Refused(
@@ -228,8 +230,7 @@ class PullProcessor(Component):
         return None
 
     def readable_topic(self, header: PullHeader) -> Topic:
-        """Return the topic. Raises `Refused` unless it exists and its permissions let this consumer group read it."""
-        self._check_group(header)
+        """Return the topic. Raises `Refused` unless it exists and its permissions let it be read."""
         name = header.topic.encode()
         topic = self._state.topics.get(name)
         if topic is None and self._replicator.admitting:
@@ -248,13 +249,15 @@ class PullProcessor(Component):
             )
         return topic
 
-    def _check_group(self, header: PullHeader) -> None:
+    def check_broker_is_readable(self) -> None:
         if not self._config.permission & 4:
             raise Refused(
                 ResponseCode.NO_PERMISSION,
                 f"broker {self._config.broker_name} is write-only (brokerPermission)",
                 Reason.WRITE_ONLY.ext,
             )
+
+    def _check_group(self, header: PullHeader) -> None:
         group = self._state.groups.get(header.consumer_group)
         if group is None:
             if not self._admission.leader_term.config.creation.auto_create_group:

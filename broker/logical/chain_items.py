@@ -42,15 +42,21 @@ class ChainItems:
         self._pulls = pulls
 
     async def pull(self, request: Request) -> bytes:
-        """Serve a pull without long polling. Even an empty result is SUCCESS and includes the bounds."""
+        """Serve a pull without long polling. Even an empty result is SUCCESS and includes the bounds.
+
+        The owner decides whether the consumer group may read. It also reads for a paused one, to store an outcome.
+        """
         header, owners = PullHeader.from_ext(request.ext), self._queues.owners
+        delivered = request.ext.get("delivered") == "true"
+        if not delivered:
+            self._pulls.check_broker_is_readable()
         self._pulls.readable_topic(header)
         if not self._replicator.admitting:
             own = self._config.broker_name
             return request.relay(await owners.forward(request.command, request.reply.peer, header.topic, own))
         queue = await self._item(request)
         first, end = queue.bounds()
-        found = await self._read(header, queue, delivered=request.ext.get("delivered") == "true")
+        found = await self._read(header, queue, delivered=delivered)
         if getattr(request.reply, "queued", 0) > BACKPRESSURE_BYTES:
             raise Refused(
                 ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier responses have not been read yet: retry the pull"

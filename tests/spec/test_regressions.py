@@ -3,10 +3,12 @@
 import pytest
 
 from tests.spec.deployment import Setup
-from tests.spec.group_steps import Pause
+from tests.spec.group_steps import Pause, SetRetryDelays
+from tests.spec.handler_steps import SendHanging
 from tests.spec.job_steps import (
     AddWorker,
     BreakConnections,
+    Deploy,
     Outage,
     ReplicaGroupDown,
     SendMany,
@@ -18,6 +20,7 @@ from tests.spec.program import Program, check, replay
 from tests.spec.steps import (
     AddQueues,
     CheckLag,
+    Crash,
     CreateParent,
     CreateTopic,
     DeleteTopic,
@@ -274,3 +277,13 @@ def test_an_ordered_worker_keeps_its_progress_through_a_long_outage():
 def test_a_removed_replica_group_keeps_no_keys_in_a_route_from_before_its_drain():
     sends = SendByGrpc(key="k1"), SendByGrpc(key="k2")
     check(CreateTopic(), Join(mode="pop"), *sends, Wait(), Drain(remove=True), *sends)
+
+
+def test_a_paused_group_stores_the_dead_letter_of_a_message_from_before_a_move():
+    stored = CreateTopic(kind="logical"), StartWorker(), MoveQueue(), Crash(), SendSlow(handling="reject", takes=0.3)
+    check(*stored, Drain(), StartWorker(), Pause())
+
+
+def test_a_retry_and_its_original_both_exceed_the_time_limit_after_a_reset():
+    hanging = StartWorker(), Deploy(time_limit=True), SendHanging(), SetRetryDelays(delays=(2, 4))
+    check(CreateTopic(), *hanging, Pause(restart=True), Reset())
