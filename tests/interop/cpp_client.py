@@ -58,6 +58,7 @@ def push(namesrv: str, topic: str, group: str, count: int, seconds: float) -> No
         body = message.body.decode() if isinstance(message.body, bytes) else message.body
         with lock:
             seen[body] = seen.get(body, 0) + 1
+            say(event="got", body=body)
             if len(seen) >= count:
                 done.set()
         try:

@@ -15,9 +15,9 @@ The Python, Node and Go programs accept `lite-push-named ENDPOINT TOPIC GROUP NA
 lite topics. Python's also accepts `lite-simple-named`.
 
 Programs print JSON lines. A producer prints `{"event": "sent", "count": n}` periodically, `{"event": "error", ...}`,
-and finally `{"event": "done", "failed": [body, ...]}`. A consumer prints `started`, and finally `{"event": "done",
-"deliveries": n, "bodies": [...]}`. gRPC programs run until they are killed. Their consumers print `{"event": "got",
-"body": ...}` for each delivery, and their producers pause before message n while the file `hold-n` exists.
+and finally `{"event": "done", "failed": [body, ...]}`. A consumer prints `started`, `{"event": "got", "body": ...}` for
+each delivery, and finally `{"event": "done", "deliveries": n, "bodies": [...]}`. gRPC programs run until they are
+killed, and their producers pause before message n while the file `hold-n` exists.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class Program:
             each.unlink()
 
     def deliveries(self, wanted: set[str], silent_s: float) -> list[str]:
-        """Return a gRPC consumer's deliveries once it has all of `wanted`, or has received nothing for `silent_s`."""
+        """Return a consumer's deliveries once it has all of `wanted`, or has received nothing for `silent_s`."""
         count, since = 0, time.monotonic()
         while not wanted.issubset(self.got) and time.monotonic() < since + silent_s:
             time.sleep(0.5)

@@ -6,7 +6,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.interop.bench import Killer, create_topic, stored
-from tests.interop.drivers import GRPC, Program, ThirdPartyClient
+from tests.interop.drivers import Program, ThirdPartyClient
 from tests.interop.table import FAILED, PASSED, Row, record
 from trimq.testing.local_cluster import LocalCluster
 
@@ -35,11 +35,7 @@ def send_and_push(
         failed = set(producer.until("done", 200)["failed"])
         killer.healed()
         there = stored(namesrv, topic)
-        if client in GRPC:
-            got = consumer.deliveries(there.bodies, 120)
-            read = {"deliveries": len(got), "bodies": set(got)}
-        else:
-            read = consumer.until("done", 620)
+        got = consumer.deliveries(there.bodies, 120)
     finally:
         for program in programs:
             program.close()
@@ -67,18 +63,18 @@ def send_and_push(
             note="; ".join(note for note in notes if note),
         )
     )
-    unseen = len(there.bodies - set(read["bodies"]))
+    unseen = len(there.bodies - set(got))
     record(
         Row(
             client=client.name,
             version=client.version,
             feature=f"push with tags, leader kills{how}",
             result=FAILED if unseen else PASSED,
-            messages=len(read["bodies"]),
+            messages=len(set(got)),
             kills=killer.kills,
             lost=unseen,
             errors=0,
-            note=f"{read['deliveries'] - len(read['bodies'])} delivered again",
+            note=f"{len(got) - len(set(got))} delivered again",
         )
     )
     assert not lost

@@ -55,6 +55,7 @@ async function push(nameSrv, topic, consumerGroup, count, seconds) {
   consumer.subscribe(topic, 'TagA || TagB', async (message) => {
     const body = message.body.toString();
     seen.set(body, (seen.get(body) ?? 0) + 1);
+    say({ event: 'got', body });
     if (seen.size >= count) enough();
   });
   await consumer.ready();
