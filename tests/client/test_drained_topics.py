@@ -1,5 +1,7 @@
 """Sends by a producer that has missed a drain."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -8,6 +10,7 @@ from tests.spec.deployment import Deployment, Setup
 from trimq import Message
 from trimq.errors import Denied, NoRoute
 from trimq.sim import SimSettings, run_simulation, simulate
+from trimq.sim.cluster import CLIENT_IP, NAMESRV_IP
 
 
 @pytest.mark.parametrize("key", [None, "k"])
@@ -60,3 +63,29 @@ async def test_an_atomic_send_to_a_read_only_topic_fails_at_once(sim):
         await mq.admin.put_topic("jobs", read_queues=1, write_queues=1, perm=4)
         with pytest.raises((Denied, NoRoute)), trio.fail_after(0.5):
             await producer.send_atomic([Message(topic="jobs", body=b"second")] * 2)
+
+
+def test_keyed_sends_leave_a_read_only_replica_group_although_the_name_server_is_slow():
+    async def scenario(sim):
+        cluster = Deployment(sim, Setup())
+        await cluster.wait_ready(sim.groups)
+        async with cluster.connect() as admin, cluster.connect() as mq:
+            await admin.admin.create_topic("t", queues=2)
+            await mq.send("t", "before", order_key="a")
+            sim.net.slow[CLIENT_IP, NAMESRV_IP] = sim.net.slow[NAMESRV_IP, CLIENT_IP] = 0.2
+            denied_s, began = [], trio.current_time()
+
+            async def send(key):
+                try:
+                    await mq.send("t", "after", order_key=key)
+                except Denied:
+                    denied_s.append(trio.current_time() - began)
+
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(admin.admin.update_topic, "t", perm=4, broker="broker-a"))
+                for key in "abcd" * 25:
+                    nursery.start_soon(send, key)
+                    await trio.sleep(0.05)
+            assert max(denied_s, default=0) < 2.5
+
+    run_simulation(scenario, seed=1, settings=Setup().settings())

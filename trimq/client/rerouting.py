@@ -91,13 +91,15 @@ class Rerouter:
         known, backoff = self._partitioners.known, Backoff(self._instance.rng)
         # The name server may learn of a change later than the client, but of a drain long before it refuses sends.
         is_denied = all(isinstance(error, Denied) for error in hold.refusals.values())
-        with anyio.move_on_after(REFRESH_S if is_denied else ROUTE_WAIT_S):
+        with anyio.move_on_after(REFRESH_S if is_denied else ROUTE_WAIT_S) as waiting:
             while topic in known and any(queue in known[topic].sorted for queue in hold.refusals):
                 await anyio.sleep(backoff.next_s())
                 with suppress(TrimqError):
                     await self._instance.routes.refresh(topic)
                 if is_denied:
                     break
+        if waiting.cancelled_caught:
+            self._instance.routes.doubt(topic)  # a slow name server has more time in the background
         if topic in known:
             known[topic].stop_waiting_for(hold.refusals)
         while topic in known and self._has_strays(topic, known[topic]):  # noqa: ASYNC110  (several accumulators)

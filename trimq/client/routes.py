@@ -369,6 +369,14 @@ class _Young:
     pause: float
 
 
+@dataclass(slots=True)
+class _Query:
+    """A query for a route, which concurrent callers share."""
+
+    ended: anyio.Event
+    was_cancelled: bool = False
+
+
 class Routes:
     """A cache of routes, with a view of every replica group that has appeared in one."""
 
@@ -377,7 +385,7 @@ class Routes:
         self._rng = rng
         self._new_group = new_group
         self._routes: dict[str, Route] = {}
-        self._requesting: dict[str, anyio.Event] = {}
+        self._requesting: dict[str, _Query] = {}
         self._wanted: dict[str, int] = {}
         self._used: set[str] = set()
         """The topics that were looked up since the last full refresh."""
@@ -486,16 +494,19 @@ class Routes:
 
         Concurrent callers for one topic share a single query. Raises `NoRoute` if no name server responds.
         """
-        while (requesting := self._requesting.get(topic)) is not None:
-            await requesting.wait()
-            if topic in self._routes:
+        while (shared := self._requesting.get(topic)) is not None:
+            await shared.ended.wait()
+            if topic in self._routes and not shared.was_cancelled:
                 return self._routes[topic]
-        done = self._requesting[topic] = anyio.Event()
+        query = self._requesting[topic] = _Query(anyio.Event())
         try:
             route = await self._namesrv.route(topic)
+        except anyio.get_cancelled_exc_class():
+            query.was_cancelled = True
+            raise
         finally:
             del self._requesting[topic]
-            done.set()
+            query.ended.set()
         if route is not None:
             self._learn(topic, route)
         elif topic in self._wanted:
