@@ -534,10 +534,10 @@ class Cursor:
             offsets = [offset for offset in unread if not includes(finished, offset)]
             self.take_unread(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), unread.stop)
 
-    def adopt_ordered(self) -> None:
-        """Do the same for the ready messages of an ordered pop, which otherwise wait in their queue."""
-        for lease, offsets in self._leases.rows() if self._leases.ordered else ():
-            if lease.is_ready and lease.ordered:
+    def adopt_ready(self) -> None:
+        """Do the same for the ready messages, which otherwise wait in their queue."""
+        for lease, offsets in self._leases.rows() if self.ready else ():
+            if lease.is_ready:
                 self._all.start_timer(self.gid, self.key, lease, offsets)
 
     def keep_in_order(self, change: Change, *, is_ordered: bool) -> None:

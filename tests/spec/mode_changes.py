@@ -14,11 +14,13 @@ import random
 import sys
 from collections import Counter
 from datetime import timedelta
+from itertools import cycle
 from typing import NamedTuple
 
 import trio
 
 from tests.client.helpers.jobs import ONE, fill, opening
+from tests.spec.deployment import Deployment, Setup, simulated_tools
 from trimq import Client, Received
 from trimq.errors import BrokerError, first_cause
 from trimq.sim import SimSettings, Simulation, run_simulation
@@ -35,6 +37,8 @@ class Phase(NamedTuple):
     mode: str
     outcomes: tuple[str, ...]
     pause_s: float = 0
+    then_moves: bool = False
+    """Whether the queue, which is then a logical one, moves to the other replica group before the pause."""
 
 
 def draw(seed: int) -> tuple[int, list[Phase], str]:
@@ -44,7 +48,10 @@ def draw(seed: int) -> tuple[int, list[Phase], str]:
         Phase(rng.choice(MODES), tuple(rng.choices(OUTCOMES, k=rng.randint(1, 4))), rng.choice((0, 0, 3)))
         for _ in range(rng.randint(2, 5))
     ]
-    return rng.choice((1, 2, 3, 4, 6)), phases, rng.choice((*MODES, "lite"))
+    count, last = rng.choice((1, 2, 3, 4, 6)), rng.choice((*MODES, "lite"))
+    if last != "lite" and rng.random() < 0.3:
+        phases = [phase._replace(then_moves=rng.random() < 0.5) for phase in phases]
+    return count, phases, last
 
 
 def check(count: int, phases: list[Phase], last: str, settings: SimSettings = ONE) -> list[str]:
@@ -53,24 +60,55 @@ def check(count: int, phases: list[Phase], last: str, settings: SimSettings = ON
     Returns the messages in the order in which they were finished.
     """
     finished: list[str] = []
+    is_logical = any(phase.then_moves for phase in phases)
 
     async def scenario(sim: Simulation) -> None:
         async with sim.client() as mq:
-            await fill(mq, count, lite=last == "lite")
+            if is_logical:
+                queue = _LogicalQueue(sim)
+                await queue.fill(mq, count)
+            else:
+                await fill(mq, count, lite=last == "lite")
             group = _Group(mq, finished)
             for phase in phases:
                 await group.run(phase)
+                if phase.then_moves:
+                    await queue.move()
+                await trio.sleep(phase.pause_s)
             try:
-                await group.run(Phase(last, ("ack",) * (count + 1), 0.5), wait_s=LATE.seconds + 3)
+                await group.run(Phase(last, ("ack",) * (count + 1)), wait_s=LATE.seconds + 3)
             except BrokerError as error:
                 if last != "lite" or "as an ordinary topic" not in error.message:  # it has pop retries
                     raise
-                await group.run(Phase("pop", ("ack",) * (count + 1), 0.5), wait_s=LATE.seconds + 3)
+                await group.run(Phase("pop", ("ack",) * (count + 1)), wait_s=LATE.seconds + 3)
+            await trio.sleep(0.5)
             assert len(finished) == count, f"only {finished} were delivered"
             assert (await mq.admin.lag("g")).messages == 0, "a lag remains"
 
-    run_simulation(scenario, seed=1, settings=settings)
+    with simulated_tools():
+        run_simulation(scenario, seed=1, settings=Setup().settings() if is_logical else settings)
     return finished
+
+
+class _LogicalQueue:
+    def __init__(self, sim: Simulation) -> None:
+        self._cluster = Deployment(sim, Setup())
+        self._groups = sim.groups
+        self._owners = cycle(sim.groups)
+
+    async def fill(self, mq: Client, count: int) -> None:
+        await self._cluster.wait_ready(self._groups)
+        await self._command(f"topic spread jobs --queues 1 --on {next(self._owners)} --yes")
+        await trio.sleep(0.5)
+        for number in range(count):
+            await mq.send("jobs", str(number))
+
+    async def move(self) -> None:
+        await self._command(f"topic move jobs 0 --to {next(self._owners)} --yes")
+
+    async def _command(self, line: str) -> None:
+        output = await self._cluster.command(*line.split())
+        assert output.ok, output
 
 
 class _Group:
@@ -101,7 +139,6 @@ class _Group:
                     await self._settle(message, outcome)
             for message in held:
                 await message.release()
-        await trio.sleep(phase.pause_s)
 
     def _check_order(self, mode: str, text: str, outcome: str) -> None:
         self._blocking.discard(text)

@@ -47,3 +47,7 @@ def test_below_level_7_a_lite_consumer_gets_what_an_ordered_pop_has_failed():
 def test_a_lite_consumer_does_not_end_the_retry_delay_of_another_message():
     phases = [Phase("pop", ("release late",), 3), Phase("ordered pop", ("retry late",))]
     assert check(2, phases, "lite") == ["0", "1"]
+
+
+def test_a_released_retry_that_stays_behind_in_a_move_reaches_a_push_consumer():
+    check(1, [Phase("pop", ("retry",), 3), Phase("pop", ("hold",), then_moves=True)], "push")

@@ -160,7 +160,7 @@ class StrandedRetries(Component):
             return None
         unread = [queue for queue in queues if queue.count_from(self._unread(group.gid, queue))]
         leased = [cursor for queue in queues if (cursor := self._cursors.at(group.gid, queue.key)).unfinished]
-        if not unread and not leased:  # any lease may become an ordered one, without a change of its queue
+        if not unread and not leased:  # any lease may become ready, without a change of its queue
             return None
         subscription = view.tables.subscriptions.get(group.gid, owner.topic)
         if subscription is None or members is None or not members.has_push_members:
@@ -174,7 +174,7 @@ class StrandedRetries(Component):
                 self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
         for cursor in leased:
-            cursor.adopt_ordered()
+            cursor.adopt_ready()
         change = Change()
         for queue in unread:
             self._cursors.at(group.gid, queue.key).adopt(change, *queue.bounds())
