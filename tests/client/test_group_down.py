@@ -23,9 +23,10 @@ KEYS = [f"k{number}" for number in range(8)]
 two_groups = simulate(seeds=1, settings=SimSettings(nodes=1, groups=2, broker={"admin_allow": (CLIENT_IP,)}))
 
 
-async def restart_with(sim, *groups, after=0):
+async def restart_with(sim, *groups, after=0, down_s=0):
     await trio.sleep(after)
     await sim.nodes[0].kill()
+    await trio.sleep(down_s)
     sim.groups[:] = groups
     await sim.nodes[0].start()
     assert await sim.until(lambda: all(map(sim.leader, groups)), 30)
@@ -188,6 +189,20 @@ async def test_keys_stay_with_a_replica_group_that_was_never_down_for_a_minute(s
             await trio.sleep(61)
             with trio.fail_after(60):
                 after = await producer.send(Message.of("t", "after", order_key=key))
+    assert after.queue == before.queue
+
+
+@two_groups
+async def test_keys_stay_with_a_replica_group_that_returns_from_an_outage_of_all(sim):
+    async with sim.client() as mq, mq.producer() as producer:
+        await mq.admin.create_topic("t", queues=2)
+        await trio.sleep(0.5)
+        key = next(key for key in KEYS if pick_by_key(QUEUES, key).group == B)
+        before = await producer.send(Message.of("t", "before", order_key=key))
+        await restart_with(sim, A)
+        await producer._instance.routes.refresh("t")
+        await restart_with(sim, A, B, down_s=KEYED_S + 5)
+        after = await producer.send(Message.of("t", "after", order_key=key))
     assert after.queue == before.queue
 
 

@@ -46,6 +46,7 @@ class Partitioner:
         "index",
         "keyed",
         "keyed_until",
+        "missing",
         "provisional_until",
         "queues",
         "sorted",
@@ -60,6 +61,7 @@ class Partitioner:
         provisional_until: float = 0.0,
         keyed: tuple[Queue, ...] = (),
         keyed_until: float = 0.0,
+        missing: tuple[Queue, ...] = (),
         sys_flag: int = 0,
     ) -> None:
         self.sys_flag = sys_flag
@@ -70,7 +72,11 @@ class Partitioner:
         those that have just joined it, because a key that moves while its messages are in flight would lose its order.
         """
         self.keyed_until = keyed_until if self.keyed != queues else 0.0
-        """The time at which `keyed` switches to the route's queues, or 0 if they are already the same."""
+        """The earliest time at which `keyed` switches to the route's queues, or 0 if they are already the same."""
+        self.missing = missing
+        """The queues that the latest route lists as down. Their keys stay until a later route gives them up, because
+        their replica group may have returned unnoticed.
+        """
         self.queues = interleave(queues)
         self.index = start % len(queues)
         self.current = self.queues[self.index]
@@ -99,11 +105,6 @@ class Partitioner:
         """Remap keys now if they were waiting for queues that the broker has reported as nonexistent."""
         if any(queue in self.keyed and queue not in self.sorted for queue in missing):
             self.keyed, self.keyed_until = self.sorted, 0.0
-
-    def wait_for_missing(self, route: Route) -> None:
-        """Keep keys with a missing group for as long as the name server says: it may have returned in between."""
-        if self.keyed_until and any(queue in self.keyed for queue in route.missing):
-            self.keyed_until = max(self.keyed_until, route.missing_until)
 
     def advance(self) -> Queue:
         """Advance to the next queue and return it."""
@@ -155,7 +156,7 @@ class Partitioner:
         return pick_by_key(queues, message.order_key or message.topic)
 
     def _for_keys(self) -> tuple[Queue, ...]:
-        if self.keyed_until and anyio.current_time() >= self.keyed_until:
+        if self.keyed_until and anyio.current_time() >= self.keyed_until and set(self.missing).isdisjoint(self.keyed):
             self.keyed, self.keyed_until = self.sorted, 0.0
         return self.keyed
 
@@ -171,7 +172,9 @@ class Partitioner:
         until = anyio.current_time() + KEYED_S
         if self.keyed_until and set(queues) <= set(self.sorted):
             until = self.keyed_until  # no queue is new, so a missing group gets no extra time
-        return Partitioner(queues, start=self.index, keyed=keyed, keyed_until=until, sys_flag=route.sys_flag)
+        return Partitioner(
+            queues, start=self.index, keyed=keyed, keyed_until=until, missing=route.missing, sys_flag=route.sys_flag
+        )
 
 
 class Partitioners:
@@ -234,6 +237,7 @@ class Partitioners:
             provisional_until=until,
             keyed=route.key_queues,
             keyed_until=route.missing_until,
+            missing=route.missing,
             sys_flag=route.sys_flag,
         )
         self._instance.routes.want(topic)
@@ -283,8 +287,8 @@ class Partitioners:
         if partitioner is None or route is None:
             return
         queues = route.write_queues
-        partitioner.wait_for_missing(route)
         if not queues or (queues == partitioner.sorted and route.sys_flag == partitioner.sys_flag):
+            partitioner.missing = route.missing
             return
         provisional = anyio.current_time() < partitioner.provisional_until and not route.owners
         if provisional and not partitioner.groups <= {queue.group for queue in queues}:

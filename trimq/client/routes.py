@@ -526,7 +526,7 @@ class Routes:
         if topic in self._wanted and (before is None or not before.has_queues_of(route)):
             seen_to_change = before is not None or topic in self._absent
             self._refresh_soon(topic, ROUTE_EXPECTED_S if seen_to_change else ROUTE_DISCOVERED_S)
-        if route.missing and topic in self._wanted:  # keys must not leave a group that has returned unnoticed
+        if route.missing and topic in self._wanted:  # its keys wait for the next route
             self._refresh_within(topic, max((route.missing_until - anyio.current_time()) / 2, ROUTE_EXPECTED_S))
         self._absent.discard(topic)
         if topic in self._created:
@@ -536,8 +536,7 @@ class Routes:
             self.group(group.name).routed(group.addresses)
             if not known:
                 self._new_group()
-        is_later_outage = before is not None and route.missing and route.missing_until > before.missing_until + 1
-        if before != route or is_later_outage:
+        if before != route:
             for watcher in self._watchers:
                 watcher(topic)
 
