@@ -268,7 +268,8 @@ class GrpcMember(Member):
             try:
                 if is_repeat:
                     route = await client.route(self._sub.source, pb.READ)
-                    queue = next((found for found in route if found.broker.name == queue.broker.name), queue)
+                    other = route[0] if self._sub.mode in LITE else queue  # any endpoint relays a lite outcome
+                    queue = next((found for found in route if found.broker.name == queue.broker.name), other)
                 async with client.channel(queue) if is_repeat else nullcontext(channel) as current:
                     return await self._settle(current, message, action)
             except TrimqError as error:
