@@ -65,13 +65,15 @@ async def test_an_atomic_send_to_a_read_only_topic_fails_at_once(sim):
             await producer.send_atomic([Message(topic="jobs", body=b"second")] * 2)
 
 
-def test_keyed_sends_leave_a_read_only_replica_group_although_the_name_server_is_slow():
+@pytest.mark.parametrize("idle_s", [0, 16])
+def test_keyed_sends_leave_a_read_only_replica_group_although_the_name_server_is_slow(idle_s):
     async def scenario(sim):
         cluster = Deployment(sim, Setup())
         await cluster.wait_ready(sim.groups)
         async with cluster.connect() as admin, cluster.connect() as mq:
             await admin.admin.create_topic("t", queues=2)
             await mq.send("t", "before", order_key="a")
+            await trio.sleep(idle_s)
             sim.net.slow[CLIENT_IP, NAMESRV_IP] = sim.net.slow[NAMESRV_IP, CLIENT_IP] = 0.2
             denied_s, began = [], trio.current_time()
 

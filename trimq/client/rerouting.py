@@ -99,7 +99,7 @@ class Rerouter:
                 if is_denied:
                     break
         if waiting.cancelled_caught:
-            self._instance.routes.doubt(topic)  # a slow name server has more time in the background
+            self._instance.routes.moved(topic)  # a slow name server has more time in the background
         if topic in known:
             known[topic].stop_waiting_for(hold.refusals)
         while topic in known and self._has_strays(topic, known[topic]):  # noqa: ASYNC110  (several accumulators)

@@ -567,7 +567,7 @@ class Routes:
             self._refresh_soon(topic, ROUTE_EXPECTED_S)
 
     def moved(self, topic: str) -> None:
-        """Refresh a wanted topic promptly, because a leader or a logical queue has moved."""
+        """Refresh a wanted topic promptly, because a leader, a logical queue or its writable queues have changed."""
         young = self._young.get(topic)
         if topic in self._wanted and (young is None or young.pause > ROUTE_EXPECTED_S):
             self._refresh_soon(topic, ROUTE_EXPECTED_S)
