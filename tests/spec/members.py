@@ -14,7 +14,7 @@ import trimq
 from tests.spec.deployment import Deployment
 from tests.spec.grpc_calls import GrpcCaller, GrpcChannel
 from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, ORDERED, PUSH, Model, Subscription
-from trimq.errors import BrokerError, TrimqError
+from trimq.errors import BrokerError, NoRoute, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 
@@ -262,14 +262,18 @@ class GrpcMember(Member):
     async def _settle_patiently(
         self, channel: GrpcChannel, queue: pb.MessageQueue, message: pb.Message, action: str
     ) -> None:
-        """Repeat an outcome until a broker accepts or refuses it, as Apache's push consumers do."""
+        """Repeat an outcome until a broker accepts or refuses it, as Apache's push consumers do.
+
+        Unlike them, repeat it past a replica group that has only relayed the message, and that may now be down.
+        """
         client, deadline, is_repeat = self._caller(), trio.current_time() + OUTAGE_S, False
         while True:
             try:
-                if is_repeat:
+                if is_repeat and self._sub.mode in LITE:
+                    queue = await self._queue_of_owner(message)
+                elif is_repeat:
                     route = await client.route(self._sub.source, pb.READ)
-                    other = route[0] if self._sub.mode in LITE else queue  # any endpoint relays a lite outcome
-                    queue = next((found for found in route if found.broker.name == queue.broker.name), other)
+                    queue = next((found for found in route if found.broker.name == queue.broker.name), queue)
                 async with client.channel(queue) if is_repeat else nullcontext(channel) as current:
                     return await self._settle(current, message, action)
             except TrimqError as error:
@@ -282,6 +286,14 @@ class GrpcMember(Member):
             is_repeat = True
             await trio.sleep(0.2)
 
+    async def _queue_of_owner(self, message: pb.Message) -> pb.MessageQueue:
+        """Return a queue of the replica group that stores a lite message, which another one may have relayed."""
+        owner = message.system_properties.receipt_handle.split()[5]
+        for queue in await self._caller().route(self._sub.source, pb.READ):
+            if queue.broker.name == owner:
+                return queue
+        raise NoRoute(f"{owner} is down")
+
     async def _settle(self, channel: GrpcChannel, message: pb.Message, action: str) -> None:
         system = message.system_properties
         target = {"group": pb.Resource(name=self._sub.group), "topic": message.topic}
@@ -293,9 +305,7 @@ class GrpcMember(Member):
             if self._sub.mode not in LITE:
                 await channel.call("ForwardMessageToDeadLetterQueue", request)
                 return
-            client, owner = self._caller(), system.receipt_handle.split()[5]  # it may have been relayed
-            queues = [each for each in await client.route(self._sub.source, pb.READ) if each.broker.name == owner]
-            async with client.channel(queues[0]) as direct:
+            async with self._caller().channel(await self._queue_of_owner(message)) as direct:
                 await direct.call("ForwardMessageToDeadLetterQueue", request)
         else:
             request = pb.ChangeInvisibleDurationRequest(**target, **receipt)

@@ -57,7 +57,7 @@ def draw(seed: int) -> tuple[int, list[Phase], str]:
 def check(count: int, phases: list[Phase], last: str, settings: SimSettings = ONE) -> list[str]:
     """Send `count` messages, run the phases, and let a consumer of the mode `last` finish the rest.
 
-    Returns the messages in the order in which they were finished.
+    Returns the messages in the order in which they were finished. A history with moves has its own `settings`.
     """
     finished: list[str] = []
     is_logical = any(phase.then_moves for phase in phases)
