@@ -4,7 +4,8 @@ Each replica group runs on its own machine, and their clocks are an hour apart. 
 must agree within `AGREE_S`, on an outcome that the model allows. Run a campaign with `python -m tests.spec.catalog`.
 
 The model knows nothing of versions. A change is certain if it is the last to its subject, and either succeeded
-everywhere or was made while the copies agreed and is still on some disk.
+everywhere or was made while the copies agreed and is still on some disk. A deletion wins against a
+concurrent edit, so a withdrawal that follows a partial deletion may find the account gone.
 """
 
 from __future__ import annotations
@@ -123,6 +124,7 @@ class History:
         """Fact → its value, and the replica groups that are known to have stored it."""
         self.unsettled: set[tuple[str, str]] = set()
         """The facts on which the copies may differ."""
+        self.partly_deleted: set[str] = set()
         self.copies: dict[Machine, dict[str, bytes]] = {}
         self.secrets: list[tuple[str, str]] = []
 
@@ -204,6 +206,10 @@ class History:
         if "secret" in effect:
             self.secrets.append((name, effect["secret"]))
         is_settled = self.unsettled.isdisjoint((name, subject) for subject in ("exists", *effect))
+        if kind == "delete" and not everywhere:
+            self.partly_deleted.add(name)
+        elif "exists" in effect and everywhere:
+            self.partly_deleted.discard(name)
         if "exists" in effect:
             self.certain = {fact: known for fact, known in self.certain.items() if fact[0] != name}
         elif name in GROUPS:
@@ -223,6 +229,8 @@ class History:
         await trio.sleep(AGREE_S)
         facts = self.machines[0].facts()
         for fact, (value, holders) in self.certain.items():
+            if value is False and fact[0] in self.partly_deleted and (fact[0], "exists") not in facts:
+                continue
             assert not holders or facts.get(fact) == value, f"{fact} is {facts.get(fact)}, expected {value}"
             self.reached["facts checked"] += bool(holders)
         for _ in range(2):
@@ -238,6 +246,7 @@ class History:
         agreed = {(name, "exists"): None for name in ACCOUNTS + GROUPS} | facts
         self.certain = {fact: (value, {machine.group for machine in self.machines}) for fact, value in agreed.items()}
         self.unsettled.clear()
+        self.partly_deleted.clear()
 
 
 def explore(seed: int, reached: Counter[str], steps: int = 30) -> str:
