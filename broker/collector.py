@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import gc
 
-from broker.config import peers_parser as peers_parser
 from trimq.platform import return_large_blocks
 
 __all__ = ["quiet_collector"]
 
 
-GC_THRESHOLD = 50_000
-"""Net allocations between collections. Requests create many short-lived objects, and a pause risks a missed heartbeat.
-"""
+GC_THRESHOLDS = (10_000, 1, 200)
+"""A collection stalls the event loop for about 0.5 µs per object. With these, one visits at most 30,000 objects, apart
+from a full collection after every six million net allocations. Requests in flight alone rarely trigger one."""
 LARGE_BLOCK_BYTES = 2 << 20
 """Larger than a full entry, and smaller than the buffers in which a snapshot sorts the indexes."""
 
@@ -22,4 +21,4 @@ def quiet_collector() -> None:
     return_large_blocks(LARGE_BLOCK_BYTES)
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD, 50, 100)
+    gc.set_threshold(*GC_THRESHOLDS)

@@ -13,7 +13,6 @@ import trio
 
 from broker.admin.replication import Hosting
 from broker.config import BrokerConfig, ConfigError
-from broker.config import peers_parser as peers_parser
 from broker.env import Env
 from broker.metadata.ops import NewerVersion
 from broker.replica import Replica, open_replica
