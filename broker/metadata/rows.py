@@ -68,8 +68,11 @@ def as_bytes(encode: Callable[[V], bytes], decode: Callable[[bytes], V]) -> Code
 
 
 def packed(value_type: type[V]) -> Codec[V]:
-    """Return the codec that stores a value as MessagePack. The type must be immutable, because readers share values."""
-    return as_bytes(msgspec.msgpack.encode, lru_cache(maxsize=4_096)(msgspec.msgpack.Decoder(value_type).decode))
+    """Return the codec that stores a value as MessagePack. The type must be immutable, because readers share values.
+
+    The cache saves decoding a large value once per queue. It is small, because it keeps the values of deleted rows.
+    """
+    return as_bytes(msgspec.msgpack.encode, lru_cache(maxsize=256)(msgspec.msgpack.Decoder(value_type).decode))
 
 
 @dataclass(frozen=True)
