@@ -2,7 +2,8 @@
 
 A rate is a token bucket that may go into debt, so a request of any size passes while there is credit. Reads are paid
 for afterwards, by the bodies of the responses. Acknowledgements, commits and heartbeats are never refused. Each refusal
-pauses its connection briefly, so that a client that does not back off cannot keep the broker busy.
+pauses its connection, and for longer once the account exceeds `REFUSALS_PER_S`, so that clients that do not back off
+cannot keep the broker busy.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ from trimq.wire.reasons import Reason
 
 __all__ = ["Throttle"]
 
-PAUSE_S: Final = 0.02
+PAUSE_MIN_S: Final = 0.02
+PAUSE_MAX_S: Final = 1.0
+"""Well below the 3 s after which RocketMQ's clients time out."""
+REFUSALS_PER_S: Final = 500
 WINDOW_S: Final = 10.0
 """The time over which a reported rate is averaged."""
 _SENDS: Final = frozenset(
@@ -88,6 +92,15 @@ class _Use:
     rates: dict[str, _Rate] = field(default_factory=lambda: {quota: _Rate() for quota in RATES})
     connections: set[Pacing] = field(default_factory=set)
     refused: Counter[str] = field(default_factory=Counter)
+    refusals: _Rate = field(default_factory=lambda: _Rate(REFUSALS_PER_S))
+
+    def refuse(self, quota: str) -> float:
+        """Count a refusal, and return for how long to pause its connection."""
+        self.refused[quota] += 1
+        if (wait_s := self.refusals.wait_s()) >= PAUSE_MAX_S:
+            return PAUSE_MAX_S
+        self.refusals.spend(1)
+        return max(wait_s, PAUSE_MIN_S)
 
 
 class Throttle:
@@ -149,9 +162,9 @@ class Throttle:
             raise Refused(code, remark, Reason.OVER_QUOTA.ext)
 
     def _refused(self, reply: ReplyTo, name: str, quota: str) -> None:
-        self._use(name).refused[quota] += 1
+        pause_s = self._use(name).refuse(quota)
         if (pacing := getattr(reply, "pacing", None)) is not None:
-            pacing.pause(PAUSE_S)
+            pacing.pause(pause_s)
 
     def payer(self, account: Callable[[], Account | None], reply: ReplyTo) -> Payer:
         """Return the block in which to serve a request, so that its account pays for what it creates."""

@@ -14,6 +14,11 @@ from trimq import Message, Start
 from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
+from trimq.remoting.client import open_remoting_client
+from trimq.sim.cluster import CLIENT_PORT
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+from trimq.wire.signature import Credentials
 
 
 async def used(mq):
@@ -117,6 +122,29 @@ def test_throttled_messages_arrive_once_and_in_order_at_the_rates(mode):
         assert [labels["quota"] for labels, count in refused.samples if count] == ["read_rate", "send_rate"]
 
     scenario()
+
+
+@with_quotas(send_rate=1_000)
+async def test_more_connections_buy_no_more_refusals(cluster, root, shop):
+    send = Command(code=RequestCode.SEND_MESSAGE_V2, ext={"b": "jobs"}, body=bytes(1_000))
+
+    async def repeat(client):
+        while True:
+            await client.invoke(f"10.0.0.1:{CLIENT_PORT}", send)
+
+    async def flood():
+        async with (
+            open_remoting_client(cluster.sim.clients(), credentials=Credentials("shop", SECRET)) as client,
+            trio.open_nursery() as nursery,
+        ):
+            for _ in range(16):
+                nursery.start_soon(repeat, client)
+
+    with trio.move_on_after(5):
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(flood)
+    assert 1_000 < sum(use.refused for use in await root.admin.quotas("shop")) < 3_500
 
 
 @with_quotas(send_rate=1_000)
