@@ -1,81 +1,102 @@
 """Throughput of topics and consumer groups over a minute, an hour and a day: stored, consumed and sent back.
 
-Nothing is counted on the hot path. A topic's stored count is the growth of its queues' ends, and a consumer group's
+Nothing is counted per message. A topic's stored count is the growth of its queues' ends, and a consumer group's
 finished count is the growth of its offsets. Both derive from the log, so every replica has them and a failover does not
 reset them. Their sizes come from the queue index. Only send-backs are counted as they arrive.
 
-The windows are those of RocketMQ's StatsItem: a sample every 10 s for the minute, every 10 minutes for the hour, and
-every hour for the day. All totals are read every 10 s, in slices.
+The windows are those of RocketMQ's StatsItem: they advance every 10 s for the minute, every 10 minutes for the hour,
+and every hour for the day. A sample reads only the queues that have grown, so an idle topic costs no time.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from bisect import bisect_left
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
 import trio
 
 from broker.hooks import Component, background_task
-from broker.metadata.ops import key_of, tid_of
-from broker.metadata.state import GroupState
+from broker.metadata.ops import tid_of
+from broker.metadata.state import Deleted, GroupState
 from broker.server.metrics import Counters
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.store.queue_index import UNIT_WORDS, QueueIndex
 from trimq.wire.body.stats import BrokerStatsData, StatsItem
 
-__all__ = ["GROUP_GET", "SAMPLE_S", "TOPIC_PUT", "Statistics"]
+__all__ = ["SAMPLE_S", "Statistics"]
 
-SAMPLE_S = 10.0
-TOPIC_PUT = "TOPIC_PUT_NUMS"
-GROUP_GET = "GROUP_GET_NUMS"
-SENT_BACK = "SNDBCK_PUT_NUMS"
-TOPIC = -1
-"""The reader id of the topic itself. The other readers of a queue are consumer group ids."""
-ITEMS_MAX = 100_000
-"""The maximum number of items that are sampled."""
-SIZED_MAX = 1024
+SAMPLE_S: Final = 10.0
+SIZED_MAX: Final = 1024
 """If a queue grows by more messages between two samples, their size is extrapolated from this many of the newest."""
-SLICE = 256
-"""The number of items to process between two checkpoints."""
+SLICE: Final = 256
+"""The number of queues to process between two checkpoints."""
+_WINDOWS: Final = ((0.0, 7), (600.0, 7), (3600.0, 25))
+"""For the minute, the hour and the day: the time between its possible starts, and their number."""
+_MARKS_MAX: Final = 48
+
+
+class _Windows:
+    """The times of the samples at which a window starts now, or will start later."""
+
+    def __init__(self) -> None:
+        self.starts = [deque[float](maxlen=count) for _, count in _WINDOWS]
+        self.now = self.previous = trio.current_time()
+
+    def advance(self) -> None:
+        self.previous, self.now = self.now, trio.current_time()
+        for starts, (period, _) in zip(self.starts, _WINDOWS, strict=True):
+            if not starts or self.now - starts[-1] >= period:
+                starts.append(self.now)
 
 
 @dataclass(slots=True)
-class _Item:
-    """Samples of (seconds, total), oldest first. Totals never decrease."""
+class _Series:
+    """The totals of one topic, or of one consumer group in a topic. They never decrease."""
 
-    minute: list[tuple[float, int]] = field(default_factory=list)
-    hour: list[tuple[float, int]] = field(default_factory=list)
-    day: list[tuple[float, int]] = field(default_factory=list)
+    since: float
+    count: int = 0
+    size: int = 0
+    marks: list[tuple[float, int, int]] = field(default_factory=list)
+    """The time of each sample after which the totals grew, and the totals at that time."""
+    offsets: dict[int, int] = field(default_factory=dict)
+    """Queue key → the offset up to which messages have been counted."""
 
-    def sample(self, now: float, total: int) -> None:
-        newest = self.day[-1][1] if self.day else total
-        total = max(total, self.minute[-1][1] if self.minute else newest)
-        sample = now, total
-        for samples, period, most in (self.minute, 0.0, 7), (self.hour, 600.0, 7), (self.day, 3600.0, 25):
-            if not (samples and period) or now - samples[-1][0] >= period:
-                samples.append(sample)
-                del samples[:-most]
+    def add(self, windows: _Windows, count: int, size: int = 0) -> None:
+        """Add what has happened between the last two samples."""
+        if not count:
+            return
+        if not self.marks or self.marks[-1][0] != windows.previous:
+            self.marks.append((windows.previous, self.count, self.size))
+        self.count, self.size = self.count + count, self.size + size
+        if len(self.marks) > _MARKS_MAX:
+            needed = {bisect_left(self.marks, (start,)) for starts in windows.starts for start in starts}
+            self.marks = [mark for number, mark in enumerate(self.marks) if number in needed]
 
-    def data(self, events: _Item) -> BrokerStatsData:
-        """Return the statistics. `events` counts the messages that this item measures, and may be the item itself."""
-        return BrokerStatsData(
-            statsDay=_grown(self.day, self.minute[-1], events.day, events.minute[-1]),
-            statsHour=_grown(self.hour, self.minute[-1], events.hour, events.minute[-1]),
-            statsMinute=_grown(self.minute, self.minute[-1], events.minute, events.minute[-1]),
-        )
+    def data(self, windows: _Windows, *, in_bytes: bool = False) -> BrokerStatsData:
+        minute, hour, day = (self._grown(starts[0], windows.now, in_bytes) for starts in windows.starts)
+        return BrokerStatsData(statsDay=day, statsHour=hour, statsMinute=minute)
+
+    def _grown(self, start: float, now: float, in_bytes: bool) -> StatsItem:
+        _, count, size = next((mark for mark in self.marks if mark[0] >= start), (now, self.count, self.size))
+        count, elapsed = self.count - count, now - max(start, self.since)
+        grown = self.size - size if in_bytes else count
+        return StatsItem(avgpt=grown / count if count else 0.0, sum=grown, tps=grown / elapsed if elapsed else 0.0)
 
 
-_Samples = list[tuple[float, int]]
+@dataclass(slots=True)
+class _Group:
+    """What is known of one consumer group."""
 
-
-def _grown(
-    samples: _Samples, newest: tuple[float, int], events: _Samples, newest_event: tuple[float, int]
-) -> StatsItem:
-    then, before = samples[0]
-    now, total = newest
-    grown, count = total - before, newest_event[1] - events[0][1]
-    return StatsItem(avgpt=grown / count if count else 0.0, sum=grown, tps=grown / (now - then) if now > then else 0.0)
+    sampled: Mapping[int, int] = field(default_factory=dict)
+    """Its offsets at the last sample."""
+    finished: dict[int, _Series] = field(default_factory=dict)
+    """By topic id."""
+    sent_back: dict[str, _Series] = field(default_factory=dict)
+    """By topic name."""
 
 
 class Statistics(Component):
@@ -86,105 +107,106 @@ class Statistics(Component):
         self._state = state
         self._queues = queues
         self._counters = counters
-        state.on_deleted.append(counters.forget)
-        self._items: dict[tuple[str, str], _Item] = {}
-        self._sized: dict[int, dict[int, int]] = {}
-        """Reader → queue → the offset up to which sizes have been summed."""
-        self._totals: dict[int, dict[int, int]] = {}
-        """Consumer group → topic → the sum of its offsets at the last sample."""
-        self._sent_back: Counter[str] = Counter()
+        self._windows = _Windows()
+        self._totals = {name: _Series(self._windows.now) for name in ("BROKER_PUT_NUMS", "BROKER_GET_NUMS")}
+        self._topics: dict[int, _Series] = {}
+        self._groups: dict[int, _Group] = {}
+        self._grown: dict[int, int] = {}
+        """The ends of the queues that have grown since the last sample."""
+        self._sent_back: dict[tuple[str, str], int] = {}
+        """By topic and consumer group, since the last sample."""
+        self._highest_topic: int | None = None
+        """The highest topic id at the last sample, or None if the next sample is the first of this state."""
         self._scanned = 0
-        self._last: tuple[float, int] | None = None
-        """When the last sample was taken, and the highest topic id then."""
+        state.on_deleted.extend((counters.forget, self._forget))
+        state.on_touched.append(lambda ends: self._grown.update(ends))
+        state.on_restored.append(self._start_over)
 
     def data(self, name: str, key: str) -> BrokerStatsData | None:
         """Return a statistic such as `TOPIC_PUT_NUMS` of a topic or `GROUP_GET_NUMS` of `topic@group`, or None."""
-        item = self._items.get((name, key))
-        return item.data(self._items[name.replace("_SIZE", "_NUMS"), key]) if item is not None else None
+        series = self._find(name, key) if self._windows.starts[0] else None
+        return series.data(self._windows, in_bytes=name.endswith("_SIZE")) if series is not None else None
+
+    def _find(self, name: str, key: str) -> _Series | None:
+        topic_name, _, group_name = key.partition("@")
+        topic, group = self._state.topics.get(topic_name.encode(errors="replace")), self._state.groups.get(group_name)
+        known = self._groups.get(group.gid, _Group()) if group is not None else _Group()
+        match name:
+            case "TOPIC_PUT_NUMS" | "TOPIC_PUT_SIZE" if topic is not None and topic_name == key:
+                return self._topics.get(topic.tid) or _Series(self._windows.now)
+            case "GROUP_GET_NUMS" | "GROUP_GET_SIZE" if topic is not None:
+                return known.finished.get(topic.tid)
+            case "SNDBCK_PUT_NUMS":
+                return known.sent_back.get(topic_name)
+        return self._totals.get(name) if key == self._cluster else None
 
     def sent_back(self, topic: str, group: str) -> None:
         """Count a message of a topic that a consumer group sent back."""
-        key = f"{topic}@{group}"
-        if key not in self._sent_back:
-            self._put(SENT_BACK, key, trio.current_time(), 0)
-        self._sent_back[key] += 1
+        self._sent_back[topic, group] = self._sent_back.get((topic, group), 0) + 1
 
     def finished_per_s(self, topic: str, group: str) -> float:
         """Return how many of a topic's messages a consumer group finished per second over the last minute."""
-        found = self.data(GROUP_GET, f"{topic}@{group}")
+        found = self.data("GROUP_GET_NUMS", f"{topic}@{group}")
         return found.statsMinute.tps if found is not None else 0.0
+
+    def _forget(self, deleted: Deleted) -> None:
+        for tid in deleted.topics.values():
+            self._topics.pop(tid, None)
+        for gid in deleted.groups.values():
+            self._groups.pop(gid, None)
+
+    def _start_over(self) -> None:
+        self._topics, self._groups, self._highest_topic = {}, {}, None
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Sample until cancelled."""
         task_status.started()
         while True:
-            await self._sample(trio.current_time())
+            await self._sample()
             await trio.sleep(SAMPLE_S)
 
-    async def _sample(self, now: float) -> None:
-        self._put("BROKER_PUT_NUMS", self._cluster, now, self._counters.put_messages)
-        self._put("BROKER_GET_NUMS", self._cluster, now, self._counters.get_messages)
-        sized: dict[int, dict[int, int]] = {}
-        then, highest = self._last or (now, self._state.topics.highest)
-        self._last = now, self._state.topics.highest
-        for info in list(self._state.topics.all()):
-            await self._turn(info.queue_count)
-            keys = [key_of(info.tid, queue) for queue in range(max(info.read_queues, info.write_queues))]
-            ends = {key: self._queues.next_offset(key) for key in keys}
-            if info.tid > highest:
-                self._begin(TOPIC_PUT, info.name, then, TOPIC, ends)
-            self._put(TOPIC_PUT, info.name, now, sum(ends.values()))
-            self._grow("TOPIC_PUT_SIZE", info.name, now, await self._bytes(TOPIC, ends, sized))
-        totals: dict[int, dict[int, int]] = {}
-        for group in list(self._state.groups.all()):
+    async def _sample(self) -> None:
+        windows, highest, self._highest_topic = self._windows, self._highest_topic, self._state.topics.highest
+        windows.advance()
+        totals = self._counters.put_messages, self._counters.get_messages
+        for series, total in zip(self._totals.values(), totals, strict=True):
+            series.add(windows, total - series.count)
+        grown, self._grown = self._grown, {}
+        async for key in Sliced(self._queues.keys() if highest is None else grown, SLICE):
+            if (tid := tid_of(key)) in self._state.topics.by_id:
+                if tid not in self._topics:
+                    self._topics[tid] = _Series(windows.previous)
+                await self._count(self._topics[tid], key, self._queues.next_offset(key), from_zero=highest is not None)
+        for gid in list(self._state.groups.by_id):
             await self._turn()
-            if self._is_idle(group.gid):
-                sized[group.gid], totals[group.gid] = self._sized[group.gid], self._totals[group.gid]
-                for tid, total in totals[group.gid].items():
-                    if (read := self._state.topics.by_id.get(tid)) is not None:
-                        self._put_group(f"{read.name}@{group.name}", now, total, 0)
-                        await self._turn()
-                continue
-            sums = totals[group.gid] = {}
-            for tid, offsets in self._by_topic(group.gid).items():
-                await self._turn(len(offsets))
-                if (read := self._state.topics.by_id.get(tid)) is not None:
-                    key, sums[tid] = f"{read.name}@{group.name}", sum(offsets.values())
-                    if tid > highest:
-                        self._begin(GROUP_GET, key, then, group.gid, offsets)
-                    self._put_group(key, now, sums[tid], await self._bytes(group.gid, offsets, sized))
-        self._sized, self._totals = sized, totals
-        for key, total in list(self._sent_back.items()):
-            if self._state.groups.get(key.rpartition("@")[2]) is None:
-                del self._sent_back[key]
-            else:
-                self._put(SENT_BACK, key, now, total)
-        for gone in [key for key, item in self._items.items() if item.minute[-1][0] != now]:
-            del self._items[gone]
+            await self._sample_group(gid, highest)
+        sent_back, self._sent_back = self._sent_back, {}
+        async for (topic, name), count in Sliced(sent_back.items(), SLICE):
+            if (group := self._state.groups.get(name)) is not None:
+                known = self._groups.setdefault(group.gid, _Group())
+                known.sent_back.setdefault(topic, _Series(windows.previous)).add(windows, count)
 
-    def _is_idle(self, gid: int) -> bool:
-        """Return whether a group's offsets are unchanged since the last sample, so that they can be skipped."""
-        topics = self._state.topics.by_id
-        if gid not in self._totals or self._sized.get(gid) != self._state.offsets.of_group(gid):
-            return False
-        return not any(tid in topics and topics[tid].renumbers for tid in self._totals[gid])
+    async def _sample_group(self, gid: int, highest_topic: int | None) -> None:
+        """Count a group's progress. A topic that was created since the last sample counts from its first message."""
+        topics, offsets, group = self._state.topics, self._state.offsets.of_group(gid), self._groups.get(gid)
+        if offsets == (group.sampled if group is not None else {}) or gid not in self._state.groups.by_id:
+            return
+        group = self._groups.setdefault(gid, _Group())
+        group.sampled, by_topic = dict(offsets), self._by_topic(gid)
+        group.finished = {tid: series for tid, series in group.finished.items() if tid in by_topic}
+        group.sent_back = {name: series for name, series in group.sent_back.items() if topics.get(name.encode())}
+        for tid, ends in by_topic.items():
+            is_new = highest_topic is not None and tid > highest_topic
+            if tid not in group.finished:
+                group.finished[tid] = _Series(self._windows.previous if is_new else self._windows.now)
+            for key, end in ends.items():
+                await self._turn()
+                await self._count(group.finished[tid], key, end, from_zero=is_new)
 
-    def _put_group(self, key: str, now: float, total: int, grown: int) -> None:
-        self._put(GROUP_GET, key, now, total)
-        self._grow("GROUP_GET_SIZE", key, now, grown)
-
-    def _begin(self, name: str, key: str, then: float, reader: int, queues: Mapping[int, int]) -> None:
-        """Start a topic created since the last sample at zero, so that its first messages are counted too."""
-        for each in (name, name.replace("_NUMS", "_SIZE")):
-            self._items.pop((each, key), None)  # left over from a deleted topic with the same name
-            self._put(each, key, then, 0)
-        self._sized.setdefault(reader, {}).update(dict.fromkeys(queues, 0))
-
-    async def _turn(self, queues: int = 0) -> None:
-        self._scanned += 1 + queues // 8
-        if self._scanned >= SLICE:
-            self._scanned = 0
+    async def _turn(self) -> None:
+        self._scanned += 1
+        if self._scanned % SLICE == 0:
             await trio.lowlevel.checkpoint()
 
     def _by_topic(self, gid: int) -> dict[int, dict[int, int]]:
@@ -197,30 +219,19 @@ class Statistics(Component):
                 found[tid] = topic.stored_offsets(offsets, self._queues.next_offset)
         return found
 
-    async def _bytes(self, reader: int, ends: Mapping[int, int], sized: dict[int, dict[int, int]]) -> int:
-        """Return the size of the messages that a reader has passed since the last sample, and update `sized`."""
-        grown, earlier, noted = 0, self._sized.get(reader, {}), sized.setdefault(reader, {})
-        for key, end in ends.items():
-            before = earlier.get(key, end)
-            noted[key] = max(before, end)
-            if before >= end or (start := max(before, self._queues.first_offset(key))) >= end:
-                continue
-            try:
-                words = await self._queues.units(key, max(start, end - SIZED_MAX), min(end - start, SIZED_MAX))
-            except (LookupError, StoreError, OSError):
-                continue  # deleted or corrupt, so their size is unknown
-            if words:
-                grown += sum(words[1::UNIT_WORDS]) * (end - start) * UNIT_WORDS // len(words)
-        return grown
+    async def _count(self, series: _Series, key: int, end: int, *, from_zero: bool) -> None:
+        """Count a queue's messages up to `end`. A queue that is new to the series starts at zero, or else there."""
+        before = series.offsets.setdefault(key, 0 if from_zero else end)
+        if before < end:
+            series.offsets[key] = end
+            series.add(self._windows, end - before, await self._size(key, before, end))
 
-    def _grow(self, name: str, key: str, now: float, grown: int) -> None:
-        item = self._items.get((name, key))
-        self._put(name, key, now, grown + (item.minute[-1][1] if item is not None else 0))
-
-    def _put(self, name: str, key: str, now: float, total: int) -> None:
-        item = self._items.get((name, key))
-        if item is None:
-            if len(self._items) >= ITEMS_MAX:
-                return
-            item = self._items[name, key] = _Item()
-        item.sample(now, total)
+    async def _size(self, key: int, start: int, end: int) -> int:
+        start = max(start, self._queues.first_offset(key))
+        if start >= end:
+            return 0
+        try:
+            words = await self._queues.units(key, max(start, end - SIZED_MAX), min(end - start, SIZED_MAX))
+        except (LookupError, StoreError, OSError):
+            return 0  # deleted or corrupt, so their size is unknown
+        return sum(words[1::UNIT_WORDS]) * (end - start) * UNIT_WORDS // len(words) if words else 0

@@ -36,6 +36,27 @@ async def test_statistics_skip_idle_offsets(autojump_clock: MockClock, monkeypat
         assert BrokerStatsData.from_json(response.body).statsMinute.sum == 2
 
 
+async def test_idle_topics_are_not_sampled_and_their_windows_still_advance(autojump_clock, monkeypatch) -> None:
+    async with open_local() as (_, user, _world):
+
+        async def sums() -> list[int]:
+            ext = {"statsName": "TOPIC_PUT_NUMS", "statsKey": "T"}
+            data = BrokerStatsData.from_json((await user.request(RequestCode.VIEW_BROKER_STATS_DATA, ext)).body)
+            return [data.statsMinute.sum, data.statsHour.sum, data.statsDay.sum]
+
+        await trio.sleep(SAMPLE_S / 2)
+        for _ in range(65):
+            await user.send("T", b"x")
+            await trio.sleep(SAMPLE_S)
+        assert await sums() == [6, 65, 65]
+        monkeypatch.setattr(Statistics, "_count", None)
+        for pause_s, expected in (70, [0, 65, 65]), (3_500, [0, 5, 65]):
+            for _ in range(pause_s // 70):
+                await trio.sleep(70)
+                found = await sums()
+            assert found == expected
+
+
 async def test_lease_timers_are_rebuilt_in_slices(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     count, timers = 3 * 512, lease_timers.LeaseTimers()
     monkeypatch.setattr(cursor, "LeaseTimers", lambda: timers)
