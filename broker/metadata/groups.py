@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any, TypeAlias
 
 from broker.metadata.ops import GroupPut, Scalar
+from broker.metadata.snapshot_encoding import Rows
 from trimq.message.retry import RetryPolicy
 from trimq.wire.body.retry import GroupRetryPolicy, read_policy
 from trimq.wire.sorted_names import SortedNames
@@ -173,7 +174,7 @@ class Groups:
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
-        return {**flat, "groups": [info.fields() for info in flat["groups"]]}
+        return {**flat, "groups": Rows(info.fields() for info in flat["groups"])}
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self.by_name.clear()

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 
 from broker.metadata.ops import Scalar
 from broker.metadata.overlay import OverlayDict, Stamp
+from broker.metadata.snapshot_encoding import Rows
 
 __all__ = ["Key", "Owner", "Progress", "ProgressOverlay", "ProgressTable"]
 
@@ -106,7 +107,7 @@ class ProgressTable:
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
-        return {"values": [[kind, key, value] for (kind, key), value in flat["values"].items()]}
+        return {"values": Rows((*key, value) for key, value in flat["values"].items())}
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self.values.clear()

@@ -24,6 +24,7 @@ from broker.metadata.groups import PRIORITY_FACTOR, GroupInfo
 from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, TopicPut, key_of
 from broker.metadata.queue_mapping import QueueMapping, uid_of
 from broker.metadata.retention_limits import RetentionLimits
+from broker.metadata.snapshot_encoding import Rows
 from trimq.message import names, properties
 from trimq.message.lite import EXPIRATION
 from trimq.message.record import Record, RecordHead
@@ -410,12 +411,12 @@ class Topics:
 
     def flat(self) -> dict[str, Any]:
         """Return an independent copy for a snapshot."""
-        ops = [topic.op for topic in self.by_id.values()]
-        return {"highest": self.highest, "topics": ops, "deleted": list(self.deleted.items())}
+        return {"highest": self.highest, "topics": list(self.by_id.values()), "deleted": dict(self.deleted)}
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
-        return {**flat, "topics": [info.fields() for info in flat["topics"]]}
+        topics = Rows(topic.op.fields() for topic in flat["topics"])
+        return {**flat, "topics": topics, "deleted": Rows(flat["deleted"].items())}
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self.by_name.clear()

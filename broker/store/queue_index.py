@@ -35,6 +35,7 @@ from typing import Final, NamedTuple
 from zlib_ng.zlib_ng import crc32
 
 from broker.index import Index
+from broker.slices import Sliced
 from broker.store.errors import StoreBroken, StoreError, StoreRefused, TierDamaged
 from broker.store.fs import FileSystem, offload, pack_column, read_whole, unpack_column, write_whole
 from broker.store.index_merge import MERGE_FILES, find_mergeable
@@ -75,6 +76,8 @@ HOT_UNITS_MIN: Final = 32
 """The minimum number of units that each queue keeps in memory."""
 MERGE_UNITS_MAX: Final = 1 << 20
 """The limit for a merged file, because merging happens in memory."""
+SLICE: Final = 2_048
+"""The number of queues to process between two checkpoints."""
 
 
 class IndexDamaged(StoreError):
@@ -316,15 +319,36 @@ class _Queue:
 
 @dataclass(frozen=True, slots=True)
 class Sealing:
-    """A flat copy of the units that a snapshot seals. It is taken between two entries and written later."""
+    """The queues as they were between two entries, for a snapshot that reads them later."""
 
     first: int
     last: int
     """The last log entry covered, inclusive."""
-    runs: list[UnitRun]
-    keys: array[int]
-    lows: array[int]
-    ends: array[int]
+    queues: dict[int, _Queue]
+    bounds: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The first offset and the end that a queue had then, if it has changed since."""
+    keys: array[int] = field(default_factory=lambda: array("Q"))
+    lows: array[int] = field(default_factory=lambda: array("Q"))
+    ends: array[int] = field(default_factory=lambda: array("Q"))
+
+    def preserve(self, key: int) -> None:
+        """Call this before a queue changes."""
+        if key not in self.bounds and (queue := self.queues.get(key)) is not None:
+            self.bounds[key] = queue.low, queue.end
+
+    async def collect(self) -> list[UnitRun]:
+        """Fill `keys`, `lows` and `ends`, and return the units that are not sealed yet."""
+        runs: list[UnitRun] = []
+        async for key in Sliced(sorted(self.queues), SLICE):
+            queue = self.queues[key]
+            low, end = self.bounds.get(key) or (queue.low, queue.end)
+            self.keys.append(key)
+            self.lows.append(low)
+            self.ends.append(end)
+            if queue.sealed < end:
+                start, stop = ((offset - queue.base) * UNIT_WORDS for offset in (queue.sealed, end))
+                runs.append(UnitRun(key, queue.sealed, queue.words[start:stop]))
+        return runs
 
 
 class QueueIndex:
@@ -339,6 +363,7 @@ class QueueIndex:
         self._segments: list[IndexSegment] = []
         self._sealed_to = 0
         """Log index up to which units are in sealed files."""
+        self._frozen: Sealing | None = None
         self.compacted: Mapping[int, Blocks] = {}
         """The queues of compacted topics. The state machine maintains this mapping."""
         self._holder = 0
@@ -471,7 +496,7 @@ class QueueIndex:
 
     async def holds_below(self, position: int) -> bool:
         """Return whether any queue retains a message below a log position. True if the index cannot be read."""
-        for key in (self._holder, *self._queues):
+        async for key in Sliced((self._holder, *self._queues), SLICE):
             try:
                 words = await self.units(key, self.first_unit(key), 1)
             except (LookupError, IndexDamaged, OSError):
@@ -513,6 +538,8 @@ class QueueIndex:
 
     def extend(self, key: int, first: int, units: Sequence[int]) -> int:
         """Add units of three words each, starting at offset `first`. Return the queue's end."""
+        if self._frozen is not None:
+            self._frozen.preserve(key)
         queue = self._queues.get(key)
         if queue is not None and first == queue.end:
             queue.words.extend(units)
@@ -525,6 +552,8 @@ class QueueIndex:
 
     def append(self, key: int, offset: int, position: int, size: int, tags_code: int) -> int:
         """Add one unit and return the queue's end. Raises `StoreBroken` if the log contradicts itself."""
+        if self._frozen is not None:
+            self._frozen.preserve(key)
         queue = self._queues.get(key)
         if queue is None:
             if offset:
@@ -548,6 +577,8 @@ class QueueIndex:
 
     def trim(self, key: int, first: int) -> None:
         """Advance a queue's first offset to `first`, unless it is already higher."""
+        if self._frozen is not None:
+            self._frozen.preserve(key)
         if (queue := self._queues.get(key)) is not None:
             queue.low = max(queue.low, min(first, queue.end))
 
@@ -559,37 +590,33 @@ class QueueIndex:
     # -- sealing and merging -------------------------------------------------------------------------------------------
 
     def freeze(self, last: int) -> Sealing:
-        """Return a flat copy of the units added since the last sealing. `last` is the newest dispatched entry."""
-        runs: list[UnitRun] = []
-        keys, lows, ends = array("Q"), array("Q"), array("Q")
-        for key in sorted(self._queues):
-            queue = self._queues[key]
-            keys.append(key)
-            lows.append(queue.low)
-            ends.append(queue.end)
-            if queue.sealed < queue.end:
-                runs.append(UnitRun(key, queue.sealed, queue.words[(queue.sealed - queue.base) * UNIT_WORDS :]))
-        return Sealing(self._sealed_to + 1, last, runs, keys, lows, ends)
+        """Return the present state, to be passed to `seal`. `last` is the newest dispatched entry.
+
+        `forget_below` must not run until then.
+        """
+        self._frozen = Sealing(self._sealed_to + 1, last, self._queues.copy())
+        return self._frozen
 
     async def seal(self, sealing: Sealing, lineage: int) -> None:
         """Write a frozen copy durably, then release the units that need not stay in memory. Raises `OSError`."""
-        if sealing.runs:
-            self._segments.append(await self._write(sealing.runs, sealing.first, sealing.last, lineage))
+        runs = await sealing.collect()
+        self._frozen = None
+        if runs:
+            self._segments.append(await self._write(runs, sealing.first, sealing.last, lineage))
         self._sealed_to = sealing.last
-        for run in sealing.runs:
-            queue = self._queues.get(run.key)
-            if queue is not None:
-                queue.sealed = max(queue.sealed, run.first + len(run.words) // UNIT_WORDS)
-        self._evict_sealed()
+        async for run in Sliced(runs, SLICE):
+            queue = sealing.queues[run.key]
+            queue.sealed = max(queue.sealed, run.first + len(run.words) // UNIT_WORDS)
+        await self._evict_sealed()
         await self._merge(lineage)
 
     async def _write(self, runs: list[UnitRun], first: int, last: int, lineage: int) -> IndexSegment:
         parts = await offload(self._fs, partial(pack_segment, runs, lineage=lineage, first=first, last=last))
         return await IndexSegment.write(self._fs, parts, first=first, last=last)
 
-    def _evict_sealed(self) -> None:
+    async def _evict_sealed(self) -> None:
         keep = max(HOT_UNITS_MIN, HOT_UNITS // max(1, len(self._queues)))
-        for queue in self._queues.values():
+        async for queue in Sliced(self._queues.values(), SLICE):
             boundary = min(queue.sealed, queue.end - keep)
             if boundary > queue.base:
                 del queue.words[: (boundary - queue.base) * UNIT_WORDS]
@@ -602,7 +629,7 @@ class QueueIndex:
             by_key: dict[int, UnitRun] = {}
             try:
                 for source in sources:
-                    for run in await source.runs():
+                    async for run in Sliced(await source.runs(), SLICE):
                         before = by_key.setdefault(run.key, run)
                         if before is not run:
                             _join(by_key, before, run)
@@ -716,15 +743,15 @@ class QueueIndex:
                     await self._fs.unlink(segment.path)
                 else:
                     self.expired.append(segment.path)
-        for queue in self._queues.values():
+        async for queue in Sliced(self._queues.values(), SLICE):
             if queue.low >= queue.base and queue.words:
                 queue.low = max(queue.low, queue.base + _count_below(queue.words, position))
             if queue.sums:
                 queue.sums = {start: size for start, size in queue.sums.items() if start >= queue.low}
 
     async def _raise_lows(self, segment: IndexSegment, position: int, first_index: int) -> None:
-        for row, key in enumerate(segment.keys):
-            queue = self._queues.get(key)
+        async for row in Sliced(range(len(segment.keys)), SLICE):
+            queue = self._queues.get(segment.keys[row])
             first, end = segment.firsts[row], segment.firsts[row] + segment.counts[row]
             if queue is None or queue.low >= end:
                 continue

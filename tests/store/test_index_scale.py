@@ -51,9 +51,9 @@ async def test_a_run_longer_than_a_row_is_read_across_rows() -> None:
     await queues.clear()
     for offset in range(10_000):
         queues.append(7, offset, offset * 100, 100, offset % 5)
-    await queues.seal(queues.freeze(1), LINEAGE)
-    again = QueueIndex(fs)
     frozen = queues.freeze(1)
+    await queues.seal(frozen, LINEAGE)
+    again = QueueIndex(fs)
     await again.restore(frozen.keys, frozen.lows, frozen.ends, 1, LINEAGE)
     for offset in (0, 4095, 4096, 9_000, 9_999):
         words = await again.units(7, offset, 200)

@@ -107,6 +107,29 @@ async def test_a_file_merged_during_a_read_is_read_from_the_merged_file(
     assert len(found[0]) == 10 * UNIT_WORDS
 
 
+async def test_a_sealing_has_none_of_the_changes_after_its_freeze() -> None:
+    fs = MemoryFileSystem(random.Random(1))
+    index = await fresh(fs)
+    keys = [tid << 16 for tid in range(1, 5)]
+    for key in keys:
+        fill(index, key, 3)
+    sealing = index.freeze(5)
+    fill(index, keys[0], 2, start=3)
+    index.extend(keys[1], 3, [10**12, 90, 0])
+    index.trim(keys[2], 2)
+    index.drop_topic(4)
+    fill(index, 9 << 16, 1)
+    await index.seal(sealing, LINEAGE)
+
+    again = QueueIndex(fs)
+    await again.restore(sealing.keys, sealing.lows, sealing.ends, 5, LINEAGE)
+    assert {key: (again.first_offset(key), again.next_offset(key)) for key in sealing.keys} == dict.fromkeys(
+        keys, (0, 3)
+    )
+    assert len(triples(await again.units(keys[3], 0, 9))) == 3
+    assert len(triples(await index.units(keys[0], 0, 9))) == 5
+
+
 async def test_neighbours_are_merged_and_an_interrupted_merge_is_finished_at_the_next_start() -> None:
     fs = MemoryFileSystem(random.Random(1))
     index = await fresh(fs)
