@@ -19,6 +19,7 @@ from broker.auth.rights import CREATE_TOPIC, CREATE_TOPICS, DELETE_TOPIC, INSPEC
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
 from broker.hooks import Component
+from broker.log.charging import with_charges
 from broker.log.metadata_ops import create_topic
 from broker.metadata.ops import LEVEL_6, ConfigPut, Op, TopicDel, key_of
 from broker.metadata.retention_limits import RetentionLimits
@@ -166,6 +167,7 @@ class TopicAdmin(Component):
         if not wanted:
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no topic (topicConfigList)")
         headers: list[CreateTopicHeader] = []
+        ops: list[Op] = []
         for config in wanted:
             header = CreateTopicHeader(
                 topic=config.topicName,
@@ -184,8 +186,9 @@ class TopicAdmin(Component):
             await self._check_hides_nothing(header)
             await self._check_moves_no_keys(header)
             await self._check_limits(request, header)
-            self._ops(header, self._admission.view.topic(header.topic.encode()), "")  # only to validate
+            ops += self._ops(header, self._admission.view.topic(header.topic.encode()), "")
             headers.append(header)
+        with_charges(self._admission.view.tables, ops)  # only to validate: the new topics' ids are not final
         for header in headers:
             await self._admission.apply(self._change(header, request))
         await self._registration.published()

@@ -7,7 +7,8 @@ its own behalf is not charged, and is never refused.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
@@ -25,7 +26,7 @@ from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
-__all__ = ["OverQuota", "Payer", "require_room", "with_charges"]
+__all__ = ["OverQuota", "Payer", "require_room", "unpaid", "with_charges"]
 
 _QUOTA_OF_ROW: Final = {SUBSCRIPTIONS.name: Quota.SUBSCRIPTIONS, SCHEDULES.name: Quota.SCHEDULES}
 
@@ -64,11 +65,21 @@ class Payer:
 _payer: ContextVar[Payer | None] = ContextVar("payer", default=None)
 
 
+@contextmanager
+def unpaid() -> Iterator[None]:
+    """Return a block in which the broker writes on its own behalf, although a request waits for it."""
+    token = _payer.set(None)
+    try:
+        yield
+    finally:
+        _payer.reset(token)
+
+
 def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
     """Return the ops, followed by those that record their charges. Raises `OverQuota`."""
     if tables.settings.feature_level < LEVEL_7:
         return ops
-    charges = [charge for op in ops if (charge := _charge(tables, op, ops)) is not None]
+    charges = [charge for op in ops for charge in _charges(tables, op, ops)]
     if not charges:
         return ops
     if _paying_account():
@@ -104,19 +115,21 @@ def _paying_account() -> str:
     return "" if account is None or account.admin else account.name
 
 
-def _charge(tables: Tables, op: Op, entry: Sequence[Op]) -> ProgressPut | ProgressDel | None:
+def _charges(tables: Tables, op: Op, entry: Sequence[Op]) -> Sequence[ProgressPut | ProgressDel]:
     match op:
-        case TopicPut():
-            return _topic_charge(tables, op, entry)
+        case TopicPut() if charge := _topic_charge(tables, op, entry):
+            return [charge]
         case GroupPut(gid=gid, name=name) if gid not in tables.groups.by_id:
             if not _is_bookkeeping(tables, name) and (account := _paying_account()):
-                return CHARGES[Quota.GROUPS].put(gid, Charge(account))
+                kept = tables.rows.keys_of_group(SUBSCRIPTIONS, gid)  # with the offsets of a deleted group
+                subscriptions = [CHARGES[Quota.SUBSCRIPTIONS].put(key, Charge(account)) for key in kept]
+                return [CHARGES[Quota.GROUPS].put(gid, Charge(account)), *subscriptions]
         case ProgressPut(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
             if tables.progress.get(kind, key) is None and (account := _paying_account()):
-                return CHARGES[_QUOTA_OF_ROW[kind]].put(key, Charge(account))
+                return [CHARGES[_QUOTA_OF_ROW[kind]].put(key, Charge(account))]
         case ProgressDel(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
-            return CHARGES[_QUOTA_OF_ROW[kind]].delete(key)
-    return None
+            return [CHARGES[_QUOTA_OF_ROW[kind]].delete(key)]
+    return ()
 
 
 def _is_bookkeeping(tables: Tables, group: str) -> bool:

@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 
 from broker.metadata.ops import Scalar
 from broker.metadata.rows import Part, RowKind, packed
-from broker.metadata.subscriptions import SUBSCRIPTIONS
 from trimq.wire.body.quotas import Quota
 
 __all__ = ["CHARGES", "Charge", "amounts_of"]
@@ -25,7 +24,7 @@ _CODEC: Final = packed(Charge)
 CHARGES: Final[Mapping[Quota, RowKind[Any, Charge]]] = {  # Any: each has the key of its object
     Quota.TOPICS: RowKind("topic charge", (Part.TOPIC,), _CODEC),
     Quota.GROUPS: RowKind("group charge", (Part.GROUP,), _CODEC),
-    Quota.SUBSCRIPTIONS: RowKind("subscription charge", SUBSCRIPTIONS.key, _CODEC),
+    Quota.SUBSCRIPTIONS: RowKind("subscription charge", (Part.GROUP, Part.TOPIC_NAME_OR_PATTERN), _CODEC),
     Quota.SCHEDULES: RowKind("schedule charge", (Part.TOPIC, Part.TEXT), _CODEC, separator=":"),
 }
 _QUOTA_OF: Final = {kind.name: quota for quota, kind in CHARGES.items()}

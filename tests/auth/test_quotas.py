@@ -16,6 +16,7 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 from trimq.remoting.client import open_remoting_client
 from trimq.sim.cluster import CLIENT_PORT
+from trimq.wire.body.topic_config import CreateTopicList, TopicConfig
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 from trimq.wire.signature import Credentials
@@ -77,6 +78,29 @@ def test_a_consumer_over_a_quota_is_told_and_the_others_keep_working(mode, quota
         assert (await used(shop))[quota] == 0
 
     scenario()
+
+
+@with_quotas(subscriptions=1)
+async def test_a_subscription_that_is_kept_with_offsets_counts_only_while_its_group_exists(cluster, root, shop):
+    async def subscribe(group):
+        async with shop.subscribe("jobs", group=group):
+            await trio.sleep(1)
+
+    await subscribe("first")
+    await root.admin.delete_group("first", offsets=False)
+    assert (await used(shop))["subscriptions"] == 0
+    await subscribe("second")
+    with pytest.raises(Denied, match="quota of 1 subscriptions"):
+        await subscribe("first")
+
+
+@with_quotas(topics=2)
+async def test_a_list_of_topics_over_the_quota_creates_none(cluster, root, shop):
+    topics = [TopicConfig(topicName=name, readQueueNums=1, writeQueueNums=1, perm=6) for name in "abc"]
+    body = CreateTopicList(topicConfigList=topics).to_json()
+    with pytest.raises(Denied, match="quota of 2 topics"):
+        await shop.admin.session.request("broker-a", RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, body)
+    assert (await used(shop))["topics"] == 0
 
 
 @with_quotas(schedules=1)

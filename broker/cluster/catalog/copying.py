@@ -30,6 +30,7 @@ from broker.config import BrokerConfig
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
+from broker.log.charging import unpaid
 from broker.metadata.row_kinds import CATALOG_STATE
 from broker.metadata.state import GroupState
 from broker.replication.base import Overloaded
@@ -195,7 +196,8 @@ class CatalogCopier(Component):
             with trio.move_on_after(LOOKUP_TIMEOUT_S):
                 groups = await self._sources.groups()
             if groups:
-                await self._copy(groups, [topic], None, timeout_s=LOOKUP_TIMEOUT_S)
+                with unpaid():
+                    await self._copy(groups, [topic], None, timeout_s=LOOKUP_TIMEOUT_S)
         finally:
             self._lookups.pop(topic).set()
 
