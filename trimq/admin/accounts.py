@@ -223,7 +223,7 @@ class AccountAdmin(AdminBase):
         if len(records) != len(holders) or not all(found <= set(rights) for found in granted):
             return None
         secrets = {secret for record in records for secret, _ in record.secrets}
-        unchanged = all(record.admin == admin and not record.disabled for record in records)
+        unchanged = all(record.admin == admin and not _is_restricted(record) for record in records)
         return secrets.pop() if unchanged and len(secrets) == 1 else None
 
     async def _create(
@@ -591,6 +591,12 @@ async def current_secret(session: Session, name: str) -> str | None:
     """Return the newest secret of an account that some replica group has, for creating it in the others."""
     records = await _records(session, name, await session.leaders())
     return next((record.secrets[0][0] for record in records.values()), None)
+
+
+def _is_restricted(record: AccountRecord) -> bool:
+    """Return whether an account has a restriction that `create_account` cannot have given it."""
+    has_rule = any(policy.addresses or policy.fallback or not policy.allow for policy in record.policies)
+    return has_rule or record.disabled or bool(record.quotas)
 
 
 def _allowed(acl: AclInfo | None) -> set[tuple[str, str]]:
