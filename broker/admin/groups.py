@@ -153,6 +153,8 @@ class GroupAdmin(Component):
         ops = deletion_ops(self._admission.view.tables, name, drop_offsets=clean)
         if token := request.ext.get(CLUSTER_WIDE, "")[:TOKEN_MAX]:
             ops.append(shared_groups.tombstone_op(self._admission, name, token, drop_offsets=clean))
+        else:
+            ops += shared_groups.local_deletion_ops(self._admission.view.tables, name)
         if ops:
             await self._admission.apply(ops)
         return request.success()

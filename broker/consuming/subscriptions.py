@@ -17,7 +17,7 @@ from msgspec import structs
 
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.charging import require_room
-from broker.log.requests import Refused
+from broker.log.requests import Refusals, Refused
 from broker.metadata.groups import PATTERNS_MAX, SINCE, GroupInfo, patterns_of, retry_policy
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import Op, key_of, tid_of
@@ -335,7 +335,8 @@ class SubscriptionRegistry(Component):
     async def merge(self, records: Sequence[SubscriptionRecord]) -> None:
         """Add the subscriptions that are missing locally. If both sides have one, the older start wins.
 
-        The topics need not exist. Raises `Refused` for an invalid name before storing anything.
+        The topics need not exist. Raises `Refused` for an invalid name before storing anything, and for a record
+        that exceeds a limit after storing the others.
         """
         for record in records:
             try:
@@ -343,12 +344,15 @@ class SubscriptionRegistry(Component):
                 (names.check_pattern if "*" in record.topic else names.check_topic)(record.topic)
             except names.BadName as error:
                 raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid subscription: {error}") from None
+        refusals = Refusals()
         for number, record in enumerate(records, 1):
             if self._is_tracked(record.group, record.topic):
-                await self._merge(record)
+                with refusals:
+                    await self._merge(record)
             if number % OPS_MAX == 0:
                 await self._admission.settle()
         await self._admission.settle()
+        refusals.check()
 
     async def _merge(self, record: SubscriptionRecord) -> None:
         if self._admission.view.group(record.group) is None:

@@ -30,6 +30,7 @@ __all__ = [
     "Placed",
     "ProducerSequence",
     "PutMessage",
+    "Refusals",
     "Refused",
     "Response",
     "RunResponse",
@@ -308,6 +309,26 @@ def _short(frame: bytes, shortfall: Shortfall) -> bytes:
     cmd.code = _SHORT.get(shortfall, int(ResponseCode.SYSTEM_ERROR))
     cmd.remark = shortfall.value
     return encode(cmd)
+
+
+class Refusals:
+    """Lets independent changes proceed although some are refused. Make each in a `with` block, then call `check`."""
+
+    def __init__(self) -> None:
+        self._first: Refused | None = None
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if isinstance(error, Refused):
+            self._first = self._first or error
+        return isinstance(error, Refused)
+
+    def check(self) -> None:
+        """Raise the first refusal, if there was one."""
+        if self._first is not None:
+            raise self._first
 
 
 def illegal(remark: str) -> Refused:

@@ -28,6 +28,7 @@ import msgspec
 import trio
 
 from broker.auth.rights import CREATE_TOPIC, INSPECT
+from broker.cluster.catalog import shared_groups
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.consuming.backlog import Backlog, Unprocessed
@@ -112,6 +113,8 @@ class _HandOver(Body, frozen=True, kw_only=True):
     readers: dict[int, dict[str, _Reader]]
     settings: dict[str, dict[str, int | str]]
     """The consumer groups' settings, in case the new owner does not have these groups yet."""
+    ages: dict[str, shared_groups.Age] = msgspec.field(default_factory=dict)
+    """By consumer group, in case the old owner has missed its deletion."""
     expiring: bool = False
     """Whether the topic has messages with a time to live, which must also apply to their retries at the new owner."""
 
@@ -425,6 +428,8 @@ class Moves(Component):
                     body.settings[consumers.name] = {
                         name: value for name, value in consumers.settings.items() if not isinstance(value, bytes)
                     }
+            if consumers.name in body.settings:
+                body.ages[consumers.name] = shared_groups.age_of(self._admission, consumers)
         succeeded(
             await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=body.to_json()))
         )
@@ -482,6 +487,8 @@ class Moves(Component):
         """Return the ops that store a queue's offsets, leases and locks. Create missing consumer groups immediately."""
         ops: list[Op] = []
         for name, reader in body.readers.get(queue, {}).items():
+            if name in body.ages and shared_groups.is_deleted(self._admission, name, body.ages[name]):
+                continue
             if self._admission.view.group(name) is None:
                 self._admission.put_ops(self._admission.group_ops(name, body.settings.get(name)))
             gid = self._admission.ensure_group(name).gid

@@ -132,6 +132,7 @@ class History:
         self.cluster, self.machines = cluster, cluster.sim.nodes
         for name in ACCOUNTS[:2]:
             await self.change("create", name)
+        await self.subscribe(GROUPS[0])
         for _ in range(self.steps):
             draw = self.rng.random()
             if draw < 0.08:
@@ -150,6 +151,14 @@ class History:
         self.reached[kind] += 1
         self.log.append(f"{trio.current_time():.1f} {kind} {detail}")
 
+    async def subscribe(self, group: str) -> None:
+        """Give a group a subscription, with which its settings are copied to wherever the topic is created."""
+        async with self.cluster.connect() as mq:
+            await mq.admin.create_topic("jobs", queues=1)
+            async with mq.subscribe("jobs", group=group):
+                await trio.sleep(2)
+        self.note("subscribed", group)
+
     async def disrupt(self, machine: Machine) -> None:
         draw = self.rng.random()
         if not machine.up:
@@ -163,7 +172,10 @@ class History:
             await machine.boot()
         elif draw < 0.15 and len(self.machines) < 4:
             self.unsettled.update((name, "exists") for name in ACCOUNTS + GROUPS)
-            self.note("added", (await self.cluster.add()).group)
+            self.note("added", (machine := await self.cluster.add()).group)
+            async with self.cluster.connect(timeout=3) as mq:
+                with suppress(TrimqError):
+                    await mq.admin.put_topic("jobs", read_queues=1, write_queues=1, broker=machine.group)
         elif draw < 0.35:
             self.note("cut off", machine.group)
             self.cluster.cut_off(machine)
@@ -243,6 +255,8 @@ class History:
                         assert not await machine.logs_in(name, secret), f"{name} logs in at {machine.group}"
                         self.reached["logins refused"] += 1
             await trio.sleep(AGREE_S / 2)
+        await self.subscribe(GROUPS[0])
+        facts = self.machines[0].facts()
         agreed = {(name, "exists"): None for name in ACCOUNTS + GROUPS} | facts
         self.certain = {fact: (value, {machine.group for machine in self.machines}) for fact, value in agreed.items()}
         self.unsettled.clear()

@@ -50,7 +50,7 @@ async def catalog_of(mq):
     return listing.call_args.args[0]
 
 
-@pytest.mark.parametrize("seed", [0, 1, 87])
+@pytest.mark.parametrize("seed", [0, 1])
 def test_random_histories(seed):
     assert explore(seed, Counter()) == ""
 

@@ -21,6 +21,7 @@ from broker.cluster.wire_forms import group_config, group_scalars
 from broker.config import BrokerConfig
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.log.admission import Admission
+from broker.log.requests import Refusals
 from broker.metadata.accounts import AccountPut, Audited
 from broker.metadata.catalog_versions import VERSIONS, Version
 from broker.metadata.change_times import configured
@@ -164,13 +165,16 @@ class Catalog:
         return [CatalogEntry(kind=kind, name=name, timeMs=time_ms) for name, time_ms in times.items()]
 
     def _is_deleted(self, entry: CatalogEntry) -> bool:
-        """Return whether an entry is from before the last known deletion of its account or consumer group."""
+        """Return whether an entry is from before the last known deletion of its account or consumer group.
+
+        Of an earlier generation, only a subscription that was made after the deletion counts, as use of a new group.
+        """
         if entry.kind == TOPIC:
             return False
         kind, name = entry.owner
         version = _version_of(self._admission.view.tables, entry)
         is_behind = entry.generation is not None and entry.generation < version.generation
-        if is_behind and (kind == ACCOUNT or entry.timeMs <= version.since_ms):
+        if is_behind and (entry.kind != SUBSCRIPTION or entry.timeMs <= version.since_ms):
             return True
         return entry.timeMs <= self._state.change_times.deleted[kind].get(name, -1)
 
@@ -200,6 +204,7 @@ class Catalog:
 
         `by` is the account and address for the audit trail. With `restore`, also bring back deleted consumer groups.
         Raises `Refused` or `ProtocolError` for an invalid entry before adding any, and the errors of `Admission.apply`.
+        An entry that exceeds a limit is refused after the others have been added.
         """
         if any(entry.kind == ACCOUNT and entry.value is not None for entry in entries):
             await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
@@ -217,6 +222,7 @@ class Catalog:
         versions = {each.owner: convert_body(each.version, Version) for each in missing if each.version}
 
         unchanged: set[tuple[str, str, str]] = set()
+        refusals = Refusals()
 
         async def is_overtaken(entry: CatalogEntry) -> bool:
             """Wait for room in the log, and return whether the entry's object was set or deleted in the meantime."""
@@ -234,23 +240,28 @@ class Catalog:
         for entry, config in configs:
             if await is_overtaken(entry):
                 continue
-            settings = copied_settings(self._admission, config.groupName, group_scalars(config, None))
-            ops = settings_ops(self._admission, config.groupName, settings)
-            if version := versions.get((CONSUMER_GROUP, config.groupName)):
-                ops += shared_groups.copy_ops(self._admission.view.tables, config.groupName, version)
-            self._admission.put_ops(ops)
+            with refusals:
+                self._add_settings(config, versions.get(entry.owner))
         for entry, mode in modes:
             if await is_overtaken(entry):
                 continue
-            group = mode.group
-            created = self._admission.group_ops(group) if self._admission.view.group(group) is None else []
-            self._admission.put_ops([*created, mode])
+            with refusals:
+                is_new = self._admission.view.group(mode.group) is None
+                self._admission.put_ops([*self._admission.group_ops(mode.group), mode] if is_new else [mode])
         unchanged |= {(TOPIC, topic, "") for topic, value in kinds.items() if not self._kinds.add(topic, value)}
         if subscriptions:
             unchanged |= {(SUBSCRIPTION, each.group, each.topic) for each in subscriptions if self._has(each)}
             await self._subscriptions.merge(subscriptions)
         await self._admission.settle()
+        refusals.check()
         return [entry for entry in missing if entry.key not in unchanged]
+
+    def _add_settings(self, config: SubscriptionGroupConfig, version: Version | None) -> None:
+        admission, name = self._admission, config.groupName
+        ops = settings_ops(admission, name, copied_settings(admission, name, group_scalars(config, None)))
+        if version:
+            ops += shared_groups.copy_ops(admission.view.tables, name, version)
+        admission.put_ops(ops)
 
     def _lacks(self, entry: CatalogEntry, *, restore: bool) -> bool:
         tables = self._admission.view.tables

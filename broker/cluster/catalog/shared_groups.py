@@ -7,6 +7,7 @@ command that deleted it last, so that a deletion takes effect once however it ar
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import NamedTuple
 
 from msgspec import structs
 
@@ -24,7 +25,17 @@ from trimq.message.names import MAX_GROUP_BYTES, dlq_topic, retry_topic
 from trimq.wire.body.catalog import CONSUMER_GROUP
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 
-__all__ = ["adopt", "copy_ops", "edit_ops", "export", "tombstone_op"]
+__all__ = [
+    "Age",
+    "adopt",
+    "age_of",
+    "copy_ops",
+    "edit_ops",
+    "export",
+    "is_deleted",
+    "local_deletion_ops",
+    "tombstone_op",
+]
 
 _KEEPS_OFFSETS = " keeps offsets"
 """Ends the identity of a deletion that leaves the offsets to a later group of the same name."""
@@ -66,6 +77,33 @@ def tombstone_op(admission: Admission, name: str, token: str, *, drop_offsets: b
     if known.identity != identity:
         known = Version(known.generation + 1, identity, admission.log_time())
     return VERSIONS.put((CONSUMER_GROUP, name), known)
+
+
+def local_deletion_ops(tables: Tables, name: str) -> list[Op]:
+    """Return the ops that stop a replica group from passing on the settings of a group that only it deletes."""
+    known = export(tables, name)[0]
+    stamps = {field: stamp._replace(value=None) for field, stamp in known.stamps.items()}
+    if stamps == known.stamps:
+        return []
+    return [VERSIONS.put((CONSUMER_GROUP, name), structs.replace(known, stamps=stamps))]
+
+
+class Age(NamedTuple):
+    """What tells another replica group whether it has seen the deletion of this consumer group."""
+
+    generation: int
+    idle_ms: int
+
+
+def age_of(admission: Admission, group: GroupInfo) -> Age:
+    generation = export(admission.view.tables, group.name)[0].generation
+    return Age(generation, admission.log_time() - _last_use_ms(admission, group))
+
+
+def is_deleted(admission: Admission, name: str, age: Age) -> bool:
+    """Return whether another replica group's consumer group will be deleted once that learns what this one knows."""
+    known = export(admission.view.tables, name)[0]
+    return age.generation < known.generation and admission.log_time() - age.idle_ms < known.since_ms
 
 
 def copy_ops(tables: Tables, name: str, version: Version) -> list[Op]:

@@ -1,0 +1,146 @@
+"""What is copied on the side, with a topic or a queue, respects deletions, limits and quotas."""
+
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from broker.cluster.catalog import copying
+from broker.cluster.catalog.reconciling import Reconciler
+from broker.log import metadata_ops
+from tests.auth.helpers.quotas import RIGHTS
+from tests.spec.catalog import AGREE_S, run_cluster
+from tests.spec.deployment import SECRET, simulated_tools
+from tests.spec.test_catalog import in_cluster
+from trimq import Message, Queue, Start
+from trimq.admin.accounts import rights_of
+from trimq.admin.session import ChangeFailed
+from trimq.wire.codes import RequestCode
+
+
+async def subscribe(mq, group, topic="jobs"):
+    async with mq.subscribe(topic, group=group):
+        await trio.sleep(1)
+
+
+async def send_to_b(mq):
+    async with mq.producer() as producer:
+        await producer.send(Message(topic="jobs", body=b"job"), queue=Queue("jobs", "broker-b", 0))
+
+
+async def backup_of(machine):
+    await machine.kill()
+    files = machine.copy()
+    await machine.boot()
+    await trio.sleep(3)
+    return files
+
+
+@in_cluster
+async def test_a_consumer_does_not_pay_for_the_subscriptions_that_its_request_fetches(cluster, mq, a, b):
+    await mq.admin.create_topic("jobs", queues=1)
+    await mq.admin.create_account("shop", secret=SECRET, rights=RIGHTS)
+    await mq.admin.set_quotas("shop", {"groups": 2, "subscriptions": 2})
+    await b.kill()
+    await trio.sleep(2)
+    for group in "abcz":
+        await subscribe(mq, group)
+    with patch.object(Reconciler, "_follow"), patch.object(copying, "is_users_topic", return_value=False):
+        await b.boot()
+        await trio.sleep(3)
+        await send_to_b(mq)
+        async with cluster.connect("shop") as shop, shop.subscribe("jobs", group="z") as jobs:
+            with trio.fail_after(60):
+                await (await anext(jobs)).ack()
+    assert b.state.progress.total(("shop", "subscriptions")) == 0
+
+
+@in_cluster
+async def test_a_group_that_exceeds_the_limit_holds_up_no_other(cluster, mq, a, b):
+    await mq.admin.create_topic("jobs", queues=1, groups=["broker-a"])
+    for group in "klm":
+        await mq.admin.update_group(group, max_retries=1, broker="broker-b")
+    await mq.admin.update_group("z", max_retries=1)
+    with patch.object(metadata_ops, "GROUPS_MAX", len(b.state.groups.by_id)):
+        await mq.admin.update_group("a", max_retries=1, broker="broker-a")
+        for group in "az":
+            await subscribe(mq, group)
+        await trio.sleep(AGREE_S)
+        await mq.admin.create_topic("jobs", queues=1)
+        await trio.sleep(AGREE_S)
+        assert await mq.admin.topic_readers("jobs", broker="broker-b") == ["z"]
+
+
+@in_cluster
+async def test_a_new_replica_group_gets_no_settings_of_a_group_that_was_deleted_on_every_broker(cluster, mq, a, b):
+    await mq.admin.update_group("billing", enabled=False, max_retries=1)
+    for machine in a, b:
+        await mq.admin.delete_group("billing", broker=machine.group)
+    c = await cluster.add()
+    await trio.sleep(AGREE_S)
+    await mq.admin.create_topic("jobs", queues=1)
+    await subscribe(mq, "billing")
+    await trio.sleep(AGREE_S)
+    assert c.facts() == a.facts()
+    assert c.facts()["billing", "enabled"]
+
+
+@in_cluster
+async def test_a_recent_copy_of_old_settings_does_not_revive_a_group(cluster, mq, a, b):
+    await mq.admin.create_topic("jobs", queues=1)
+    await mq.admin.update_group("billing", max_retries=2)
+    await subscribe(mq, "billing")
+    files = await backup_of(b)
+    await mq.admin.delete_group("billing")
+    await trio.sleep(AGREE_S)
+    await a.kill()
+    await b.kill()
+    b.restore(files)
+    await b.boot()
+    c = await cluster.add()
+    await trio.sleep(5)
+    await mq.admin.put_topic("jobs", read_queues=1, write_queues=1, broker=c.group)
+    await trio.sleep(AGREE_S)
+    await a.boot()
+    await trio.sleep(AGREE_S)
+    assert [machine.facts() for machine in (a, b, c)] == [{}] * 3
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_moved_queue_brings_a_deleted_group_only_if_it_was_used_since(is_used):
+    async def scenario(cluster, a, b):
+        async def consume():
+            await mq.send("jobs", "x")
+            async with mq.subscribe("jobs", group="billing", start=Start.FIRST) as jobs:
+                await (await anext(jobs)).ack()
+
+        async with cluster.connect() as mq:
+            assert (await cluster.command("topic", "spread", "jobs", "--queues", "1", "--on", "broker-b", "--yes")).ok
+            await consume()
+            files = await backup_of(b)
+            await mq.admin.delete_group("billing")
+            await b.kill()
+            b.restore(files)
+            with patch.object(Reconciler, "_follow"):
+                await b.boot()
+                await trio.sleep(3)
+                if is_used:
+                    await consume()
+                assert (await cluster.command("topic", "move", "jobs", "0", "--to", "broker-a", "--yes")).ok
+            assert bool(a.facts()) == is_used
+
+    with simulated_tools():
+        run_cluster(scenario)
+
+
+@in_cluster
+async def test_a_repeated_creation_does_not_replace_an_account_that_has_a_denial(cluster, mq, a, b):
+    rights = rights_of(read=["*"])
+    await mq.admin.create_account("bank", secret=SECRET, rights=rights, broker="broker-a")
+    denial = b"""{"subject": "User:bank", "policies": [{"policyType": "Custom", "entries":
+        [{"resource": "Topic:jobs", "actions": ["Sub"], "decision": "Deny"}]}]}"""
+    await mq.admin.session.request("broker-a", RequestCode.AUTH_CREATE_ACL, {"subject": "User:bank"}, denial)
+    with pytest.raises(ChangeFailed, match="already exists"):
+        await mq.admin.create_account("bank", rights=rights)
+    await trio.sleep(AGREE_S)
+    assert not a.state.accounts.by_name["bank"].may("Topic", "jobs", ("Sub",), "")
