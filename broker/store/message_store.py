@@ -308,12 +308,12 @@ class MessageStore:
         self._snapshot_end = 0
         self._grown = trio.Event()
         """Set when a snapshot covers a large amount of new data, so that retention runs early."""
-        self._snapshot_lock = trio.Lock()
+        self._index_lock = trio.Lock()
+        """Held while the indexes' files change: by a snapshot, by retention and by a repair."""
         self._segment_times: dict[int, int] = {}
         self._forgotten_below = 0
         """The indexes refer to nothing before this entry. After a failed `forget_removed`, it is no longer in the log.
         """
-        self._forgetting = trio.Lock()
         self.pending: Callable[[], bytes] | None = None
         """Returns the consumer offsets that wait for a leader, to be stored in the marks."""
         self.accounts: Callable[[], bool] = lambda: False
@@ -497,7 +497,7 @@ class MessageStore:
 
     async def snapshot(self) -> None:
         """Seal the indexes and write a snapshot of the dispatched state, unless nothing has changed."""
-        async with self._snapshot_lock:
+        async with self._index_lock:
             index = self.dispatched
             at = self.log.entry_id(index)
             if at is None or not index or (self._snapshots and self._snapshots[0] >= index):
@@ -576,28 +576,31 @@ class MessageStore:
 
     async def _repair_index(self, path: str) -> None:
         """Rebuild one damaged index file from the log."""
+        async with self._index_lock:
+            await self._rebuild_index_file(path)
+
+    async def _rebuild_index_file(self, path: str) -> None:
         covered = IndexSegment.range_of(path.rpartition("/")[2])
         if covered is None:
             raise StoreBroken(f"index data is missing from {path}")
-        async with self._snapshot_lock:
-            log.warning("rebuilding an index file", extra={"path": path})
-            first, last = max(covered[0], self.log.first_index), covered[1]
-            found = await scan_range(self.log, first, last, self.machine.topic_id)
-            if path.startswith(KEY_DIR):
-                sealing = replace(found.keys, first=covered[0], last=last)
-                await self.keys.replace(path, sealing, self.log.lineage)
-            else:
-                await self.queues.replace(path, found.runs, self.log.lineage)
+        log.warning("rebuilding an index file", extra={"path": path})
+        first, last = max(covered[0], self.log.first_index), covered[1]
+        found = await scan_range(self.log, first, last, self.machine.topic_id)
+        if path.startswith(KEY_DIR):
+            sealing = replace(found.keys, first=covered[0], last=last)
+            await self.keys.replace(path, sealing, self.log.lineage)
+        else:
+            await self.queues.replace(path, found.runs, self.log.lineage)
 
     async def forget_removed(self) -> None:
         """Trim the indexes to the log's new start. If this fails, the next call retries."""
-        async with self._forgetting:
+        async with self._index_lock:
             first = self.log.first_index
             if self._forgotten_below < first:
                 try:
                     await self.queues.forget_below(self.log.first_position, first)
                 except (IndexDamaged, TierDamaged) as error:
-                    await self._repair_index(error.path)
+                    await self._rebuild_index_file(error.path)
                     await self.queues.forget_below(self.log.first_position, first)
                 await self.keys.forget_below(first)
                 self._forgotten_below = first

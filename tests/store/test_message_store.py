@@ -567,3 +567,26 @@ async def test_replay_work_stays_bounded_through_repeated_crashes(
                 await fs.listdir("")
         fs.crash(keep=1.0)
         earlier = writer
+
+
+@pytest.mark.parametrize("snapshot_after_s", [0.005, 0.015])
+@pytest.mark.trio
+async def test_retention_beside_an_index_merge_keeps_every_file_readable(snapshot_after_s, autojump_clock):
+    fs, clock = memory(), FixedClock()
+    retention = RetentionConfig(reserved_ms=101_000, delete_hours=frozenset(range(24)))
+    async with open_store(fs, clock=clock, retention=retention) as writer:
+        for number in range(25):  # a file of a larger size class, which the merge leaves out
+            await writer.send(b"A", 0, bodies(100, 4), control=b"" if number else b"+A")
+        for count in [30, *[12] * 7]:
+            await writer.store.snapshot()
+            for _ in range(count):
+                await writer.send(b"A", 0, bodies(10, 500))
+                clock.now_ms += 1000
+        fs.latency_s = 0.001
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(writer.store.retain)
+            await trio.sleep(snapshot_after_s)
+            await writer.store.snapshot()
+        assert writer.store.log.first_index > 25
+        assert {file.path for file in writer.store.queues.files()} <= set(fs.paths())
+        await writer.check()
