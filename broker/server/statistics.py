@@ -10,8 +10,9 @@ and every hour for the day. A sample reads only the queues that have grown, so a
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -95,8 +96,7 @@ class _Group:
     """Its offsets at the last sample."""
     finished: dict[int, _Series] = field(default_factory=dict)
     """By topic id."""
-    sent_back: dict[str, _Series] = field(default_factory=dict)
-    """By topic name."""
+    sent_back: dict[int, _Series] = field(default_factory=dict)
 
 
 class Statistics(Component):
@@ -113,8 +113,8 @@ class Statistics(Component):
         self._groups: dict[int, _Group] = {}
         self._grown: dict[int, int] = {}
         """The ends of the queues that have grown since the last sample."""
-        self._sent_back: dict[tuple[str, str], int] = {}
-        """By topic and consumer group, since the last sample."""
+        self._sent_back = Counter[tuple[int, int]]()
+        """By topic and consumer group id, since the last sample."""
         self._highest_topic: int | None = None
         """The highest topic id at the last sample, or None if the next sample is the first of this state."""
         self._scanned = 0
@@ -136,13 +136,15 @@ class Statistics(Component):
                 return self._topics.get(topic.tid) or _Series(self._windows.now)
             case "GROUP_GET_NUMS" | "GROUP_GET_SIZE" if topic is not None:
                 return known.finished.get(topic.tid)
-            case "SNDBCK_PUT_NUMS":
-                return known.sent_back.get(topic_name)
+            case "SNDBCK_PUT_NUMS" if topic is not None:
+                return known.sent_back.get(topic.tid)
         return self._totals.get(name) if key == self._cluster else None
 
     def sent_back(self, topic: str, group: str) -> None:
         """Count a message of a topic that a consumer group sent back."""
-        self._sent_back[topic, group] = self._sent_back.get((topic, group), 0) + 1
+        origin, reader = self._state.topics.get(topic.encode(errors="replace")), self._state.groups.get(group)
+        if origin is not None and reader is not None:
+            self._sent_back[origin.tid, reader.gid] += 1
 
     def finished_per_s(self, topic: str, group: str) -> float:
         """Return how many of a topic's messages a consumer group finished per second over the last minute."""
@@ -173,36 +175,39 @@ class Statistics(Component):
         for series, total in zip(self._totals.values(), totals, strict=True):
             series.add(windows, total - series.count)
         grown, self._grown = self._grown, {}
+        async for tid in Sliced(() if highest is None else range(highest + 1, self._state.topics.highest + 1), SLICE):
+            if tid in self._state.topics.by_id:
+                self._topics.setdefault(tid, _Series(windows.previous))
         async for key in Sliced(self._queues.keys() if highest is None else grown, SLICE):
             if (tid := tid_of(key)) in self._state.topics.by_id:
                 if tid not in self._topics:
-                    self._topics[tid] = _Series(windows.previous)
+                    self._topics[tid] = _Series(-math.inf)  # older than every window
                 await self._count(self._topics[tid], key, self._queues.next_offset(key), from_zero=highest is not None)
         for gid in list(self._state.groups.by_id):
             await self._turn()
             await self._sample_group(gid, highest)
-        sent_back, self._sent_back = self._sent_back, {}
-        async for (topic, name), count in Sliced(sent_back.items(), SLICE):
-            if (group := self._state.groups.get(name)) is not None:
-                known = self._groups.setdefault(group.gid, _Group())
-                known.sent_back.setdefault(topic, _Series(windows.previous)).add(windows, count)
+        sent_back, self._sent_back = self._sent_back, Counter()
+        async for (tid, gid), count in Sliced(sent_back.items(), SLICE):
+            if gid in self._state.groups.by_id:
+                known = self._groups.setdefault(gid, _Group())
+                known.sent_back.setdefault(tid, _Series(windows.previous)).add(windows, count)
 
     async def _sample_group(self, gid: int, highest_topic: int | None) -> None:
-        """Count a group's progress. A topic that was created since the last sample counts from its first message."""
+        """Count a group's progress. Its first offsets in a topic are the baseline, unless the topic is new too."""
         topics, offsets, group = self._state.topics, self._state.offsets.of_group(gid), self._groups.get(gid)
         if offsets == (group.sampled if group is not None else {}) or gid not in self._state.groups.by_id:
             return
         group = self._groups.setdefault(gid, _Group())
         group.sampled, by_topic = dict(offsets), self._by_topic(gid)
         group.finished = {tid: series for tid, series in group.finished.items() if tid in by_topic}
-        group.sent_back = {name: series for name, series in group.sent_back.items() if topics.get(name.encode())}
+        group.sent_back = {tid: series for tid, series in group.sent_back.items() if tid in topics.by_id}
         for tid, ends in by_topic.items():
-            is_new = highest_topic is not None and tid > highest_topic
+            from_zero = tid in group.finished or (highest_topic is not None and tid > highest_topic)
             if tid not in group.finished:
-                group.finished[tid] = _Series(self._windows.previous if is_new else self._windows.now)
+                group.finished[tid] = _Series(self._windows.previous if from_zero else self._windows.now)
             for key, end in ends.items():
                 await self._turn()
-                await self._count(group.finished[tid], key, end, from_zero=is_new)
+                await self._count(group.finished[tid], key, end, from_zero=from_zero)
 
     async def _turn(self) -> None:
         self._scanned += 1

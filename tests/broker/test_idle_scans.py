@@ -57,6 +57,29 @@ async def test_idle_topics_are_not_sampled_and_their_windows_still_advance(autoj
             assert found == expected
 
 
+async def test_the_first_messages_of_an_old_topic_and_the_first_commit_in_a_queue_count(autojump_clock) -> None:
+    async with open_local() as (_, user, _world):
+
+        async def minute(name, key):
+            await trio.sleep(SAMPLE_S)
+            response = await user.request(RequestCode.VIEW_BROKER_STATS_DATA, {"statsName": name, "statsKey": key})
+            return BrokerStatsData.from_json(response.body).statsMinute
+
+        async def commit(queue, offset):
+            ext = {"consumerGroup": "g", "topic": "T", "queueId": str(queue), "commitOffset": str(offset)}
+            assert (await user.request(RequestCode.UPDATE_CONSUMER_OFFSET, ext)).code == 0
+
+        ext = {"topic": "T", "readQueueNums": "2", "writeQueueNums": "2", "perm": "6"}
+        assert (await user.request(RequestCode.UPDATE_AND_CREATE_TOPIC, ext)).code == 0
+        await commit(1, 0)
+        await trio.sleep(75)
+        for _ in range(6):
+            await user.send("T", b"x")
+        assert (await minute("TOPIC_PUT_NUMS", "T")).tps == pytest.approx(0.1)
+        await commit(0, 6)
+        assert (await minute("GROUP_GET_NUMS", "T@g")).sum == 6
+
+
 async def test_lease_timers_are_rebuilt_in_slices(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     count, timers = 3 * 512, lease_timers.LeaseTimers()
     monkeypatch.setattr(cursor, "LeaseTimers", lambda: timers)
