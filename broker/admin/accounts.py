@@ -141,7 +141,9 @@ class AccountAdmin(Component):
         if not words:
             why = f"{old.name} has only one secret" if user.finish is True else "set password, userType or userStatus"
             raise _bad(f"nothing to change: {why}")
-        withdrawn = ["admin"] * (admin is False) + ["disabled"] * (user.userStatus == "disable")
+        withdrawn = ["admin"] if admin is False else []
+        if user.userStatus == "disable":
+            withdrawn.append("disabled")
         await self.put(new, request, f"changed {old.name}: {', '.join(words)}", withdrawn)
         return request.success()
 

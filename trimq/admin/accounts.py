@@ -22,7 +22,7 @@ from trimq.admin.rules import Rule, group_overlaps
 from trimq.admin.session import ELECTION_S, POLL_S, ChangeFailed, Changes, Outcome, Session
 from trimq.errors import BadRequest, BrokerError, ConnectFailed, Denied, Disconnected, TrimqError
 from trimq.logs import library_log
-from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
+from trimq.wire.body.account import IN_USE_S, AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo, encoded_names_of
 from trimq.wire.body.base import convert_body, decode_body, encode_body
 from trimq.wire.body.catalog import ACCOUNT, REVOKED, AccountRecord, CatalogEntry, combine, scope
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
@@ -595,7 +595,9 @@ async def current_secret(session: Session, name: str) -> str | None:
 
 def _is_restricted(record: AccountRecord) -> bool:
     """Return whether an account has a restriction that `create_account` cannot have given it."""
-    has_rule = any(policy.addresses or policy.fallback or not policy.allow for policy in record.policies)
+    implied = {encoded_names_of(policy.resource) for policy in record.policies if policy.allow}
+    rules = [policy for policy in record.policies if policy.resource not in implied]
+    has_rule = any(policy.addresses or policy.fallback or not policy.allow for policy in rules)
     return has_rule or record.disabled or bool(record.quotas)
 
 
