@@ -22,7 +22,7 @@ import logging
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeAlias
 
 import msgspec
 import trio
@@ -41,7 +41,7 @@ from broker.logical.handover import MovedInFlight
 from broker.metadata.clients import ClientTable
 from broker.metadata.holds import HOLDS, Hold
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
-from broker.metadata.ops import LEVEL_5, LEVEL_7, LEVEL_OF, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
+from broker.metadata.ops import LEVEL_5, LEVEL_7, LEVEL_OF, GroupDel, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
 from broker.metadata.queue_mapping import (
     UNDECIDED,
     Chain,
@@ -94,10 +94,13 @@ DECIDE_UNREAD_MS = 120_000
 """The same limit while no consumer is waiting for the queue."""
 
 
+_Offset: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=I64_MAX)]
+
+
 class _Reader(Body, frozen=True, kw_only=True):
     """A consumer group's state in one queue."""
 
-    offset: Annotated[int, msgspec.Meta(ge=0, le=I64_MAX)] | None
+    offset: _Offset | None
     reset: bool
     """Whether an operator has reset the offset and no consumer has picked that up yet."""
     owner: str
@@ -115,6 +118,8 @@ class _HandOver(Body, frozen=True, kw_only=True):
     """The consumer groups' settings, in case the new owner does not have these groups yet."""
     ages: dict[str, shared_groups.Age] = msgspec.field(default_factory=dict)
     """By consumer group, in case the old owner has missed its deletion."""
+    kept: dict[int, dict[str, _Offset]] = msgspec.field(default_factory=dict)
+    """By queue, the offsets that deleted consumer groups have left to later groups of the same name."""
     expiring: bool = False
     """Whether the topic has messages with a time to live, which must also apply to their retries at the new owner."""
 
@@ -430,6 +435,10 @@ class Moves(Component):
                     }
             if consumers.name in body.settings:
                 body.ages[consumers.name] = shared_groups.age_of(self._admission, consumers)
+        for name, gid in tables.groups.retired.items():
+            for queue in chains:
+                if (offset := tables.offsets.get(gid, key_of(info.tid, queue))) is not None:
+                    body.kept.setdefault(queue, {})[name] = offset
         succeeded(
             await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=body.to_json()))
         )
@@ -485,9 +494,14 @@ class Moves(Component):
 
     def _readers(self, info: LogicalTopic, queue: int, body: _HandOver) -> list[Op]:
         """Return the ops that store a queue's offsets, leases and locks. Create missing consumer groups immediately."""
-        ops: list[Op] = []
+        ops: list[Op] = [
+            OffsetsPut([(self._kept_id(name), info.tid, queue, offset)])
+            for name, offset in body.kept.get(queue, {}).items()
+        ]
         for name, reader in body.readers.get(queue, {}).items():
             if name in body.ages and shared_groups.is_deleted(self._admission, name, body.ages[name]):
+                if reader.offset is not None and shared_groups.keeps_offsets(self._admission.view.tables, name):
+                    ops.append(OffsetsPut([(self._kept_id(name), info.tid, queue, reader.offset)]))
                 continue
             if self._admission.view.group(name) is None:
                 self._admission.put_ops(self._admission.group_ops(name, body.settings.get(name)))
@@ -502,6 +516,16 @@ class Moves(Component):
             ops += self._hold_ops(reader.hold, (gid, key_of(info.tid, queue)))
             ops += self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
         return ops
+
+    def _kept_id(self, name: str) -> int:
+        """Return the id under which a deleted consumer group's offsets reach the next group of this name."""
+        groups = self._admission.view.tables.groups
+        if (known := groups.get(name)) is not None:
+            return known.gid
+        gid = groups.next_id(name)
+        if name not in groups.retired:
+            self._admission.put_ops([*self._admission.group_ops(name, retry_queues=0), GroupDel(gid, False)])
+        return gid
 
     def _hold_ops(self, hold: Hold | None, place: tuple[int, int]) -> list[Op]:
         """Return the ops that replace the hold which a queue may have left here with the one that it brings."""

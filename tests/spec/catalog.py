@@ -242,6 +242,7 @@ class History:
         facts = self.machines[0].facts()
         for fact, (value, holders) in self.certain.items():
             if value is False and fact[0] in self.partly_deleted and (fact[0], "exists") not in facts:
+                self.reached["withdrawals that found it deleted"] += 1
                 continue
             assert not holders or facts.get(fact) == value, f"{fact} is {facts.get(fact)}, expected {value}"
             self.reached["facts checked"] += bool(holders)
@@ -256,7 +257,8 @@ class History:
                         self.reached["logins refused"] += 1
             await trio.sleep(AGREE_S / 2)
         await self.subscribe(GROUPS[0])
-        facts = self.machines[0].facts()
+        facts = {(GROUPS[0], "exists"): True, (GROUPS[0], "enabled"): True, (GROUPS[0], "retries"): 16} | facts
+        assert self.machines[0].facts() == facts, "a subscription has changed the settings"
         agreed = {(name, "exists"): None for name in ACCOUNTS + GROUPS} | facts
         self.certain = {fact: (value, {machine.group for machine in self.machines}) for fact, value in agreed.items()}
         self.unsettled.clear()

@@ -133,6 +133,46 @@ def test_a_moved_queue_brings_a_deleted_group_only_if_it_was_used_since(is_used)
         run_cluster(scenario)
 
 
+@pytest.mark.parametrize("case", ["known", "missed", "new owner"])
+def test_kept_offsets_move_with_their_queue(case):
+    async def scenario(cluster, a, b):
+        async def consume():
+            async with mq.subscribe("jobs", group="billing") as jobs:
+                with trio.fail_after(30):
+                    async with await anext(jobs) as job:
+                        return job.text
+
+        async with cluster.connect() as mq:
+            assert (await cluster.command("topic", "spread", "jobs", "--queues", "1", "--on", "broker-b", "--yes")).ok
+            await subscribe(mq, "billing")
+            await mq.send("jobs", "1")
+            assert await consume() == "1"
+            await mq.send("jobs", "2")
+            files = await backup_of(b)
+            await mq.admin.delete_group("billing", offsets=False)
+            owner = await cluster.add() if case == "new owner" else a
+            with patch.object(Reconciler, "_follow"):
+                if case == "missed":
+                    await b.kill()
+                    b.restore(files)
+                    await b.boot()
+                await trio.sleep(3)
+                assert (await cluster.command("topic", "move", "jobs", "0", "--to", owner.group, "--yes")).ok
+            await trio.sleep(AGREE_S)
+            assert not owner.facts()
+            assert await consume() == "2"
+
+    with simulated_tools():
+        run_cluster(scenario)
+
+
+@in_cluster
+async def test_a_repeated_creation_completes_an_account_with_a_namespace(cluster, mq, a, b):
+    rights = [("Namespace:shop", "Pub")]
+    await mq.admin.create_account("shop", secret=SECRET, rights=rights, broker="broker-a")
+    assert await mq.admin.create_account("shop", rights=rights) == SECRET
+
+
 @in_cluster
 async def test_a_repeated_creation_does_not_replace_an_account_that_has_a_denial(cluster, mq, a, b):
     rights = rights_of(read=["*"])

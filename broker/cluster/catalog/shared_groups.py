@@ -33,6 +33,7 @@ __all__ = [
     "edit_ops",
     "export",
     "is_deleted",
+    "keeps_offsets",
     "local_deletion_ops",
     "tombstone_op",
 ]
@@ -104,6 +105,11 @@ def is_deleted(admission: Admission, name: str, age: Age) -> bool:
     """Return whether another replica group's consumer group will be deleted once that learns what this one knows."""
     known = export(admission.view.tables, name)[0]
     return age.generation < known.generation and admission.log_time() - age.idle_ms < known.since_ms
+
+
+def keeps_offsets(tables: Tables, name: str) -> bool:
+    """Return whether a consumer group's last cluster-wide deletion has left its offsets to a later group."""
+    return export(tables, name)[0].identity.endswith(_KEEPS_OFFSETS)
 
 
 def copy_ops(tables: Tables, name: str, version: Version) -> list[Op]:
