@@ -189,7 +189,7 @@ class ConsumerLag(Component):
             await self._share(4)
             # The group that records redrives never has a consumer, so its lag must not raise an alert.
             internal = is_system_group(group.name) or group.name.startswith(REDRIVE_PREFIX)
-            for topic in self._backlog.topics(group):
+            for topic in await self._backlog.topics(group):
                 if queues_of not in ("", topic.name):
                     continue
                 labels = {

@@ -296,7 +296,8 @@ class OffsetAdmin(Component):
         if header.topic:
             topics = [self._topic(header.topic)]
         else:
-            topics = [topic for topic in self._subscriptions.topics(source) if not self._holds_retries(topic, source)]
+            subscribed = await self._subscriptions.topics(source)
+            topics = [topic for topic in subscribed if not self._holds_retries(topic, source)]
         tids, offsets = {topic.tid for topic in topics}, self._state.offsets.of_group(source.gid)
         targets = {key: offset for key, offset in offsets.items() if tid_of(key) in tids}
         for topic in topics:

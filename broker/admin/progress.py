@@ -99,7 +99,7 @@ class ProgressAdmin(Component):
         table: dict[MQ, OffsetWrapper] = {}
         page, listed = (
             Page(request.ext),
-            [each for each in topics if each is not None] if topics else self._read_by(group),
+            [each for each in topics if each is not None] if topics else await self._read_by(group),
         )
         for info in page.select(sorted(listed, key=_NAME), _NAME):
             if self._access.sees(request, TOPIC, subscribed_topic(info.name)):
@@ -119,17 +119,19 @@ class ProgressAdmin(Component):
         budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
         page, found = Page(request.ext), ConsumeStatsList(self._config.broker_name)
         first = (page.after or "").partition("\t")[0]
-        groups = self._state.groups.starting_at(first)
-        # None represents the group itself, so that a long run of groups without topics does not block the event loop.
-        pairs = ((group, info) for group in groups for info in (None, *sorted(self._read_by(group), key=_NAME)))
-        for group, info in page.select(pairs, lambda pair: f"{pair[0].name}\t{pair[1].name if pair[1] else ''}"):
-            if info is None:
-                page.size += ROW_BYTES
-            else:
-                rows = await self._rows(group, info, budget, lookups)
-                found.add(group.name, ConsumeStats(offsetTable=rows))
-                page.size += self._size(info, rows)
-            await trio.lowlevel.checkpoint()
+        for group in self._state.groups.starting_at(first):
+            # None represents the group itself, so that a long run of groups without topics also fills a page.
+            pairs = [(group.name, info) for info in (None, *sorted(await self._read_by(group), key=_NAME))]
+            for _, info in page.select(pairs, lambda pair: f"{pair[0]}\t{pair[1].name if pair[1] else ''}"):
+                if info is None:
+                    page.size += ROW_BYTES
+                else:
+                    rows = await self._rows(group, info, budget, lookups)
+                    found.add(group.name, ConsumeStats(offsetTable=rows))
+                    page.size += self._size(info, rows)
+                await trio.lowlevel.checkpoint()
+            if page.ext:
+                break
         return request.success(page.ext, body=found.to_json())
 
     def _size(self, info: Topic, rows: Sized) -> int:
@@ -228,7 +230,7 @@ class ProgressAdmin(Component):
         names = set(live.subscriptions()) if live is not None else set()
         group = self._state.groups.get(header.group)
         if group is not None:
-            names |= {info.name for info in self._subscriptions.topics(group)}
+            names |= {info.name for info in await self._subscriptions.topics(group)}
         page = Page(request.ext)
         shown = page.names(name for name in names if self._access.sees(request, TOPIC, name))
         return request.success(page.ext, body=TopicList(topicList=shown).to_json())
@@ -246,9 +248,9 @@ class ProgressAdmin(Component):
             )
         return request.success(body=encode_body(body))
 
-    def _read_by(self, group: GroupInfo) -> list[Topic]:
+    async def _read_by(self, group: GroupInfo) -> list[Topic]:
         """Return the topics of a group's backlog. If subscribed members are connected, return only those they read."""
-        found = self._backlog.topics(group)
+        found = await self._backlog.topics(group)
         live = self._clients.consumer_group(group.name)
         if live is None or not (subscribed := set(live.subscriptions())):
             return found

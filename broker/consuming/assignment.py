@@ -31,6 +31,7 @@ from broker.server.access import Access
 from broker.server.name_servers import NameServers
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.slices import Sliced
 from trimq.message.allocation import AllocationStrategy, Averagely, AveragelyByCircle
 from trimq.message.names import BadName, check_group, check_pattern
 from trimq.message.pop import ANY_QUEUE
@@ -136,11 +137,9 @@ class AssignmentProcessor(Component):
             check_pattern(header.pattern)
         except BadName as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
-        topics = [
-            info.name
-            for info in self._state.topics.matching(header.pattern)
-            if self._subscriptions.is_matchable(info.name) and self._access.sees(request, TOPIC, info.name, (SUB,))
-        ]
+        account = self._access.account_of(request.command)
+        readable = await self._subscriptions.patterns.of(header.pattern, (account.name,) if account else ())
+        topics = [info.name async for info in Sliced(readable) if self._access.sees(request, TOPIC, info.name, (SUB,))]
         if len(topics) > MATCHES_MAX:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,

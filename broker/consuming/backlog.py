@@ -115,9 +115,9 @@ class Backlog:
         await self._delayed.refresh()
         return ScanBudget()
 
-    def topics(self, group: GroupInfo) -> list[Topic]:
+    async def topics(self, group: GroupInfo) -> list[Topic]:
         """Return the topics in which a group can have a backlog: its subscribed topics and its retry topics."""
-        found = self._subscriptions.topics(group)
+        found = await self._subscriptions.topics(group)
         retries = [retry_topics.pop_retries(self._state.tables, group.name, each.name) for each in found]
         own = self._state.topics.get(names.retry_topic(group.name).encode())
         if own is not None and (

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec import structs
 
+from broker.consuming.patterns import PatternMatches
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.charging import require_room
 from broker.log.requests import Refusals, Refused
@@ -70,6 +71,7 @@ class SubscriptionRegistry(Component):
         self._admission = admission
         self._state = admission.state
         self._queues = queues
+        self.patterns = PatternMatches(self._state, self._is_readable)
         self._observed: dict[str, dict[str, Usage]] = {}
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
         self._changed: dict[tuple[int, str], Usage] = {}
@@ -151,22 +153,23 @@ class SubscriptionRegistry(Component):
 
     def _covers(self, pattern: str, record: Subscription, topic: str) -> bool:
         """Return whether a pattern's subscribers would get the messages of a topic."""
-        if not (fnmatchcase(topic, pattern) and self.is_matchable(topic)):
-            return False
-        return self._access.could_read(record.readers, topic)
+        return fnmatchcase(topic, pattern) and self._is_readable(record.readers, topic)
+
+    def _is_readable(self, accounts: Iterable[str], topic: str) -> bool:
+        return self.is_matchable(topic) and self._access.could_read(accounts, topic)
 
     def is_matchable(self, topic: str) -> bool:
         """Return whether patterns can match a topic."""
         config = self._config
         return names.is_users_topic(topic, config.cluster_name, config.broker_name) and topic != config.trace_topic_name
 
-    def topics(self, group: GroupInfo) -> list[Topic]:
+    async def topics(self, group: GroupInfo) -> list[Topic]:
         """Return the topics in which a group has a record or offsets, or that match its patterns, sorted by id."""
         topics = self._state.topics
         found = [topics.by_id.get(tid) for tid in {tid_of(key) for key in self._state.offsets.of_group(group.gid)}]
         found += [topics.get(name.encode()) for name in self._state.tables.subscriptions.topics(group.gid)]
         for pattern, record in self._patterns(group).items():
-            found += [topic for topic in topics.matching(pattern) if self._covers(pattern, record, topic.name)]
+            found += await self.patterns.of(pattern, record.readers)
         by_id = {each.tid: each for each in found if each is not None}
         return [by_id[tid] for tid in sorted(by_id)]
 

@@ -15,8 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, fields, replace
-from fnmatch import fnmatchcase
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any, ClassVar
 
 from broker.index import Index
@@ -279,6 +278,8 @@ class Topics:
 
     __slots__ = (
         "_base",
+        "_floors",
+        "_forgotten",
         "_recent",
         "_retries",
         "by_id",
@@ -311,6 +312,10 @@ class Topics:
         """Name → position of the entry that last deleted a topic of that name, oldest first."""
         self.last_deleted = 0
         """The newest of those positions. Only for the applied state."""
+        self._forgotten = 0
+        """The position of the newest deletion that `deleted` has dropped. Only for the applied state."""
+        self._floors: dict[bytes, int] = {}
+        """For each topic, the value of `_forgotten` at its creation, if any. Older records are a predecessor's."""
         self.logical: dict[str, LogicalTopic] = {}
         """The topics with logical queues. Complete only in the applied state."""
         self.sorted_names = SortedNames()
@@ -341,13 +346,6 @@ class Topics:
         """Yield the applied topics after a name, or all, in order of their names. The table may change meanwhile."""
         return filter(None, (self.get(later.encode()) for later in self.sorted_names.after(name or "")))
 
-    def matching(self, pattern: str) -> list[Topic]:
-        """Return the applied topics whose names match, sorted by id. Only those with its prefix are examined."""
-        prefix = pattern.partition("*")[0]
-        near = [prefix, *takewhile(lambda name: name.startswith(prefix), self.sorted_names.after(prefix))]
-        found = [self.get(name.encode()) for name in near if fnmatchcase(name, pattern)]
-        return sorted(filter(None, found), key=lambda topic: topic.tid)
-
     def deleted_after(self, name: bytes, position: int) -> bool:
         """Return whether a topic of this name was deleted after the record at `position` was stored."""
         return position < self.deleted.get(name, 0)
@@ -357,8 +355,16 @@ class Topics:
         name = record.topic
         if names.is_reserved(name.decode()):
             name = properties.get(record.properties, b"REAL_TOPIC") or name
+        if self.deleted_after(name, record.position) or record.position < self._created_after(name):
+            return True
         origin = retried_topic(record) if name.startswith(_RETRY) else None
-        return self.deleted_after(name, record.position) or bool(origin and self.deleted_after(origin, record.position))
+        return bool(origin and self.deleted_after(origin, record.position))
+
+    def _created_after(self, name: bytes) -> int:
+        applied = self._base or self
+        if name in applied.by_name:
+            return applied._floors.get(name, 0)
+        return applied._forgotten if name in self.by_name else 0
 
     def changed_since(self, changes: int) -> set[str] | None:
         """Return the topics that changed since the counter had the value `changes`, or None if that is unknown."""
@@ -377,6 +383,8 @@ class Topics:
             raise ValueError(f"topic id {info.tid} belongs to {known.name!r} and cannot be assigned to {info.name!r}")
         if self._base is None and info.name.encode() not in self.by_name:
             self.sorted_names.add(info.name)
+            if self._forgotten:
+                self._floors[info.name.encode()] = self._forgotten
         self.by_name[info.name.encode()] = info
         self.by_id[info.tid] = info
         for part in _outer_parts(info.name):
@@ -397,6 +405,7 @@ class Topics:
         del self.by_name[name]
         if self._base is None:
             self.sorted_names.remove(info.name)
+            self._floors.pop(name, None)
         self.deleted.pop(name, None)
         self.deleted[name] = self.last_deleted = position
         for part in _outer_parts(info.name):
@@ -407,11 +416,13 @@ class Topics:
     def forget_old_deletions(self) -> None:
         """Keep `deleted` bounded. Only for the applied state."""
         while len(self.deleted) > DELETED_MAX + len(self.by_name):
-            del self.deleted[next(name for name in self.deleted if name not in self.by_name)]
+            oldest = next(name for name in self.deleted if name not in self.by_name)
+            self._forgotten = max(self._forgotten, self.deleted.pop(oldest))
 
     def flat(self) -> dict[str, Any]:
         """Return an independent copy for a snapshot."""
-        return {"highest": self.highest, "topics": list(self.by_id.values()), "deleted": dict(self.deleted)}
+        flat = {"highest": self.highest, "topics": list(self.by_id.values()), "deleted": dict(self.deleted)}
+        return {**flat, "forgotten": self._forgotten, "floors": dict(self._floors)} if self._forgotten else flat
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
@@ -424,12 +435,13 @@ class Topics:
         self.logical.clear()
         self.sorted_names.clear()
         self._retries.clear()
-        self.highest = 0
+        self.highest = self._forgotten = 0
         for row in data["topics"]:
             self.put(_BY_FIELD_COUNT.get(len(row), TopicPut).read(row))
         self.highest = data["highest"]
         self.deleted.clear()
         self.deleted.update(data.get("deleted", ()))
+        self._forgotten, self._floors = data.get("forgotten", 0), dict(data.get("floors", ()))
         self.last_deleted = max(self.deleted.values(), default=0)
         self.changes += 1
         self._recent.clear()

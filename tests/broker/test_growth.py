@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from fnmatch import fnmatchcase
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 from broker.consuming.lite import members
+from broker.consuming.patterns import PatternMatches
 from broker.deferred import cron_schedules
 from broker.metadata.ops import TopicPut
 from broker.metadata.overlay import Stamp
@@ -139,12 +142,26 @@ async def test_a_pattern_follows_the_topics_without_scanning_them() -> None:
     state = GroupState()
     for tid in range(1, 500):
         state.topics.put(TopicPut(tid, f"t{tid}-a", 1, 1, 6))
-    assert [topic.tid for topic in state.topics.matching("*99-*")] == [99, 199, 299, 399, 499]
-    state.topics.delete(7)
-    state.topics.put(TopicPut(500, "t7-b", 1, 1, 6))
-    state.topics.put(TopicPut(8, "t8-a", 2, 2, 6))
-    assert [topic.name for topic in state.topics.matching("t7-*") + state.topics.matching("t8-*")] == ["t7-b", "t8-a"]
-    assert calls(lambda: state.topics.matching("t7-*")) < 50
+    checked, hidden = [], {"t299-a"}
+    patterns = PatternMatches(state, lambda accounts, name: checked.append(name) or name not in hidden)
+
+    async def matching(pattern):
+        return [topic.tid for topic in await patterns.of(pattern, ("shop",))]
+
+    assert await matching("*99-*") == [99, 199, 399, 499]
+    state.topics.delete(99)
+    state.topics.put(TopicPut(500, "t99-b", 1, 1, 6))
+    checked.clear()
+    assert await matching("*99-*") == [199, 399, 499, 500]
+    assert checked == ["t99-b"]
+    hidden.clear()
+    for notify in state.on_accounts:
+        notify()
+    assert await matching("*99-*") == [199, 299, 399, 499, 500]
+    checked.clear()
+    with patch("broker.consuming.patterns.fnmatchcase", side_effect=fnmatchcase) as compared:
+        assert await matching("t7-*") == [7]
+    assert compared.call_count == 2
 
 
 async def test_the_rows_of_a_group_are_deleted_in_bulk() -> None:

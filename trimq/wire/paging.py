@@ -57,18 +57,21 @@ class Page:
         """The size of the page so far. The caller adds the bytes of each item that it includes."""
         self.ext: dict[str, str] = {}
         """The ext fields for the response."""
+        self._last = ""
 
     def select(self, items: Iterable[T], key: Callable[[T], str]) -> Iterator[T]:
-        """Yield the items of this page. `items` must be sorted by key, and keys must be unique and non-empty."""
-        last = ""
+        """Yield the items of this page. `items` must be sorted by key, and keys must be unique and non-empty.
+
+        A further call continues the page with later items, until `ext` is set.
+        """
         for item in items:
             if self.after is not None:
                 if (name := key(item)) <= self.after:
                     continue
                 if self.size >= PAGE_BYTES:
-                    self.ext["next"] = last
+                    self.ext["next"] = self._last
                     return
-                last = name
+                self._last = name
             yield item
 
     def encoded(self, items: Iterable[tuple[str, T]]) -> dict[str, msgspec.Raw]:

@@ -99,6 +99,20 @@ async def test_snapshots_keep_the_newest_deletions_and_those_with_a_successor(au
         assert restored.topics.deleted == replica.state.topics.deleted
 
 
+async def test_a_successor_takes_no_message_of_a_topic_whose_deletion_is_forgotten(autojump_clock, monkeypatch) -> None:
+    async with open_local() as (replica, user, _world):
+        old = await user.send("T", b"old")
+        await delete(user, "T")
+        monkeypatch.setattr(topics_table, "DELETED_MAX", 1 - len(replica.state.topics.by_name))
+        await user.send("A", b"x")
+        await delete(user, "A")
+        assert b"T" not in replica.state.topics.deleted
+        new = await user.send("T", b"new")
+        replica.state.restore(replica.state.snapshot()())
+        found = [await user.request(Code.VIEW_MESSAGE_BY_ID, {"offset": position_of(sent)}) for sent in (old, new)]
+        assert [response.code == 0 for response in found] == [False, True]
+
+
 @pytest.mark.parametrize("by_send", [True, False])
 async def test_a_running_rocketmq_consumer_is_sent_to_the_first_message_of_the_successor(
     by_send, autojump_clock
