@@ -247,7 +247,9 @@ class ClientProcessor(Component):
                 f"{consumer.groupName} ({' / '.join(texts)}): give every member the same subscriptions, or move "
                 "this client to its own group (strictSubscription is on)"
             )
-        elif self._clients.duplicate_ids.others(data.clientID, request.reply):
+        elif self._clients.duplicate_ids.others(data.clientID, request.reply) and any(
+            member.link is not request.reply for member in group.with_id(data.clientID)
+        ):
             problem = (
                 f"client id {data.clientID} is in use by another client of {consumer.groupName}: give each client "
                 "a unique id (instance name) (strictSubscription is on)"

@@ -240,6 +240,8 @@ class GroupMembers(Component):
         """The consumer groups with a pending notification."""
         self._wait = trio.Event()
         self._conflicts: dict[str, dict[str, tuple[str, ...]]] = {}
+        self._outdated: set[str] = set()
+        """The groups whose conflicts may have ended with a member's departure."""
         self._doubled: frozenset[str] = frozenset()
 
     # --- called synchronously by request handlers and when a connection closes
@@ -260,6 +262,7 @@ class GroupMembers(Component):
 
     def expire_queries(self) -> None:
         """Drop the members that no longer request their assignment. Called periodically."""
+        self._update_conflicts()
         now = trio.current_time()
         self._reported = {group: until for group, until in self._reported.items() if until > now}
         for group, requesting in list(self._requesting.items()):
@@ -281,7 +284,10 @@ class GroupMembers(Component):
                 inherited -= left
             for client_id in left:
                 self._requesting.get(group, {}).pop(client_id, None)
-            self._warn_of_conflicts(group)
+            if not left:
+                self._warn_of_conflicts(group)
+            elif group in self._conflicts:  # a departure starts no conflict, and a whole group may leave at once
+                self._outdated.add(group)
             if self._replicator.is_ready:
                 self._notify_soon(group)
         self._wake.set()
@@ -368,7 +374,12 @@ class GroupMembers(Component):
     @property
     def conflicts(self) -> Mapping[str, Mapping[str, tuple[str, ...]]]:
         """Consumer group → topic → the conflicting subscriptions of its members."""
+        self._update_conflicts()
         return self._conflicts
+
+    def _update_conflicts(self) -> None:
+        while self._outdated:
+            self._warn_of_conflicts(self._outdated.pop())
 
     def losing_conflict(self, group: str) -> str:
         """Describe a subscription conflict that makes the group lose messages, or return "" if there is none.
@@ -376,7 +387,7 @@ class GroupMembers(Component):
         Broadcast members do not share messages, and members that pop may read different topics.
         """
         found = self._clients.consumer_group(group)
-        if found is None or group not in self._conflicts or found.broadcast:
+        if found is None or group not in self.conflicts or found.broadcast:
             return ""
         for topic, texts in self._conflicts[group].items():
             if found.has_push_members or sum(text != NOT_SUBSCRIBED for text in texts) > 1:
@@ -392,14 +403,14 @@ class GroupMembers(Component):
         """Return warnings about a consumer group for operators, one sentence each."""
         declared = [
             f"members subscribe differently to {topic}: {' / '.join(texts)}"
-            for topic, texts in self._conflicts.get(group, {}).items()
+            for topic, texts in self.conflicts.get(group, {}).items()
         ]
         found = self._clients.consumer_group(group)
-        ids = set(found.client_ids) if found is not None else set()
+        ids = {each for each in self._doubled if len(found.with_id(each)) > 1} if found is not None else set()
         return declared + [
             f"client id {each} is used by several clients, so they read the same queues and other queues have no "
             "consumer"
-            for each in sorted(self._doubled & ids)
+            for each in sorted(ids)
         ]
 
     def check_duplicate_ids(self) -> None:

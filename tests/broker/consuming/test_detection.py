@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
+from contextlib import AsyncExitStack
+from unittest.mock import patch
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 from broker.admin.http_status import make_pages
-from broker.metadata.clients import DuplicateClientIds, differences
+from broker.metadata.clients import ConsumerGroup, DuplicateClientIds, differences
 from tests.broker.support import open_local, open_user
 from trimq.wire.codes import RequestCode, ResponseCode
 
@@ -73,6 +75,35 @@ async def test_a_duplicate_client_id_is_logged_once_and_shown(
             assert "client id same is used by several clients" in shown.remark
         await trio.sleep(11)
         assert replica.parts.members.doubled == frozenset(), "one of them is gone"
+
+
+@pytest.mark.trio
+async def test_a_client_id_in_two_groups_is_no_warning_for_either(autojump_clock):
+    async with open_local() as (replica, user, world), open_user(world, replica.address) as other:
+        for _ in range(3):
+            await user.heartbeat("same", "g", {"T": "*"})
+            await trio.sleep(5)
+            await other.heartbeat("same", "h", {"T": "*"})
+            await trio.sleep(10)
+        assert replica.parts.members.warnings("g") == replica.parts.members.warnings("h") == []
+
+
+@pytest.mark.trio
+async def test_members_that_leave_together_are_compared_once(autojump_clock):
+    async with open_local() as (replica, user, world):
+        await user.heartbeat("stays", "g", {"T": "*"})
+        async with AsyncExitStack() as members:
+            for number in range(20):
+                member = await members.enter_async_context(open_user(world, replica.address))
+                await member.heartbeat(f"c{number}", "g", {"T": "A"})
+            assert replica.parts.members.conflicts
+            with patch.object(
+                ConsumerGroup, "conflicts", autospec=True, side_effect=ConsumerGroup.conflicts
+            ) as compared:
+                await members.aclose()
+                await trio.sleep(1)
+                assert not replica.parts.members.conflicts
+        assert compared.call_count == 1
 
 
 @pytest.mark.trio
