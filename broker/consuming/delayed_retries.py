@@ -7,8 +7,11 @@ requests have caught up.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from itertools import compress, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -19,6 +22,7 @@ from broker.metadata.ops import key_of
 from broker.metadata.retry_topics import is_retry
 from broker.metadata.row_kinds import DELAY_OFFSETS
 from broker.metadata.topics import retried_topic
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from trimq.errors import RecordError
 from trimq.message import properties
@@ -34,18 +38,39 @@ READS_MAX: Final = 32
 """The maximum number of reads for one request."""
 RECORDS_PER_READ: Final = 512
 BYTES_PER_READ: Final = 256 << 10
-RETRIES_MAX: Final = 200_000
-"""The maximum number of tracked retries. Further ones are not counted."""
+SWEEP_SLACK: Final = 1_024
 
 
-class _DelayedRetry(NamedTuple):
+class _Kind(NamedTuple):
+    """What the retries of a `_Run` have in common, beside their retry topic."""
+
     queue: int
-    offset: int
-    due_ms: int | None
-    """The due time, or None for a retry at a delay level."""
-    position: int
+    is_timed: bool
     origin: bytes
     deleted_with: bytes
+
+
+class _Run:
+    """Retries in the order of their delivery, at 24 bytes each. Those at a delay level have a due time of 0."""
+
+    __slots__ = ("dues", "offsets", "positions")
+
+    def __init__(self) -> None:
+        self.dues, self.offsets, self.positions = array("q"), array("q"), array("q")
+
+    def add(self, due_ms: int, offset: int, position: int) -> None:
+        at = bisect_right(self.dues, due_ms)
+        for column, value in (self.dues, due_ms), (self.offsets, offset), (self.positions, position):
+            column.insert(at, value)
+
+    def keep(self, waits: Callable[[int, int, int], bool]) -> None:
+        kept = list(map(waits, self.dues, self.offsets, self.positions))
+        for column in self.dues, self.offsets, self.positions:
+            column[:] = array("q", compress(column, kept))
+
+    def drop_through(self, due_ms: int, offset: int) -> None:
+        done = bisect_right(range(len(self.dues)), (due_ms, offset), key=lambda at: (self.dues[at], self.offsets[at]))
+        del self.dues[:done], self.offsets[:done], self.positions[:done]
 
 
 class DelayedRetryCounts:
@@ -55,26 +80,36 @@ class DelayedRetryCounts:
         self._state = state
         self._store = store
         self._read_to: dict[int, int] = {}
-        self._retries: dict[str, list[_DelayedRetry]] = {}
-        self._size = 0
-        self._prune_at = 0
+        self._retries: dict[str, dict[_Kind, _Run]] = {}
+        self._until_sweep = 0
+        """How many more retries to read before those of all topics are pruned."""
         self._lock = trio.Lock()
 
     def count(self, topic: str, origins: Collection[bytes] | None = None) -> int:
         """Count the retries that will enter a retry topic, as of the last `refresh`, optionally only from `origins`."""
-        known = self._retries.pop(topic, [])
-        if waiting := [each for each in known if self._waits(topic, each)]:
-            self._retries[topic] = waiting
-        self._size -= len(known) - len(waiting)
-        return len(waiting) if origins is None else sum(each.origin in origins for each in waiting)
+        runs = self._retries.pop(topic, {})
+        for kind, run in runs.items():
+            self._prune(topic, kind, run)
+        if runs := {kind: run for kind, run in runs.items() if run.offsets}:
+            self._retries[topic] = runs
+        return sum(len(run.offsets) for kind, run in runs.items() if origins is None or kind.origin in origins)
 
-    def _waits(self, topic: str, retry: _DelayedRetry) -> bool:
-        topics = self._state.topics
-        if any(topics.deleted_after(name, retry.position) for name in (topic.encode(), retry.deleted_with)):
-            return False
-        if retry.due_ms is None:
-            return retry.offset >= self._delivered(retry.queue)
-        return self._state.timers.waits(retry.queue, retry.due_ms, retry.offset)
+    def _prune(self, topic: str, kind: _Kind, run: _Run) -> None:
+        """Drop the retries that no longer wait. They are looked at one by one only if some have left out of order."""
+        topics, timers = self._state.topics, self._state.timers
+        if kind.is_timed:
+            done = timers.done(kind.queue)
+            run.drop_through(done.due_ms, done.offset)
+            is_any_cancelled = bool(timers.cancelled) and any(
+                map(timers.cancelled.__contains__, zip(repeat(kind.queue), run.offsets))
+            )
+            if is_any_cancelled or min(run.offsets, default=done.start) < done.start:
+                run.keep(lambda due_ms, offset, _: timers.waits(kind.queue, due_ms, offset))
+        else:
+            run.drop_through(0, self._delivered(kind.queue) - 1)
+        deleted = max(topics.deleted.get(name, 0) for name in (topic.encode(), kind.deleted_with))
+        if deleted and min(run.positions, default=deleted) < deleted:
+            run.keep(lambda _due_ms, _offset, position: position >= deleted)
 
     def _delivered(self, queue: int) -> int:
         return self._state.rows.get(DELAY_OFFSETS, queue + 1) or 0
@@ -82,12 +117,12 @@ class DelayedRetryCounts:
     async def refresh(self) -> None:
         """Read the delayed messages that were stored since the last call."""
         async with self._lock:
-            if self._size >= self._prune_at:
-                self._prune_at = min(RETRIES_MAX, 1_024 + 2 * sum(map(self.count, list(self._retries))))
+            if self._until_sweep <= 0:
+                self._until_sweep = SWEEP_SLACK + sum([self.count(topic) async for topic in Sliced(self._retries)])
             reads = READS_MAX
             with suppress(OSError, StoreError, RecordError):
                 for key, start, timed in self._unread():
-                    while reads and self._size < RETRIES_MAX and start < self._store.queues.next_offset(key):
+                    while reads and start < self._store.queues.next_offset(key):
                         reads -= 1
                         start = self._read_to[key] = await self._read(key, start, timed=timed)
 
@@ -111,11 +146,11 @@ class DelayedRetryCounts:
             topic = (properties.get(record.properties, b"REAL_TOPIC") or b"").decode(errors="replace")
             if is_retry(topic):
                 origin = properties.get(record.properties, b"RETRY_TOPIC") or b""
-                due_ms = due_of(record) if timed else None
-                retry = _DelayedRetry(
-                    record.queue_id, record.queue_offset, due_ms, record.position, origin, retried_topic(record)
-                )
-                self._retries.setdefault(topic, []).append(retry)
-                self._size += 1
+                kind = _Kind(record.queue_id, timed, origin, retried_topic(record))
+                runs = self._retries.setdefault(topic, {})
+                if kind not in runs:
+                    runs[kind] = _Run()
+                runs[kind].add(due_of(record) if timed else 0, record.queue_offset, record.position)
+                self._until_sweep -= 1
         await trio.lowlevel.checkpoint()
         return max(found.next_offset, start + 1)
