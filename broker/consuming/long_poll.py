@@ -30,7 +30,9 @@ from broker.hooks import (
     on_queues_changed,
     on_role_change,
 )
+from broker.log.charging import Payer, current_payer
 from broker.replication.base import RoleEvent
+from broker.store.pulls import Found
 from broker.topics.queue import Queue
 from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode
@@ -64,6 +66,14 @@ class HeldRequest:
     """Whether the request is currently held."""
     slot: int = field(default=0, init=False)
     """The request's slot in the wheel, while it is held."""
+    payer: Payer | None = field(default_factory=current_payer, init=False)
+    is_over_rate: bool = field(default=False, init=False)
+    """Whether its filter has used up its account's read rate, so that it is to scan no further."""
+
+    def pay_for_scan(self, found: Found) -> None:
+        """Count the messages that its filter has skipped as read."""
+        if found.skipped_bytes and self.filter.test is not None and self.payer is not None:
+            self.is_over_rate = self.payer.scanned(self.payer.account(), found.skipped_bytes)
 
     @property
     def key(self) -> Hashable:

@@ -30,6 +30,7 @@ from broker.consuming.offsets import OffsetCommits
 from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilter
 from broker.hooks import Component, background_task
 from broker.log.admission import Admission
+from broker.log.charging import paid_alike
 from broker.metadata.clients import ClientTable, DeclaredSubscription
 from broker.metadata.groups import settings_of
 from broker.metadata.row_kinds import TRIMMED
@@ -356,7 +357,7 @@ class PullProcessor(Component):
         def refuse(why: Refused) -> None:
             reply.send(encode_response(request.opaque, request.serialize, why.code, why.ext, why.remark))
 
-        if not self._disk.offer(work, len(expression)):
+        if not self._disk.offer(paid_alike(work), len(expression)):
             refuse(Refused(ResponseCode.SYSTEM_BUSY, self._disk.full))
 
     def _may_broadcast(self, group: str) -> bool:
@@ -488,6 +489,7 @@ class PullProcessor(Component):
 
     def _found(self, pull: HeldPull, found: Found, may_hold: bool) -> None:
         pull.scanned = found.next_offset
+        pull.pay_for_scan(found)
         if found.count:
             self._counters.get_requests_found += 1
             self._commits.given(pull, found.next_offset)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import heapq
 import logging
+import math
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
@@ -29,6 +30,7 @@ from broker.deferred.delay import IDLE_S, DeliveryLoop, addressed, transit_topic
 from broker.deferred.quarantine import Copier
 from broker.log.admission import Admission
 from broker.log.requests import NO_HOST, PutMessage
+from broker.metadata.charges import CHARGES
 from broker.metadata.ops import LEVEL_4, LEVEL_7, Op
 from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE, CronSchedule
 from broker.metadata.state import Deleted, GroupState
@@ -46,6 +48,7 @@ from broker.server.routes import route
 from trimq.env import Clock
 from trimq.message import names, properties
 from trimq.wire.body.base import encode_body
+from trimq.wire.body.quotas import Quota
 from trimq.wire.body.timers import ScheduleRow
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.base import I32, Header
@@ -98,9 +101,10 @@ def _message(schedule: CronSchedule, topic: Topic, due_ms: int) -> PutMessage:
     return PutMessage(topic.name.encode(), queue, schedule.body, raw, schedule.flag, 0, due_ms, NO_HOST, 0, own=True)
 
 
-def cron_schedules_of(tables: Tables) -> Iterator[ScheduleRow]:
-    """Yield all schedules of a replica group, except those whose topics were deleted."""
-    for key, due in tables.rows.all(SCHEDULES_DUE).items():
+def cron_schedules_of(tables: Tables, tid: int | None = None) -> Iterator[ScheduleRow]:
+    """Yield the schedules of a topic, or all, except those whose topics were deleted."""
+    dues = tables.rows.all(SCHEDULES_DUE) if tid is None else tables.rows.of_topic(SCHEDULES_DUE, tid)
+    for key, due in dues.items():
         found = tables.rows.get(SCHEDULES, key)
         if found is not None and (topic := tables.topics.by_id.get(found.tid)) is not None:
             yield ScheduleRow(topic=topic.name, name=found.name, cron=found.cron, zone=found.zone, dueMs=due)
@@ -237,7 +241,8 @@ class CronSchedules(DeliveryLoop):
         """List the schedules of one topic, or of all topics that the account may see."""
         await self._replicator.barrier()
         wanted = request.ext.get("topic", "")
-        rows = [row for row in cron_schedules_of(self._state.tables) if wanted in ("", row.topic)]
+        topic = self._state.topics.get(wanted.encode(errors="replace"))
+        rows = cron_schedules_of(self._state.tables, topic.tid if topic else None) if topic or not wanted else ()
         return request.success(body=encode_body([row for row in rows if self._access.sees(request, TOPIC, row.topic)]))
 
     @route(RequestCode.GET_SCHEDULE, pool="client", right=READ)
@@ -319,6 +324,9 @@ class CronSchedules(DeliveryLoop):
         if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
             return now
         topic = self._topic(tables.topics.by_id[schedule.tid].name)
+        charge, size = tables.rows.get(CHARGES[Quota.SCHEDULES], key), len(schedule.body) + len(schedule.properties)
+        if charge is not None and (wait_s := self._access.throttle.send_for(charge.account, size)):
+            return now + math.ceil(wait_s * 1000)
         if due < now - LATE_MS:
             log.warning(
                 "a schedule's message is late",

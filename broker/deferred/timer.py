@@ -676,7 +676,9 @@ class TimerProcessor(Component):
             if following:
                 break
         total = sum(end - start for start, end in waiting.values())
-        body = TimerList(messages=found, waiting=total).to_json()
+        body = TimerList(
+            messages=found, waiting=total if self._access.sees(request, TOPIC, "*") else len(found)
+        ).to_json()
         return request.success(ListTimersResponse(next=following).to_ext(), body=body)
 
     async def _with_key(self, key: str) -> list[TimedMessage]:

@@ -7,8 +7,8 @@ its own behalf is not charged, and is never refused.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Final
 
@@ -26,7 +26,7 @@ from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
-__all__ = ["OverQuota", "Payer", "require_room", "unpaid", "with_charges"]
+__all__ = ["OverQuota", "Payer", "current_payer", "paid_alike", "require_room", "unpaid", "with_charges"]
 
 _QUOTA_OF_ROW: Final = {SUBSCRIPTIONS.name: Quota.SUBSCRIPTIONS, SCHEDULES.name: Quota.SCHEDULES}
 
@@ -45,12 +45,19 @@ class OverQuota(Refused):
 class Payer:
     """A block that serves one request. Tasks that it starts inherit it, and pay nothing once it has ended."""
 
-    __slots__ = ("_token", "account", "is_active", "refused")
+    __slots__ = ("_token", "account", "is_active", "refused", "scanned")
 
-    def __init__(self, account: Callable[[], Account | None], refused: Callable[[str, str], None]) -> None:
+    def __init__(
+        self,
+        account: Callable[[], Account | None],
+        refused: Callable[[str, str], None],
+        scanned: Callable[[Account | None, int], bool],
+    ) -> None:
         self.account = account
         self.refused = refused
         """Called with the account and quota that refuse the request."""
+        self.scanned = scanned
+        """Counts the bytes that a filter has skipped for an account. Returns whether that has used up its read rate."""
         self.is_active = False
 
     def __enter__(self) -> None:
@@ -91,6 +98,21 @@ def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
         for (name, quota), count in added.items():
             _require_room(tables, name, quota, count)
     return [*ops, *charges]
+
+
+def current_payer() -> Payer | None:
+    return _payer.get()
+
+
+def paid_alike(work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
+    """Return `work` such that the current request's account pays for it, although another task runs it later."""
+    payer = _payer.get()
+
+    async def paid() -> None:
+        with nullcontext() if payer is None else Payer(payer.account, payer.refused, payer.scanned):
+            await work()
+
+    return paid
 
 
 def require_room(tables: Tables, quota: Quota, count: int) -> None:

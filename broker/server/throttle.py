@@ -168,7 +168,29 @@ class Throttle:
 
     def payer(self, account: Callable[[], Account | None], reply: ReplyTo) -> Payer:
         """Return the block in which to serve a request, so that its account pays for what it creates."""
-        return Payer(account, partial(self._refused, reply))
+        return Payer(account, partial(self._refused, reply), self._scanned)
+
+    def _scanned(self, account: Account | None, size: int) -> bool:
+        if account is None or not account.has_quotas:
+            return False
+        rate = self._rate(account, Quota.READ_RATE)
+        rate.spend(size)
+        return rate.wait_s() > 0
+
+    def _rate(self, account: Account, quota: Quota) -> _Rate:
+        rate = self._use(account.name).rates[quota]
+        rate.limit = account.limit(quota) or math.inf
+        return rate
+
+    def send_for(self, name: str, size: int) -> float:
+        """Count a message that the broker sends for an account and return 0, or return how long it must wait."""
+        account = self._accounts.get(name)
+        if account is None or not account.has_quotas:
+            return 0
+        rate = self._rate(account, Quota.SEND_RATE)
+        if not (wait_s := rate.wait_s()):
+            rate.spend(size)
+        return wait_s
 
     def used(self, name: str, quota: Quota) -> int:
         """Return an account's connections, or one of its recent rates."""

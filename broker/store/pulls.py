@@ -59,6 +59,8 @@ class Found(Struct, frozen=True, gc=False):
     count: int
     parts: Sequence[bytes | memoryview]
     """A view keeps its whole entry in memory, so copy anything that must be retained."""
+    skipped_bytes: int = 0
+    """The size of the records that were read, and dropped by a filter on their properties."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,14 +185,14 @@ class Pulls:
 class _Picked:
     """The records that have passed a property filter, in queue order."""
 
-    __slots__ = ("_bytes", "_left", "_max_bytes", "_max_count", "_parts", "_test", "scanned")
+    __slots__ = ("_bytes", "_left", "_max_bytes", "_max_count", "_parts", "_skipped", "_test", "scanned")
 
     def __init__(self, test: PropertyTest | None, max_count: int, max_bytes: int) -> None:
         self._test = test
         self._max_count = max_count
         self._max_bytes = max_bytes
         self._parts: list[bytes] = []
-        self._bytes = 0
+        self._bytes = self._skipped = 0
         self._left = TEST_BYTES
         self.scanned = 0
         """The number of messages checked."""
@@ -210,6 +212,7 @@ class _Picked:
         if self._test is not None:
             self._left -= (len(raw) + 1) * self._test.cost
             if not self._test(raw):
+                self._skipped += len(record)
                 return
         self._parts.append(bytes(record))
         self._bytes += len(record)
@@ -218,7 +221,7 @@ class _Picked:
         return self.up_to(offset + self.scanned)
 
     def up_to(self, next_offset: int) -> Found:
-        return Found(next_offset, len(self._parts), self._parts)
+        return Found(next_offset, len(self._parts), self._parts, self._skipped)
 
 
 def _from_block(block: Block, data: bytes, offset: int, wanted: Container[int] | None, picked: _Picked) -> Found:

@@ -1,6 +1,7 @@
 """Quotas by account, through clients and commands in a simulated cluster."""
 
 import json
+from datetime import timedelta
 
 import pytest
 import trio
@@ -10,7 +11,8 @@ from broker.metadata.state import GroupState
 from tests.auth.helpers.quotas import RIGHTS, with_quotas
 from tests.spec.deployment import SECRET
 from tests.spec.grpc_calls import GrpcCaller
-from trimq import Message, Start
+from trimq import Message, Sql, Start
+from trimq.admin.accounts import rights_of
 from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
@@ -111,6 +113,42 @@ async def test_a_schedule_may_be_changed_or_replaced_at_the_quota(cluster, root,
         await shop.repeat("jobs", "x", name="two", cron="0 * * * *")
     await shop.admin.cancel_schedule("jobs", "one")
     await shop.repeat("jobs", "x", name="two", cron="0 * * * *")
+
+
+@with_quotas(send_rate=1_000)
+async def test_schedules_send_at_the_rate(cluster, root, shop):
+    for number in range(5):
+        await shop.repeat("jobs", bytes(1_000), name=f"job-{number}", cron="* * * * * *")
+    await trio.sleep(30)
+    (queue,) = await root.admin.topic_queues("jobs")
+    assert 25 <= queue.messages <= 33
+
+
+@pytest.mark.parametrize("mode", ["pop", "subscribe"])
+def test_the_messages_that_a_filter_skips_count_as_read(mode):
+    @with_quotas(read_rate=100_000)
+    async def scenario(cluster, root, shop):
+        async with root.producer() as producer, producer.stream() as stream:
+            for number in range(2_500):
+                await stream.send(Message(topic="jobs", body=bytes(1_000), properties={"n": str(number)}))
+        began = trio.current_time()
+        async with getattr(shop, mode)("jobs", group="g", filter=Sql("n = 2499"), start=Start.FIRST) as jobs:
+            await (await anext(jobs)).ack()
+        assert 15 < trio.current_time() - began < 60
+        assert (await used(root)).items() >= {("groups", 1), ("subscriptions", 1)}
+
+    scenario()
+
+
+@with_quotas()
+async def test_a_shared_topic_does_not_show_another_teams_groups_and_timers(cluster, root, shop):
+    await root.admin.create_account("bank", secret=SECRET, rights=rights_of(read=["jobs"], use=["bank"]))
+    await shop.send("other", "x", delay=timedelta(hours=1))
+    async with cluster.connect("bank") as bank, bank.subscribe("jobs", group="bank"), shop.subscribe("jobs", group="g"):
+        assert await bank.admin.topic_readers("jobs") == ["bank"]
+        assert await root.admin.topic_readers("jobs") == ["bank", "g"]
+        timers = await bank.admin.session.request("broker-a", RequestCode.LIST_TIMERS, {"topic": "jobs"})
+        assert not json.loads(timers.body).get("waiting")
 
 
 @with_quotas(connections=1)

@@ -18,6 +18,7 @@ from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection
 from broker.hooks import Component
 from broker.log.admission import Admission
+from broker.log.charging import paid_alike
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.request import QueueElsewhere, Refused, TypedRequest
 from broker.server.routes import Needs, hot_route
@@ -133,7 +134,7 @@ class PopProcessor(Component):
             except (NotLeading, Overloaded, QueueElsewhere):
                 refuse(Refused(ResponseCode.SYSTEM_BUSY, "the leader is busy or has changed: try again"))
 
-        if not self._disk.offer(work, len(header.exp)):
+        if not self._disk.offer(paid_alike(work), len(header.exp)):
             refuse(Refused(ResponseCode.SYSTEM_BUSY, self._disk.full))
 
     @hot_route(RequestCode.NOTIFICATION, decoder=decode_notification, needs=Needs.ADMITTING, right=CONSUME)

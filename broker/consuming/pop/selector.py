@@ -351,6 +351,7 @@ class PopSelector(Component):
 
     def fill(self, wait: PopWait, part: Part, found: Found, used: int = 0) -> None:
         """Add the found records to a part. `used` is the decompressed size of the preceding parts."""
+        wait.pay_for_scan(found)
         part.next, finished = found.next_offset, part.cursor.pushed.finished
         for raw in found.parts:
             for head in iter_records(raw):

@@ -83,6 +83,9 @@ class PopServer(Component):
         if wait.reply.closed:  # no close event is raised if a replica that forwarded the pop crashes
             self.waits.release(wait)
             return True
+        if wait.is_over_rate:
+            self._respond(wait, ResponseCode.POLLING_TIMEOUT, "the filter has used up the account's read rate")
+            return True
         try:
             check_permissions(self._config, self._admission.view, wait.subscription)
             return self._use(wait, wait.subscription.strategy.gather(wait), may_hold=may_hold)
