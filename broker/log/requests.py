@@ -336,7 +336,7 @@ def illegal(remark: str) -> Refused:
     return Refused(ResponseCode.MESSAGE_ILLEGAL, remark)
 
 
-@lru_cache(maxsize=16_384)
+@lru_cache(maxsize=4_096)
 def born_host(peer: str) -> bytes:
     """Return a client's address as records store it. Cached, because a connection keeps its address."""
     try:

@@ -8,6 +8,7 @@ from trio.testing import MockClock
 
 from broker.consuming import cursor, lease_timers
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
+from broker.server import statistics
 from broker.server.statistics import SAMPLE_S, Statistics
 from tests.broker.support import START_MS, open_local
 from trimq.wire.body.stats import BrokerStatsData
@@ -37,6 +38,8 @@ async def test_statistics_skip_idle_offsets(autojump_clock: MockClock, monkeypat
 
 
 async def test_idle_topics_are_not_sampled_and_their_windows_still_advance(autojump_clock, monkeypatch) -> None:
+    monkeypatch.setattr(statistics, "_WINDOWS", ((0.0, 7), (30.0, 7), (100.0, 25)))
+    monkeypatch.setattr(statistics, "_MARKS_MAX", 12)
     async with open_local() as (_, user, _world):
 
         async def sums() -> list[int]:
@@ -45,16 +48,13 @@ async def test_idle_topics_are_not_sampled_and_their_windows_still_advance(autoj
             return [data.statsMinute.sum, data.statsHour.sum, data.statsDay.sum]
 
         await trio.sleep(SAMPLE_S / 2)
-        for _ in range(65):
+        for _ in range(20):
             await user.send("T", b"x")
             await trio.sleep(SAMPLE_S)
-        assert await sums() == [6, 65, 65]
+        assert await sums() == [6, 20, 20]
         monkeypatch.setattr(Statistics, "_count", None)
-        for pause_s, expected in (70, [0, 65, 65]), (3_500, [0, 5, 65]):
-            for _ in range(pause_s // 70):
-                await trio.sleep(70)
-                found = await sums()
-            assert found == expected
+        await trio.sleep(70)
+        assert await sums() == [0, 11, 20]
 
 
 async def test_the_first_messages_of_an_old_topic_and_the_first_commit_in_a_queue_count(autojump_clock) -> None:

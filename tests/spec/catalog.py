@@ -116,6 +116,16 @@ def run_cluster(scenario, seed: int = 1, setup: Setup = SETUP) -> None:
     run_simulation(main, seed=seed, settings=setup.settings(groups=1), limit_s=float("inf"))
 
 
+def in_cluster(scenario):
+    """Turn `scenario(cluster, admin's client, a, b)` into a test."""
+
+    async def connected(cluster, a, b):
+        async with cluster.connect(timeout=3) as mq:
+            await scenario(cluster, mq, a, b)
+
+    return lambda: run_cluster(connected)
+
+
 class History:
     def __init__(self, seed: int, steps: int, reached: Counter[str]) -> None:
         self.rng, self.steps, self.reached = random.Random(seed), steps, reached

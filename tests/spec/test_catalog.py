@@ -12,7 +12,7 @@ import trio
 from broker.admin import quotas
 from broker.cluster.catalog import entries, feed, reconciling, requests
 from broker.metadata.catalog_versions import digest_of
-from tests.spec.catalog import AGREE_S, explore, run_cluster
+from tests.spec.catalog import AGREE_S, explore, in_cluster, run_cluster
 from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from trimq import Message, Queue, Start
 from trimq.admin.accounts import rights_of
@@ -25,16 +25,6 @@ from trimq.errors import BadRequest, TrimqError
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
 from trimq.wire.codes import RequestCode
-
-
-def in_cluster(scenario):
-    """Turn `scenario(cluster, admin's client, a, b)` into a test."""
-
-    async def connected(cluster, a, b):
-        async with cluster.connect(timeout=3) as mq:
-            await scenario(cluster, mq, a, b)
-
-    return lambda: run_cluster(connected)
 
 
 async def partly(change):

@@ -9,9 +9,8 @@ from broker.cluster.catalog import copying
 from broker.cluster.catalog.reconciling import Reconciler
 from broker.log import metadata_ops
 from tests.auth.helpers.quotas import RIGHTS
-from tests.spec.catalog import AGREE_S, run_cluster
+from tests.spec.catalog import AGREE_S, in_cluster, run_cluster
 from tests.spec.deployment import SECRET, simulated_tools
-from tests.spec.test_catalog import in_cluster
 from trimq import Message, Queue, Start
 from trimq.admin.accounts import rights_of
 from trimq.admin.session import ChangeFailed
