@@ -23,7 +23,7 @@ from pathlib import Path
 
 import trio
 
-from broker.collector import quiet_collector
+from broker.collector import keep_heap_small, quiet_collector
 from broker.config import BrokerConfig, ConfigError, Loaded, load_config
 from broker.log.compiled import make_run
 from broker.process import Broker, Env, StartError, open_broker
@@ -140,7 +140,7 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
                 quiet_collector()
                 await _wait_until_ready(broker)
                 _print_ready(broker)
-                await trio.sleep_forever()
+                await keep_heap_small()
 
 
 def warn_if_not_compiled() -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import gc
 
-from trimq.platform import return_large_blocks
+import trio
 
-__all__ = ["quiet_collector"]
+from trimq.platform import return_free_pages, return_large_blocks
+
+__all__ = ["keep_heap_small", "quiet_collector"]
 
 
 GC_THRESHOLDS = (10_000, 1, 200)
@@ -14,6 +16,7 @@ GC_THRESHOLDS = (10_000, 1, 200)
 from a full collection after every six million net allocations. Requests in flight alone rarely trigger one."""
 LARGE_BLOCK_BYTES = 2 << 20
 """Larger than a full entry, and smaller than the buffers in which a snapshot sorts the indexes."""
+TRIM_EVERY_S = 20.0
 
 
 def quiet_collector() -> None:
@@ -22,3 +25,10 @@ def quiet_collector() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
+
+
+async def keep_heap_small() -> None:
+    """Periodically return free memory to the system. The temporary objects of each snapshot leave holes in the heap."""
+    while True:
+        await trio.sleep(TRIM_EVERY_S)
+        await trio.to_thread.run_sync(return_free_pages)

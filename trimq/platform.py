@@ -27,6 +27,7 @@ __all__ = [
     "open_counter",
     "open_private",
     "raise_open_files_limit",
+    "return_free_pages",
     "return_large_blocks",
     "runs_with",
     "sync_data",
@@ -60,6 +61,15 @@ def return_large_blocks(size: int) -> None:
             trim_threshold, mmap_threshold = -1, -3
             mallopt(mmap_threshold, size)
             mallopt(trim_threshold, 4 * size)
+
+
+def return_free_pages() -> None:
+    """Make glibc return the free pages in the middle of its heaps to the system."""
+    if sys.platform == "linux":
+        import ctypes
+
+        if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+            malloc_trim(0)
 
 
 def raise_open_files_limit() -> int | None:

@@ -17,6 +17,8 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from broker.metadata.snapshot_encoding import Rows
+
 __all__ = [
     "PRODUCERS_MAX",
     "RUNS_MAX",
@@ -161,10 +163,10 @@ class Producers:
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
         return {
-            "states": [
+            "states": Rows(
                 [pid, state.epoch, state.next, state.floor, [list(run) for run in state.runs]]
                 for pid, state in flat["states"].items()
-            ]
+            )
         }
 
     def restore(self, data: Mapping[str, Any]) -> None:

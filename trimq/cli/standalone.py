@@ -132,7 +132,7 @@ async def _run(
     import trio
 
     from broker.__main__ import warn_if_not_compiled
-    from broker.collector import quiet_collector
+    from broker.collector import keep_heap_small, quiet_collector
     from trimq.standalone import open_servers
 
     if console_port != -1 and config.tls is not None and config.tls.required:
@@ -154,6 +154,7 @@ async def _run(
             nursery.start_soon(stop_on_signal)
             async with open_servers(directory, port, config) as (namesrv, replica):
                 quiet_collector()
+                nursery.start_soon(keep_heap_small)
                 click.echo(
                     namesrv
                     if print_address
