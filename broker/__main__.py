@@ -53,7 +53,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def _defaults() -> dict[str, str]:
+def default_settings() -> dict[str, str]:
     """Return the default settings that come from the environment and the host name."""
     found = {"brokerName": socket.gethostname() or "broker-a"}
     if namesrv := os.environ.get("NAMESRV_ADDR"):
@@ -95,7 +95,7 @@ def _own_address(namesrv: Sequence[str]) -> str:
 def _load(arguments: argparse.Namespace) -> list[Loaded]:
     loaded: list[Loaded] = []
     for path in arguments.files:
-        one = load_config(path, defaults=_defaults(), environment=os.environ)
+        one = load_config(path, defaults=default_settings(), environment=os.environ)
         config = one.config
         if arguments.namesrv is not None:
             config = replace(config, namesrv=address_list().parse("--namesrv", arguments.namesrv))
@@ -111,19 +111,24 @@ Surround = Callable[[Env], AbstractAsyncContextManager[Env]]
 """Wraps the broker's `Env` while it runs. A drill uses it to inject faults."""
 
 
-async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
-    """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
-    plain = Env(
+def system_env(seed: str | None = None, replicas: int = 1) -> Env:
+    """Return this machine's clock, network and disks."""
+    return Env(
         clock=SystemClock(),
         network=TrioNetwork(),
         open_fs=open_file_system,
-        seed=seed,
-        connections_max=max(1, connection_limit() // len(loaded)),
+        seed=seed or f"{random.SystemRandom().getrandbits(128):032x}",
+        connections_max=max(1, connection_limit() // replicas),
         pid=os.getpid(),
         version=full_version(),
         boot_id=boot_id(),
         memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
     )
+
+
+async def _run(loaded: Sequence[Loaded], seed: str | None, surround: Surround) -> None:
+    """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
+    plain = system_env(seed, len(loaded))
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with surround(plain) as env, trio.open_nursery() as nursery:
 
@@ -196,10 +201,9 @@ def main(argv: Sequence[str] | None = None, *, surround: Surround = nullcontext)
     except ConfigError as error:
         sys.exit(f"broker: {error}")
     warn_if_not_compiled()
-    seed = arguments.seed or f"{random.SystemRandom().getrandbits(128):032x}"
     why = ""
     try:
-        trio.run(_run, loaded, seed, surround)
+        trio.run(_run, loaded, arguments.seed, surround)
     except* StartError as group:
         why = str(first_cause(group))
     if why:  # Exit outside the handler: early Python 3.11 releases wrap an exception raised in `except*` in a group.

@@ -14,6 +14,7 @@ from broker.metadata.state import GroupState
 from broker.replication.master_slave.rules import HaConfig
 from broker.replication.replicator import GroupConfig, RaftPeer, RaftReplicator
 from broker.store.message_store import MessageStore, StoreConfig
+from broker.store.tier import TierConfig
 from trimq.errors import BadRequest
 from trimq.message.ids import IdSource, host_bytes
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from broker.store.fs import FileSystem
     from raft.node import RaftNode
 
-__all__ = ["make_admission", "make_replicator", "store_config"]
+__all__ = ["group_config", "make_admission", "make_replicator", "store_config", "tier_config"]
 
 
 def store_config(config: BrokerConfig, boot_id: str = "") -> StoreConfig:
@@ -33,6 +34,10 @@ def store_config(config: BrokerConfig, boot_id: str = "") -> StoreConfig:
         group=config.broker_name,
         boot_id=boot_id,
     )
+
+
+def tier_config(config: BrokerConfig, env: Env) -> TierConfig | None:
+    return TierConfig(env.open_tier(config), config.node_id, config.tier_local_bytes) if config.tier else None
 
 
 def make_admission(config: BrokerConfig, env: Env, state: GroupState, store: MessageStore, address: str) -> Admission:
@@ -75,6 +80,42 @@ def _peer_is_a_name(config: BrokerConfig) -> bool:
     return False
 
 
+def group_config(config: BrokerConfig, env: Env, address: str, ha_address: str) -> GroupConfig:
+    """Return the replication part of the configuration."""
+    alone = config.replication is Strategy.LOCAL
+    peers = tuple(RaftPeer(p.id, p.host, p.port) for p in config.peers)
+    if alone:
+        peers = (RaftPeer(config.node_id),)
+    elif config.master_slave:
+        ha_host, _, ha_port = ha_address.rpartition(":")
+        peers = (RaftPeer(config.node_id, ha_host, int(ha_port)),)
+    return GroupConfig(
+        cluster=config.cluster_name,
+        group=config.broker_name,
+        node_id=config.node_id,
+        peers=peers,
+        client_addr=address,
+        segment_bytes=config.segment_bytes,
+        preferred_leader=config.preferred_leader,
+        listen_host=config.bind_address if config.master_slave or _peer_is_a_name(config) else None,
+        strategy=(Strategy.RAFT if alone else config.replication).value,
+        ha=HaConfig(
+            founds=config.broker_role is not BrokerRole.SLAVE,
+            rank=config.broker_id,
+            wanted=config.in_sync_replicas,
+            least=config.min_in_sync_replicas,
+            lowers=config.auto_in_sync,
+            flush_sync=config.flush_disk_type is FlushDiskType.SYNC_FLUSH,
+            slave_timeout_s=config.slave_timeout_s,
+            flush_timeout_s=config.flush_timeout_s,
+            gap_bytes=config.gap_bytes,
+        ),
+        boot_id=env.boot_id,
+        unsafe_async_flush=config.unsafe_async_flush,
+        lone_async_flush=alone and not config.sync_flush,
+    )
+
+
 def make_replicator(
     config: BrokerConfig,
     env: Env,
@@ -86,42 +127,11 @@ def make_replicator(
     ha_address: str,
 ) -> RaftReplicator:
     """Create the replicator for the configured replication strategy."""
-    alone = config.replication is Strategy.LOCAL
-    peers = tuple(RaftPeer(p.id, p.host, p.port) for p in config.peers)
-    if alone:
-        peers = (RaftPeer(config.node_id),)
-    elif config.master_slave:
-        ha_host, _, ha_port = ha_address.rpartition(":")
-        peers = (RaftPeer(config.node_id, ha_host, int(ha_port)),)
     return RaftReplicator(
         node,
         store,
         admission.leader_term,
-        GroupConfig(
-            cluster=config.cluster_name,
-            group=config.broker_name,
-            node_id=config.node_id,
-            peers=peers,
-            client_addr=address,
-            segment_bytes=config.segment_bytes,
-            preferred_leader=config.preferred_leader,
-            listen_host=config.bind_address if config.master_slave or _peer_is_a_name(config) else None,
-            strategy=(Strategy.RAFT if alone else config.replication).value,
-            ha=HaConfig(
-                founds=config.broker_role is not BrokerRole.SLAVE,
-                rank=config.broker_id,
-                wanted=config.in_sync_replicas,
-                least=config.min_in_sync_replicas,
-                lowers=config.auto_in_sync,
-                flush_sync=config.flush_disk_type is FlushDiskType.SYNC_FLUSH,
-                slave_timeout_s=config.slave_timeout_s,
-                flush_timeout_s=config.flush_timeout_s,
-                gap_bytes=config.gap_bytes,
-            ),
-            boot_id=env.boot_id,
-            unsafe_async_flush=config.unsafe_async_flush,
-            lone_async_flush=alone and not config.sync_flush,
-        ),
+        group_config(config, env, address, ha_address),
         fs,
         env.rng(f"{config.broker_name}/{config.node_id}", "replication"),
     )

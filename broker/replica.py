@@ -31,7 +31,7 @@ from broker.admin.replication import Hosting
 from broker.cluster.joining import Joining
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
-from broker.factories import make_admission, make_replicator, store_config
+from broker.factories import make_admission, make_replicator, store_config, tier_config
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
@@ -39,7 +39,6 @@ from broker.replication.base import ReplicatorError
 from broker.replication.replicator import RaftReplicator
 from broker.server.metrics import Family, gauge
 from broker.store.message_store import MessageStore, open_message_store
-from broker.store.tier import TierConfig
 from broker.wiring import Wired, Wiring
 from trimq.grpc.calls import GrpcClients
 from trimq.remoting.address_page import fetch_addresses
@@ -174,9 +173,7 @@ async def open_replica(
         address = _address(config, port)
         ha_address = f"{config.ha_ip or _host(config)}:{await _ha_port(config, port, env.network)}"
         trusted = client_tls(config)
-        storing = store_config(config, env.boot_id)
-        if config.tier:
-            storing = replace(storing, tier=TierConfig(env.open_tier(config), config.node_id, config.tier_local_bytes))
+        storing = replace(store_config(config, env.boot_id), tier=tier_config(config, env))
         state = GroupState(window_ms=config.duplicate_window_s * 1000)
         async with (
             open_message_store(fs, env.clock, storing, state) as store,

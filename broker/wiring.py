@@ -65,6 +65,7 @@ from broker.consuming.pop.waits import PopWaits
 from broker.consuming.prefetch_notices import PrefetchNotices
 from broker.consuming.pull import PullProcessor, Redirect
 from broker.consuming.redrive import RedriveMarks
+from broker.consuming.rewinding import RecoveryRewind
 from broker.consuming.send_back import SendBackProcessor
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.deferred.cron_schedules import CronSchedules
@@ -301,6 +302,7 @@ class Wiring:
         hosted = self.hosting.hosted if self.hosting else []
         lock = add(ClusterAccounts(config, state, self.store, replicator, access, hosted, registration, feed))
         add(SystemTopics(config, admission))
+        add(RecoveryRewind(admission, replicator, self.subscriptions))
         sources = CatalogSources(config, state, self.clock, rng, access, lock, registration, self.client.invoke)
         copier = CatalogCopier(
             config, state, admission, access, self.subscriptions, catalog, kinds, lock, registration, sources

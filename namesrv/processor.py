@@ -25,6 +25,7 @@ from msgspec import structs
 from namesrv.cluster_alias import is_aliased, resolve, with_alias
 from namesrv.config import NamesrvConfig, to_properties
 from namesrv.kv_config import ORDER_TOPIC_CONFIG, KVConfig
+from namesrv.recoveries import Recoveries
 from namesrv.route_info import (
     HEARTBEAT_LIMIT_S,
     PERM_WRITE,
@@ -69,6 +70,7 @@ from trimq.wire.headers.route import (
     PutKVHeader,
     QueryDataVersionHeader,
     QueryDataVersionResponse,
+    Recovery,
     RegisterBrokerHeader,
     RegisterBrokerResponse,
     UnregisterBrokerHeader,
@@ -360,6 +362,7 @@ class Processor:
     _routes: dict[tuple[str, bool], bytes] = field(default_factory=dict)
     """Cache of encoded routes, valid while the table's generation equals `_routes_of`."""
     _routes_of: int = -1
+    _recoveries: Recoveries = field(default_factory=Recoveries)
     _with_accounts: dict[tuple[str, str], str] = field(default_factory=dict)
     """(Broker name, address) → cluster, of the replicas that registered as having accounts."""
     _warned_of_namespace: bool = False
@@ -426,13 +429,17 @@ class Processor:
         header = RegisterBrokerHeader.from_ext(command.ext)
         whole = self.config.delete_topic_with_broker_registration
         registration = read_registration(header, command, whole=whole)
-        before = self.table.group(header.broker_name)
+        before, own = self.table.group(header.broker_name), Recovery.from_ext(command.ext)
+        if self._recoveries.predates(header.broker_name, own):
+            remark = f"{header.broker_name} was recovered without the store of {header.broker_addr}"
+            return response_to(command, ResponseCode.SYSTEM_ERROR, ext=self._news_for(command), remark=remark)
         addrs_before = before.addrs() if before else {}
         result = self.table.register(registration, conn_id=request.conn_id, now=request.now)
         who = {"broker": header.broker_name, "id": header.broker_id, "addr": header.broker_addr}
         if not result.accepted:
             log.warning("registration refused", extra={**who, "peer": request.peer, "reason": result.reason})
             return response_to(command, ResponseCode.SYSTEM_ERROR, remark=result.reason)
+        self._recoveries.note(header.broker_name, own)
         group = self.table.group(header.broker_name)
         if group is not None and group.addrs() != addrs_before:
             log.info("broker registered", extra={**who, "state_version": registration.version.stateVersion})
@@ -451,7 +458,11 @@ class Processor:
         if self.config.return_order_topic_config_to_broker:
             order = self.kv.namespace(ORDER_TOPIC_CONFIG)
             body = KVTable(table=order).to_json() if order else b""
-        return response_to(command, ResponseCode.SUCCESS, ext=response.to_ext() | self._accounts_of(command), body=body)
+        return response_to(command, ResponseCode.SUCCESS, ext=response.to_ext() | self._news_for(command), body=body)
+
+    def _news_for(self, command: Command) -> dict[str, str]:
+        """Return the response fields that tell a broker about its cluster and its replica group."""
+        return self._accounts_of(command) | self._recoveries.ext_of(command.ext.get("brokerName", ""))
 
     def _accounts_of(self, command: Command) -> dict[str, str]:
         """Return the response field that shows whether any registered replica of the broker's cluster has accounts."""
@@ -483,7 +494,7 @@ class Processor:
         header = QueryDataVersionHeader.from_ext(request.command.ext)
         reported = read_data_version(request.command.body)
         held = self.table.refresh(header.broker_name, header.broker_addr, conn_id=request.conn_id, now=request.now)
-        ext = QueryDataVersionResponse(changed=held is None or held != reported).to_ext() | self._accounts_of(
+        ext = QueryDataVersionResponse(changed=held is None or held != reported).to_ext() | self._news_for(
             request.command
         )
         if "pages" in request.command.ext:

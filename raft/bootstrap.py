@@ -121,10 +121,11 @@ class Bootstrap:
             uuid,
             settings.client_address,
             self._storage.lineage,
-            state.term,
+            max(state.term, self._storage.last.term),  # the hard state may be lost
             members=self._members.index,
             starts=state.starts,
             incarnation=self._incarnation,
+            recovered=self._members.recovered,
         )
 
     @property
@@ -194,7 +195,7 @@ class Bootstrap:
         await self._hard.save(
             replace(
                 state,
-                term=max(state.term, FORMING_TERM),
+                term=max(state.term, FORMING_TERM, membership.recovered),
                 vote=state.vote or SPENT_VOTE,
                 suspect=state.suspect or state.starts > 0 or not founder,
                 starts=state.starts + 1,

@@ -49,7 +49,7 @@ from raft.endpoint import Mismatch
 from raft.env import Signal
 from raft.feeder import Feeders
 from raft.hard_state import HardStateFile
-from raft.introduction import Introduction, hello_fields
+from raft.introduction import Fenced, Introduction, hello_fields
 from raft.link import Address
 from raft.log_writer import DiskWatch, LogWriter
 from raft.node import RaftNode
@@ -583,6 +583,10 @@ class RaftGroup:
         return self._bootstrap.introduction().store_uuid
 
     @property
+    def introduction(self) -> Introduction:
+        return self._bootstrap.introduction()
+
+    @property
     def waiting_for(self) -> str:
         """The reason why there is no core, for status and logs, or "" if there is one."""
         return self._repairing_for or self._bootstrap.waiting_for
@@ -614,7 +618,11 @@ class RaftGroup:
 
     def check_hello(self, addr: Address, hello: dict[str, Any]) -> Mismatch | None:
         me = self._bootstrap.introduction()
-        met = self._members.meet(addr, hello, me)
+        try:
+            met = self._members.meet(addr, hello, me)
+        except Fenced as fenced:
+            self.fail(fenced)
+            return Mismatch("recovery", str(fenced))
         if isinstance(met, Mismatch):
             return met
         if met.formed and me.formed:

@@ -5,6 +5,9 @@ the store uuid that the membership lists for it. A member whose log has a *later
 store uuid. Its store may have been replaced by an entry that this replica has not received yet, and it may be the peer
 that delivers that entry. Client address, term, feature level and start count are reported but not compared. A mismatch
 is reported with the name of the field, once per peer.
+
+After a forced recovery, every member's term is at least the term of that recovery. A store of the same lineage with a
+lower term is from before it, and may have other entries at the same indexes. It is refused, and fences itself.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from raft.codec import CodecError
 from raft.core.types import Member, Membership, NodeId
 from raft.endpoint import Mismatch
 
-__all__ = ["Introduction", "check_identity", "hello_fields", "read_hello"]
+__all__ = ["Fenced", "Introduction", "check_identity", "hello_fields", "read_hello"]
 
 
 APP_VERSION = 2
@@ -44,10 +47,24 @@ class Introduction:
     """A random number, generated when the process opened the store."""
     app: int = APP_VERSION
     """The version of the application frames that the replica supports, or 0 if it was not sent."""
+    recovered: int = 0
+    """The term of the last forced recovery that the replica knows of, or 0."""
 
     @property
     def formed(self) -> bool:
         return self.lineage != 0
+
+    def predates(self, lineage: int, recovered: int) -> bool:
+        """Return whether this store was left behind when the group of that lineage was recovered in that term."""
+        return self.formed and self.lineage == lineage and self.term < recovered
+
+
+class Fenced(Exception):
+    """The group was recovered without this store."""
+
+    def __init__(self, term: int) -> None:
+        super().__init__(f"the replica group was recovered without this store, in term {term}")
+        self.term = term
 
 
 def hello_fields(cluster: str, group: str, me: Introduction, known: Mapping[str, Any]) -> dict[str, Any]:
@@ -65,6 +82,7 @@ def hello_fields(cluster: str, group: str, me: Introduction, known: Mapping[str,
         "starts": me.starts,
         "life": me.incarnation,
         "app": me.app,
+        "recovered": me.recovered,
         "known": known,
     }
 
@@ -73,17 +91,19 @@ def read_hello(fields: dict[str, Any]) -> tuple[str, str, Introduction]:
     """Decode a hello into cluster, group and the peer's introduction. Raises CodecError."""
     texts = [fields.get(name) for name in ("cluster", "group", "id", "uuid", "client")]
     numbers = [fields.get(name) for name in ("lineage", "term", "feature", "members")]
-    numbers += [fields.get(name, 0) for name in ("starts", "life", "app")]  # earlier versions omit these
+    numbers += [fields.get(name, 0) for name in ("starts", "life", "app", "recovered")]  # earlier versions omit these
     if not all(isinstance(text, str) for text in texts):
         raise CodecError("a hello has a missing or invalid cluster, group, id, uuid or client")
     if not all(type(number) is int and 0 <= number < 1 << 64 for number in numbers):
-        raise CodecError("a hello has a missing or invalid lineage, term, feature, members, starts, life or app")
+        raise CodecError(
+            "a hello has a missing or invalid lineage, term, feature, members, starts, life, app or recovered"
+        )
     cluster, group, node_id, uuid, client = (str(text) for text in texts)
-    lineage, term, feature, members, starts, incarnation, app = (int(number or 0) for number in numbers)
+    lineage, term, feature, members, starts, incarnation, app, recovered = (int(number or 0) for number in numbers)
     return (
         cluster,
         group,
-        Introduction(node_id, uuid, client, lineage, term, feature, members, starts, incarnation, app),
+        Introduction(node_id, uuid, client, lineage, term, feature, members, starts, incarnation, app, recovered),
     )
 
 
@@ -98,7 +118,7 @@ def check_identity(
     peer_group: str,
     peer: Introduction,
 ) -> Mismatch | None:
-    """Return the first mismatch, or None if the peer may participate."""
+    """Return the first mismatch, or None if the peer may participate. Raises `Fenced`."""
     for field, local, remote in (
         ("cluster", cluster, peer_cluster),
         ("group", group, peer_group),
@@ -111,6 +131,10 @@ def check_identity(
             "lineage",
             f"expected {me.lineage:016x}, got {peer.lineage:016x}: the stores belong to two different groups",
         )
+    if me.predates(peer.lineage, peer.recovered):
+        raise Fenced(peer.recovered)
+    if peer.predates(me.lineage, me.recovered):
+        return Mismatch("recovery", f"the group was recovered without the store of {peer.node_id}")
     listed = _listed(membership, peer.node_id)
     knows_later = me.formed and peer.formed and peer.members > me.members
     if not knows_later and listed is not None and listed.uuid and listed.uuid != peer.store_uuid:

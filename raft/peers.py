@@ -51,7 +51,10 @@ class RaftSettings:
 
 
 class PeerDirectory:
-    """Maps node ids to addresses and links, using the latest membership and the configured peers."""
+    """Maps node ids to addresses and links, using the latest membership and the configured peers.
+
+    If they give a member different addresses, both are tried, so a group can move by a change of its configuration.
+    """
 
     def __init__(self, settings: RaftSettings, transport: PeerTransport) -> None:
         self._newest = Membership(settings.peers)
@@ -62,6 +65,8 @@ class PeerDirectory:
         """The uuid of this replica's store, once it is known."""
         self.removed = False
         """Whether the latest known membership, from the log or from a peer, excludes this store."""
+        self.recovered = 0
+        """The term of the last forced recovery, according to the log."""
         self._was_listed = False
         self._hint: tuple[int, Membership] | None = None
         """A later membership than the log has. It determines only which replicas to connect to."""
@@ -83,6 +88,7 @@ class PeerDirectory:
         """Set the membership, and keep links to its members and to configured peers that may still join."""
         self._newest = membership
         self.index = index
+        self.recovered = max(self.recovered, membership.recovered)
         if self._hint is not None and self._hint[0] <= index:
             self._hint = None
         if index and self._hint is None:
@@ -120,7 +126,12 @@ class PeerDirectory:
                 addresses[Address.parse(member.address)] = member.id
         self._ids = addresses
         own = self._settings.node_id
-        self._links = {node: self._transport.link(address) for address, node in addresses.items() if node != own}
+        links = {node: self._transport.link(address) for address, node in addresses.items() if node != own}
+        self._links = links | {
+            node: link
+            for node, link in self._links.items()
+            if addresses.get(link.address) == node and self.connected(node)
+        }
         # Exclude this replica by id, because the log may list an old address of it that another node now uses.
         self._transport.set_peers(self._settings.group, [at for at, node in addresses.items() if node != own])
 
@@ -186,7 +197,10 @@ class PeerDirectory:
         return listed.client_address if listed is not None else ""
 
     def meet(self, address: Address, hello: dict[str, Any], me: Introduction) -> Mismatch | Introduction:
-        """Validate and record a peer's hello. Return its introduction or the mismatch. Raises CodecError."""
+        """Validate and record a peer's hello. Return its introduction or the mismatch.
+
+        Raises CodecError or `Fenced`.
+        """
         cluster, group, peer = read_hello(hello)
         expected = self._ids.get(address)
         if expected is None:
@@ -204,6 +218,8 @@ class PeerDirectory:
         if mismatch is not None:
             return mismatch
         self.introductions[peer.node_id] = peer
+        if self._links[peer.node_id].address != address and not self.connected(peer.node_id):
+            self._links[peer.node_id] = self._transport.link(address)
         return peer
 
     def lost(self, address: Address) -> NodeId | None:

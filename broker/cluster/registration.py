@@ -58,6 +58,7 @@ from trimq.wire.command import Command
 from trimq.wire.headers.route import (
     QueryDataVersionHeader,
     QueryDataVersionResponse,
+    Recovery,
     RegisterBrokerHeader,
     UnregisterBrokerHeader,
 )
@@ -278,6 +279,8 @@ class Registration(Component):
         if response.ext.get("accounts") == "true":
             for notify in self.on_cluster_accounts:
                 notify()
+        if (recovery := Recovery.from_ext(response.ext)).recovered:
+            self._replicator.learn_of_recovery(recovery.lineage, recovery.recovered)
         return response
 
     def _lost(self, address: str, reason: str) -> None:
@@ -562,6 +565,8 @@ class Registration(Component):
         ext = header.to_ext() | ext
         if self._has_accounts:
             ext["accounts"] = "true"
+        me = self._replicator.identity
+        ext |= Recovery(lineage=me.lineage, term=me.term, recovered=me.recovered).to_ext()
         return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)
 
     @property

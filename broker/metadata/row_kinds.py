@@ -38,6 +38,7 @@ __all__ = [
     "LOCK_SILENCE",
     "MEMBER_SILENCE",
     "REDRIVEN",
+    "REWOUND_FOR",
     "SAVEPOINTS",
     "SAVEPOINT_ENDS",
     "SCHEDULES",
@@ -168,6 +169,9 @@ def _unpack_kinds(stored: bytes) -> dict[str, str]:
 KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,), as_bytes(_pack_kinds, _unpack_kinds))
 """Topic name → replica group → the topic's kind there. A local topic of that name does not own the row."""
 
+REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
+"""The term of the last forced recovery after which the consumers were sent back to their committed offsets."""
+
 # --- all of them
 
 KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types differ
@@ -193,7 +197,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     VERSIONS,
     WRITABLE_UNTIL,
 )
-SINGLE_ROWS: Final = (CATALOG_STATE, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC)
+SINGLE_ROWS: Final = (CATALOG_STATE, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC, REWOUND_FOR)
 
 _BY_NAME: Final = {kind.name: kind for kind in KINDS}
 _SINGLE_KEYS: Final = {(row.name, row.key) for row in SINGLE_ROWS}

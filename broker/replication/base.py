@@ -32,6 +32,7 @@ from trimq.remoting.server import Replies
 if TYPE_CHECKING:
     from broker.replication.receipts import Receipts
     from broker.store.entry import Entry, StoredEntryId
+    from raft.introduction import Introduction
 
 __all__ = [
     "NO_LEADER",
@@ -479,6 +480,15 @@ class Replicator(Protocol):
     def node_id(self) -> str: ...
 
     def status(self) -> ReplicatorStatus: ...
+
+    @property
+    def identity(self) -> Introduction:
+        """The store's lineage and term, and the last forced recovery that it knows of."""
+        ...
+
+    def learn_of_recovery(self, lineage: int, term: int) -> None:
+        """Stop and fence this store if it is from before this forced recovery."""
+        ...
 
     @property
     def role(self) -> RoleEvent:

@@ -204,8 +204,13 @@ class LogRepair:
         await self._group.hold()
         own = self._storage.last
         state = self._hard.state
-        if (damaged or joins or (last.term, last.index) < (own.term, own.index)) and not state.suspect:
-            await self._hard.save(replace(state, suspect=True))
+        if damaged or joins or (last.term, last.index) < (own.term, own.index):
+            state = replace(state, suspect=True)
+        if joins:  # the log may be from before a forced recovery, although this store is not
+            recoveries = [peer.recovered for peer in self._group.members.introductions.values()]
+            state = replace(state, term=max([state.term, *recoveries]))
+        if state != self._hard.state:
+            await self._hard.save(state)
 
 
 class ExportedFiles:

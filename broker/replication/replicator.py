@@ -42,6 +42,7 @@ from broker.replication.base import (
     RoleEvent,
 )
 from broker.replication.config import GroupConfig, RaftPeer
+from broker.replication.fence import fenced_from, refusal, store_fence
 from broker.replication.forwarding import Forwarder
 from broker.replication.leadership import group_replicas, replica_status
 from broker.replication.master_slave.rules import RAFT, SYNC, GroupRules, detail_of
@@ -59,13 +60,14 @@ from raft.core import RaftCore
 from raft.core.types import Member, Membership
 from raft.group import GroupHost, RaftGroup, RaftSettings
 from raft.hard_state import HardStateFile
+from raft.introduction import Fenced, Introduction
 from raft.node import RaftNode
 from trimq.errors import first_cause
 
 if TYPE_CHECKING:
     from broker.replication.base import EntrySource
 
-__all__ = ["GroupConfig", "RaftPeer", "RaftReplicator", "open_group"]
+__all__ = ["HARD_STATE_PATH", "GroupConfig", "RaftPeer", "RaftReplicator", "open_group"]
 
 
 log = logging.getLogger(__name__)
@@ -98,6 +100,8 @@ async def open_group(
     `founds` returns whether an empty store may form the group, `commit` the commit index, and `serves` whether this log
     may be served to other replicas. `took` receives the duration of each write and its fsync, in seconds.
     """
+    if await fenced_from(fs) is not None:
+        raise refusal()
     members = config.members()
     own = next(member for member in members if member.id == config.node_id)
     storage = await open_raft_storage(
@@ -283,6 +287,14 @@ class RaftReplicator:
     def _core(self) -> RaftCore | None:
         return self._turns.core
 
+    @property
+    def identity(self) -> Introduction:
+        return self._group.introduction if self._group is not None else Introduction(self.node_id, "", "", 0, 0)
+
+    def learn_of_recovery(self, lineage: int, term: int) -> None:
+        if self._group is not None and self.identity.predates(lineage, term):
+            self._group.fail(Fenced(term))
+
     def visible(self) -> int:
         return self.proposals.visible
 
@@ -371,6 +383,11 @@ class RaftReplicator:
         try:
             await self._run(note_started)
         except Exception as error:
+            if isinstance(fenced := first_cause(error), Fenced):
+                self._failure = str(fenced)
+                with trio.CancelScope(shield=True):  # waits only for the disk
+                    await store_fence(self._fs, fenced.term)
+                raise refusal() from None
             if not started:
                 raise
             planned = first_cause(error)

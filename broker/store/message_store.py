@@ -64,6 +64,7 @@ __all__ = [
     "RangeScan",
     "StoreConfig",
     "open_message_store",
+    "prepare_files",
     "rebuild_index",
     "scan_range",
     "scrub",
@@ -831,6 +832,18 @@ class MessageStore:
             log.warning(phrase, extra={"error": repr(error)})
 
 
+async def prepare_files(fs: FileSystem, config: StoreConfig) -> FileSystem:
+    """Validate a store's identity, finish its installation, and return its files including those in the tier."""
+    if config.cluster or config.group:
+        await check_identity(fs, cluster=config.cluster, group=config.group, tiered=config.tier is not None)
+    if config.tier is not None:
+        fs = TieredFiles(fs, config.tier, config.cluster, config.group)
+        await fs.load()
+    if await finish_install(fs):
+        log.warning("the log was installed from a peer")
+    return fs
+
+
 @asynccontextmanager
 async def open_message_store(
     fs: FileSystem, clock: Clock, config: StoreConfig, machine: StateMachine
@@ -842,13 +855,7 @@ async def open_message_store(
 
     Raises `StoreRefused` (another cluster, a newer format) and `OSError`.
     """
-    if config.cluster or config.group:
-        await check_identity(fs, cluster=config.cluster, group=config.group, tiered=config.tier is not None)
-    if config.tier is not None:
-        fs = TieredFiles(fs, config.tier, config.cluster, config.group)
-        await fs.load()
-    if await finish_install(fs):
-        log.warning("the log was installed from a peer")
+    fs = await prepare_files(fs, config)
     async with open_commit_log(
         fs,
         recent_bytes=config.recent_bytes,

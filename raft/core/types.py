@@ -271,6 +271,8 @@ class Membership:
     """Sorted by id; disjoint from voters."""
     detail: object = None
     """The rest of the membership entry (lineage, strategy, segment size, ...), which is opaque to the core."""
+    recovered: int = 0
+    """The term in which an operator last made one store the whole group, or 0. Only the driver reads it."""
     voter_ids: tuple[NodeId, ...] = field(init=False, repr=False, compare=False)
     """Precomputed, because it is read several times per message."""
 

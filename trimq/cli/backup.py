@@ -36,21 +36,35 @@ _rewind: Callable[[Any], Any] = click.option(
 @click.option(
     "--accounts", is_flag=True, help="Also save accounts, including their secrets. Requires an admin account."
 )
+@click.option(
+    "--store",
+    type=click.Path(exists=True, path_type=Path),
+    metavar="PATH",
+    help="Read a stopped node instead of a cluster: its directory, or its broker's configuration file.",
+)
 @json_option
 def backup(
-    folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool, accounts: bool, as_json: bool
+    folder: Path,
+    namesrv: str,
+    topics: tuple[str, ...],
+    only_check: bool,
+    accounts: bool,
+    as_json: bool,
+    store: Path | None = None,
 ) -> None:
     """Back up a running cluster to FOLDER.
 
     Saves the messages, topics, consumer groups, offsets, schedules and savepoints that exist when the backup starts,
     then verifies the files. To resume an interrupted backup, run the same command again.
     """
+    folder = folder.absolute()
 
     async def run() -> None:
         import trio
 
         import trimq
         from trimq.backup import archive, save
+        from trimq.cli.stores import connect_to_stores
 
         begun = trio.current_time()
         with ExitStack() as bars:
@@ -59,7 +73,7 @@ def backup(
                 def begin(manifest: Manifest) -> Callable[[int], None]:
                     return bars.enter_context(progress("saving", manifest.messages))
 
-                async with trimq.connect(namesrv) as mq:
+                async with trimq.connect(namesrv) if store is None else connect_to_stores(store) as mq:
                     await save.save(mq, folder, topics, begin, accounts=accounts)
             bars.close()
             found = archive.load(folder)

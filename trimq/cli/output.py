@@ -215,7 +215,7 @@ def fail(message: str, status: int = 1) -> NoReturn:
     sys.exit(status)
 
 
-def confirm(question: str, *consequences: str) -> None:
+def confirm(question: str, *consequences: str, flag: str = "--yes") -> None:
     """Prompt before a destructive action, and exit unless the user confirms.
 
     Piped input never counts as confirmation, since it may be meant for another command in a script.
@@ -223,7 +223,7 @@ def confirm(question: str, *consequences: str) -> None:
     if consequences:
         echo(*consequences, err=True)
     if not is_interactive():
-        fail("nothing was changed: cannot prompt for confirmation without a terminal, pass --yes to apply")
+        fail(f"nothing was changed: cannot prompt for confirmation without a terminal, pass {flag} to apply")
     try:
         confirmed = click.confirm(escape(question), err=True)
     except click.Abort:

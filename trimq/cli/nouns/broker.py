@@ -18,6 +18,7 @@ from trimq.cli.nouns.common import (
     plan_and_apply,
 )
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
+from trimq.cli.stores import recover
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -38,7 +39,7 @@ _wait: Callable[[Any], Any] = click.option(
 )
 
 
-@click.group("broker", cls=OrderedGroup, epilog="Replication strategies and disaster recovery: trimq admin group -h.")
+@click.group("broker", cls=OrderedGroup, epilog="Replication strategies and suspect logs: trimq admin group -h.")
 def command() -> None:
     """Replica groups: state, configuration, leaders and members.
 
@@ -240,6 +241,9 @@ def remove_replica(yes: bool, **options: Any) -> None:
         action = f"Remove {options['node']} from {options['group']}"
         confirm_on_cluster(action, "A removed replica can rejoin only with an empty store.")
     invoke(group.remove_replica, **options)
+
+
+command.add_command(recover)
 
 
 @command.command()

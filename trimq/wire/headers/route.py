@@ -17,6 +17,7 @@ __all__ = [
     "PutKVHeader",
     "QueryDataVersionHeader",
     "QueryDataVersionResponse",
+    "Recovery",
     "RegisterBrokerHeader",
     "RegisterBrokerResponse",
     "UnregisterBrokerHeader",
@@ -72,6 +73,15 @@ class RegisterBrokerResponse(Header, frozen=True, kw_only=True):
 
     ha_server_addr: str = ""
     master_addr: str = ""
+
+
+class Recovery(Header, frozen=True, kw_only=True):
+    """trimq's addition to a registration and its response, which fences the members that a recovery left behind."""
+
+    lineage: I64 = 0
+    term: I64 = 0
+    recovered: I64 = 0
+    """The term of the replica group's last forced recovery, or 0."""
 
 
 class UnregisterBrokerHeader(Header, frozen=True, kw_only=True):

@@ -1,0 +1,58 @@
+"""Sends running consumers back to their committed offsets after a forced recovery.
+
+A consumer may have read messages that the surviving store lacks. New messages take those offsets, and it would skip
+them. A reset redirects it, and fences its commits. Pop consumers keep no position of their own.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
+from broker.metadata.groups import GroupInfo
+from broker.metadata.lite import bound_topic
+from broker.metadata.ops import Reset, key_of
+from broker.metadata.row_kinds import REWOUND_FOR
+from broker.replication.replicator import RaftReplicator
+from broker.slices import Sliced
+
+__all__ = ["RecoveryRewind"]
+
+ROWS_MAX: Final = 1_000
+
+
+class RecoveryRewind(Component):
+    def __init__(self, admission: Admission, replicator: RaftReplicator, subscriptions: SubscriptionRegistry) -> None:
+        self._admission = admission
+        self._state = admission.state
+        self._replicator = replicator
+        self._subscriptions = subscriptions
+
+    @leader_task
+    async def rewind(self) -> None:
+        recovered = self._replicator.identity.recovered
+        if recovered <= (self._state.rows.single(REWOUND_FOR) or 0):
+            return
+        offsets = {gid: dict(self._state.offsets.of_group(gid)) for gid in self._state.groups.by_id}
+        async for group in Sliced(self._state.groups.all(), 16):
+            rows = await self._positions(group, offsets.get(group.gid, {}))
+            for at in range(0, len(rows), ROWS_MAX):
+                await self._replicator.capacity()
+                if group.gid in self._admission.view.tables.groups.by_id:
+                    self._admission.put_ops([Reset(group.gid, rows[at : at + ROWS_MAX], "recovered")])
+        await self._admission.apply([REWOUND_FOR.put(recovered)])
+
+    async def _positions(self, group: GroupInfo, offsets: dict[int, int]) -> list[tuple[int, int, int]]:
+        rows = []
+        for topic in await self._subscriptions.topics(group):
+            found = self._subscriptions.get(group, topic)
+            if found is None or found.mode != "pull" or bound_topic(group):
+                continue
+            for queue in topic.writable_queues if topic.renumbers else range(topic.queue_count):
+                key = key_of(topic.tid, queue)
+                offset = offsets.get(key, found.start_of(queue))
+                if offset is not None and self._state.pop.queue(group.gid, key) is None:
+                    rows.append((topic.tid, queue, offset))
+        return rows

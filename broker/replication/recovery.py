@@ -1,0 +1,124 @@
+"""Makes a stopped store the only member of its replica group, after the others are lost (docs/decisions/0028).
+
+It appends a membership entry that lists only this store, in a term far beyond any that the old members can reach. That
+term stays in every later membership. A store with data and a lower term was left behind, and fences itself when a
+member or a name server tells it the term (`raft.introduction`, `fence.py`).
+
+The steps are ordered so that a crash leaves a store that is not recovered yet, and the command can be repeated.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from typing import Final
+
+import trio
+
+from broker.metadata.ops import decode_payload
+from broker.replication.config import GroupConfig
+from broker.replication.fence import fenced_from, lift_fence
+from broker.replication.master_slave.rules import RAFT, detail_of
+from broker.replication.replicator import HARD_STATE_PATH
+from broker.replication.storage import RaftStorage, open_raft_storage
+from broker.store.commit_log import CommitLog, open_commit_log
+from broker.store.entry import EntryKind
+from broker.store.errors import StoreRefused
+from broker.store.fs import FileSystem
+from broker.store.identity import LogTrust, record_incarnation
+from broker.store.message_store import StoreConfig, prepare_files
+from raft.core.types import EntryId, Member, Membership
+from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
+from trimq.env import Clock
+
+__all__ = ["Survivor", "open_survivor"]
+
+TERM_STEP: Final = 1 << 24
+"""The old members would need this many elections to reach the term of a recovery."""
+MEMBER_STEP: Final = 1 << 20
+"""Separates the terms of two members that are both recovered by mistake, so that one of them is fenced."""
+
+
+@dataclass(slots=True)
+class Survivor:
+    """A stopped store with an intact log."""
+
+    config: GroupConfig
+    membership: Membership
+    """The members as this store last knew them."""
+    newest_ms: int
+    """The log time of its last entry that has one, or 0. What the group acknowledged later is not in it."""
+    fenced_from: int | None
+    log: CommitLog
+    _fs: FileSystem
+    _storage: RaftStorage
+    _hard: HardStateFile
+
+    @property
+    def others(self) -> list[Member]:
+        members = (*self.membership.voters, *self.membership.learners)
+        return [member for member in members if member.id != self.config.node_id]
+
+    @property
+    def condition(self) -> str:
+        if self.fenced_from is not None:
+            return "fenced: the group was recovered from another store, whose later messages this one lacks"
+        if self.log.suspect or self._hard.state.suspect:
+            return "suspect: it may lack entries that it had acknowledged"
+        return "intact"
+
+    async def recover(self, rng: random.Random) -> None:
+        """Make this store the group's only member, at its configured address. Raises `OSError`."""
+        config, state, last = self.config, self._hard.state, self.log.last
+        own = next(member for member in config.members() if member.id == config.node_id)
+        place = sum(member.id < own.id for member in self.others) % (TERM_STEP // MEMBER_STEP)
+        term = (max(state.term, last.term, self.fenced_from or 0) // TERM_STEP + 2) * TERM_STEP + place * MEMBER_STEP
+        uuid = state.store_uuid or f"{rng.getrandbits(128):032x}"
+        detail = replace(detail_of(self.membership), strategy=RAFT, master="", required=0, flush_sync=True)
+        alone = Membership((replace(own, uuid=uuid),), detail=detail, recovered=term)
+        state = StoredState(term, SPENT_VOTE, state.starts + 1, True, uuid, config.cluster, config.group)
+
+        self._hard.peers = {}
+        await self._hard.save(state)
+        entries = self._storage.maker.membership(EntryId(last.index, last.term, last.crc, last.end), term, 0, alone)
+        await self._storage.write(entries, sync=True)
+        await self._storage.clear_suspect()
+        await record_incarnation(self._fs, config.boot_id, LogTrust.WHOLE)
+        await self._hard.save(replace(state, suspect=False))
+        await lift_fence(self._fs)
+
+
+@asynccontextmanager
+async def open_survivor(
+    fs: FileSystem, clock: Clock, store: StoreConfig, config: GroupConfig
+) -> AsyncIterator[Survivor]:
+    """Open a stopped store. Raises `StoreRefused` if it cannot be recovered, and `OSError`.
+
+    Opening repairs a store as a start does. To leave it untouched, pass `ScratchFiles`.
+    """
+    fs = await prepare_files(fs, store)
+    async with open_commit_log(fs, boot_id=config.boot_id) as log:
+        if not log.formed:
+            raise StoreRefused("it is empty: choose a node that has the replica group's data")
+        if log.fault is not None:
+            raise StoreRefused(f"its log is damaged, so choose another node or restore a backup: {log.fault.detail}")
+        own = Member(config.node_id, 0, "")
+        storage = await open_raft_storage(log, fs, own, detail_of(None), wall_ms=clock.wall_ms, committed=lambda: 0)
+        if (membership := storage.membership) is None:
+            raise StoreRefused("its log lists no members: restore a backup")
+        hard = await HardStateFile.open(fs, HARD_STATE_PATH, store_empty=False)
+        try:
+            yield Survivor(config, membership, await _newest_ms(log), await fenced_from(fs), log, fs, storage, hard)
+        finally:
+            with trio.CancelScope(shield=True):  # waits only for the disk
+                await hard.aclose()
+
+
+async def _newest_ms(log: CommitLog) -> int:
+    for index in range(log.last.index, log.first_index - 1, -1):
+        entry = await log.load(index)
+        if entry.kind != EntryKind.MEMBERSHIP and entry.control:
+            return decode_payload(entry.control)[0]
+    return 0

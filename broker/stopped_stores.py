@@ -1,0 +1,140 @@
+"""Work on the stores of a broker that is not running: a forced recovery, its dry run, and reading them for a backup."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from dataclasses import replace
+from pathlib import PurePath
+
+import trio
+
+from broker.config import BrokerConfig, BrokerRole, Strategy, TlsMode
+from broker.dynamic_groups import load_added, save_added
+from broker.env import Env
+from broker.factories import group_config, store_config, tier_config
+from broker.process import open_broker
+from broker.replication.recovery import Survivor, open_survivor
+from broker.store.errors import StoreError
+from broker.store.fs import FileSystem
+from broker.store.fs_scratch import ScratchFiles
+from broker.store.tier import ObjectStore, Read
+from broker.supervisor import Broker, StartError, explain
+from raft.link import Address
+from trimq.errors import first_cause
+
+__all__ = ["listening", "open_copies", "open_stopped", "read_only", "with_added"]
+
+PROBE_S = 1.0
+
+
+async def with_added(configs: Sequence[BrokerConfig], env: Env) -> list[BrokerConfig]:
+    """Return a process's configurations, followed by those of the replica groups that were added to it."""
+    async with env.open_fs(configs[0].store_dir) as fs:
+        return [*configs, *(each.config(configs[0]) for each in await load_added(fs) if each.peers)]
+
+
+@asynccontextmanager
+async def open_stopped(config: BrokerConfig, env: Env) -> AsyncIterator[Survivor]:
+    """Open a stopped replica's store. Raises `StartError` with a one-line reason."""
+    storing = replace(store_config(config, env.boot_id), tier=tier_config(config, env))
+    try:
+        async with (
+            env.open_fs(config.store_dir) as fs,
+            open_survivor(fs, env.clock, storing, group_config(config, env, "", "")) as survivor,
+        ):
+            yield survivor
+    except* (OSError, StoreError) as errors:
+        raise StartError(explain(first_cause(errors), config)) from None
+
+
+async def listening(survivor: Survivor, env: Env) -> list[str]:
+    """Return the other members at whose replication port something accepts connections."""
+    members = [*survivor.others, *survivor.config.members()]
+    own = {member.address for member in members if member.id == survivor.config.node_id}
+    places = {(member.id, member.address) for member in members if member.address}
+    found = set[str]()
+
+    async def probe(node: str, address: Address) -> None:
+        with trio.move_on_after(PROBE_S):
+            try:
+                await (await env.network.connect(address.host, address.port)).aclose()
+            except OSError:
+                return
+            found.add(f"{node} at {address}")
+
+    async with trio.open_nursery() as nursery:
+        for node, address in sorted(places):
+            if address not in own:
+                nursery.start_soon(probe, node, Address.parse(address))
+    return sorted(found)
+
+
+class _ReadOnlyObjects:
+    def __init__(self, objects: ObjectStore) -> None:
+        self.get, self.names = objects.get, objects.names
+
+    async def put(self, name: str, size: int, read: Read) -> None:
+        raise OSError(errno.EROFS, "the tier is open for reading only")
+
+    async def delete(self, name: str) -> None:
+        await trio.lowlevel.checkpoint()
+
+
+@asynccontextmanager
+async def read_only(configs: Sequence[BrokerConfig], env: Env, scratch: str) -> AsyncIterator[Env]:
+    """Lock the stores, and yield an `Env` in which their changes go to directories below `scratch`."""
+    views: dict[str, FileSystem] = {}
+
+    def open_fs(root: str) -> AbstractAsyncContextManager[FileSystem]:
+        return nullcontext(views[root])
+
+    async with AsyncExitStack() as stack:
+        for number, config in enumerate(configs):
+            store = await stack.enter_async_context(env.open_fs(config.store_dir))
+            changes = await stack.enter_async_context(env.open_fs(str(PurePath(scratch, str(number)))))
+            views[config.store_dir] = ScratchFiles(store, changes)
+        yield replace(env, open_fs=open_fs, open_tier=lambda config: _ReadOnlyObjects(env.open_tier(config)))
+
+
+@asynccontextmanager
+async def open_copies(configs: Sequence[BrokerConfig], env: Env, namesrv: str) -> AsyncIterator[Broker]:
+    """Run each store by itself, on a free loopback port. `env` must come from `read_only`. Raises `StartError`."""
+    alone = [_alone(config, namesrv) for config in configs]
+    for config in alone:
+        async with open_stopped(config, env) as survivor:
+            await survivor.recover(env.rng(config.node_id, "recovery"))
+    async with env.open_fs(alone[0].store_dir) as fs:
+        await save_added(fs, [])  # they are among the configurations
+    async with open_broker(alone, env) as broker:
+        await broker.wait_ready()
+        yield broker
+
+
+def _alone(config: BrokerConfig, namesrv: str) -> BrokerConfig:
+    return replace(
+        config,
+        strategy=Strategy.LOCAL,
+        dleger=False,
+        peers=(),
+        preferred_leader="",
+        self_id=config.node_id,
+        broker_role=BrokerRole.ASYNC_MASTER,
+        broker_id=0,
+        namesrv=(namesrv,),
+        bind_address="127.0.0.1",
+        broker_ip="127.0.0.1",
+        listen_port=0,
+        metrics_port=-1,
+        web_socket=False,
+        vip_channel=False,
+        proxy_from=(),
+        peers_proven=False,
+        tls_mode=TlsMode.DISABLED,
+        tls_certificate="",
+        tls_key="",
+        tls_authority="",
+        tls_trusted="",
+        tier_local_bytes=1 << 50,
+    )

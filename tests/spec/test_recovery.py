@@ -1,0 +1,128 @@
+"""Forced recovery: a few random disasters, and the cases that they do not reach."""
+
+from collections import Counter
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from broker.config import Peer
+from broker.stopped_stores import listening, open_stopped, read_only
+from broker.store.fs_memory import MemoryDisk
+from broker.supervisor import StartError
+from raft.introduction import Introduction
+from tests.spec.recovery import GROUP, SETTINGS, add_again, env_of, explore, is_fenced, recover, stored
+from trimq.sim import SimNode, SimSettings, simulate
+from trimq.sim.cluster import PEER_PORT
+
+in_cluster = simulate(seeds=1, settings=SimSettings(**SETTINGS))
+
+
+async def kill_all(sim):
+    await trio.sleep(1)
+    for node in sim.nodes:
+        await node.kill()
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_random_disasters(seed):
+    assert explore(seed, Counter()) == ""
+
+
+def test_the_disasters_notice_consumers_that_are_not_sent_back():
+    with patch("broker.consuming.rewinding.RecoveryRewind._positions", return_value=[]):
+        assert "subscribe skipped" in explore(10, Counter())
+
+
+def test_the_disasters_notice_a_member_that_is_not_fenced():
+    with patch.object(Introduction, "predates", return_value=False):
+        assert "not fenced" in explore(0, Counter())
+
+
+@in_cluster
+async def test_of_two_recovered_stores_one_is_fenced_and_can_be_recovered_again(sim):
+    first, second, _ = sim.nodes
+    await kill_all(sim)
+    for node in first, second:
+        await recover(node)
+        await node.start()
+    await trio.sleep(3)
+    assert (is_fenced(first), is_fenced(second), sim.leader(GROUP)) == (True, False, second)
+    await first.kill()
+    await second.kill()
+    await recover(first)
+    await first.start()
+    await second.start()
+    await trio.sleep(5)
+    assert (is_fenced(first), is_fenced(second), sim.leader(GROUP)) == (False, True, first)
+
+
+@simulate(seeds=1, settings=SimSettings(**SETTINGS, retention_s=1))
+async def test_a_store_that_is_installed_after_a_recovery_is_not_fenced(sim):
+    survivor, other, _ = sim.nodes
+    async with sim.client() as mq:
+        for _ in range(24):
+            await mq.send("jobs", sim.rng.randbytes(12_000))
+        await kill_all(sim)
+        await recover(survivor)
+        await survivor.start()
+        await trio.sleep(3)
+        store = survivor.replicas()[0].store
+        await store.snapshot()
+        await store.retain(removable=store.dispatched, any_hour=True)
+        assert store.log.first_index > 1
+        await add_again(mq, other)
+        await mq.admin.transfer_leader(GROUP, other.name)
+    assert not is_fenced(other)
+
+
+@in_cluster
+async def test_a_new_group_of_the_same_name_is_not_fenced(sim):
+    await kill_all(sim)
+    await recover(sim.nodes[0])
+    await sim.nodes[0].start()
+    await trio.sleep(2)
+    await sim.nodes[0].kill()
+    for node in sim.nodes:
+        node.disks[GROUP].wipe()
+        await node.start()
+    await trio.sleep(3)
+    async with sim.client() as mq:
+        await mq.send("jobs", "x")
+
+
+@in_cluster
+async def test_a_group_moves_to_new_addresses_with_all_its_members(sim):
+    async with sim.client() as mq:
+        await mq.send("jobs", "before")
+        await kill_all(sim)
+        peers, config = tuple(Peer(node.name, node.ip, PEER_PORT + 1) for node in sim.nodes), SimNode.config
+        with patch.object(SimNode, "config", lambda node, group: replace(config(node, group), peers=peers)):
+            await sim.heal()
+            await mq.send("jobs", "after")
+            await sim.leader(GROUP).kill()
+            await mq.send("jobs", "without one")
+            assert sorted(await stored(mq)) == ["after", "before", "without one"]
+
+
+@in_cluster
+async def test_a_dry_run_names_the_running_members_and_changes_nothing(sim):
+    node, running, _ = sim.nodes
+    await node.kill(power=True)
+    await sim.nodes[2].kill()
+    disk, config = node.disks[GROUP], node.config(GROUP)
+    before = {path: disk.content(path) for path in disk.paths()}
+    node.disks["scratch/0"] = MemoryDisk()
+    async with read_only([config], env_of(node), "scratch") as env, open_stopped(config, env) as survivor:
+        assert await listening(survivor, env) == [f"n1 at {running.ip}:{PEER_PORT}"]
+        await survivor.recover(sim.rng)
+    assert {path: disk.content(path) for path in disk.paths()} == before
+
+
+@in_cluster
+async def test_an_empty_store_is_refused(sim):
+    await kill_all(sim)
+    sim.nodes[0].disks[GROUP].wipe()
+    with pytest.raises(StartError, match="it is empty"):
+        await recover(sim.nodes[0])
