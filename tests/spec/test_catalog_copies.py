@@ -166,6 +166,27 @@ def test_kept_offsets_move_with_their_queue(case):
 
 
 @in_cluster
+async def test_a_missed_deletion_drops_the_offsets_that_an_earlier_one_has_kept(cluster, mq, a, b):
+    async def consume():
+        async with mq.subscribe("jobs", group="billing", start=Start.FIRST) as jobs:
+            with trio.fail_after(30):
+                await (await anext(jobs)).ack()
+
+    await mq.admin.create_topic("jobs", queues=1)
+    await send_to_b(mq)
+    await consume()
+    await mq.admin.delete_group("billing", offsets=False)
+    files = await backup_of(b)
+    await subscribe(mq, "billing")
+    await mq.admin.delete_group("billing")
+    await b.kill()
+    b.restore(files)
+    await b.boot()
+    await trio.sleep(AGREE_S)
+    await consume()
+
+
+@in_cluster
 async def test_a_repeated_creation_completes_an_account_with_a_namespace(cluster, mq, a, b):
     rights = [("Namespace:shop", "Pub")]
     await mq.admin.create_account("shop", secret=SECRET, rights=rights, broker="broker-a")

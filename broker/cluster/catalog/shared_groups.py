@@ -17,7 +17,7 @@ from broker.log.admission import Admission
 from broker.metadata.catalog_versions import VERSIONS, Fields, Version
 from broker.metadata.change_times import configured
 from broker.metadata.groups import KEYS, RETRY_DELAYS, RETRY_LIMIT_SET, SINCE, GroupInfo
-from broker.metadata.ops import Op, TopicDel
+from broker.metadata.ops import GroupDel, GroupPut, Op, TopicDel
 from broker.metadata.subscriptions import SUBSCRIPTIONS
 from broker.metadata.tables import Tables
 from trimq.message.imports import REDRIVE_PREFIX
@@ -156,7 +156,10 @@ def _delete_unless_used(admission: Admission, name: str, deletion: Version) -> N
     """
     tables = admission.view.tables
     group = tables.groups.get(name)
-    if group is None or _last_use_ms(admission, group) >= deletion.since_ms:
+    if group is None:
+        _drop_kept_offsets(admission, name, deletion)
+        return
+    if _last_use_ms(admission, group) >= deletion.since_ms:
         return
     ops = deletion_ops(tables, name, drop_offsets=not deletion.identity.endswith(_KEEPS_OFFSETS))
     if len(REDRIVE_PREFIX + name) < MAX_GROUP_BYTES:  # a name that was cut short may serve other groups too
@@ -165,6 +168,16 @@ def _delete_unless_used(admission: Admission, name: str, deletion: Version) -> N
         if (topic := tables.topics.get(owned.encode())) is not None:
             ops.append(TopicDel(topic.tid))
     admission.put_ops([*ops, VERSIONS.put((CONSUMER_GROUP, name), deletion)])
+
+
+def _drop_kept_offsets(admission: Admission, name: str, deletion: Version) -> None:
+    """Drop the offsets that an earlier deletion has kept, if this one keeps none. Only a group can be deleted."""
+    gid = admission.view.tables.groups.retired.get(name)
+    is_earlier = admission.state.change_times.deleted[CONSUMER_GROUP].get(name, 0) < deletion.since_ms
+    if gid is not None and is_earlier and not deletion.identity.endswith(_KEEPS_OFFSETS):
+        admission.put_ops(
+            [GroupPut(gid, name, {}), GroupDel(gid, True), VERSIONS.put((CONSUMER_GROUP, name), deletion)]
+        )
 
 
 def _last_use_ms(admission: Admission, group: GroupInfo) -> int:
