@@ -120,7 +120,7 @@ class Extensions:
             except Refused:
                 if not count:
                     raise
-                return Found(record.queue_offset, count, [data[:size]])
+                return Found(record.queue_offset, count, [data[:size]], found.skipped_bytes)
             size += record.size
         return found
 

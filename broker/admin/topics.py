@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker.accounts import DELETE, GROUP, TOPIC
+from broker.accounts import DELETE, GROUP, MANAGE, TOPIC
 from broker.auth.rights import CREATE_TOPIC, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
@@ -409,7 +409,7 @@ class TopicAdmin(Component):
     async def consumed_by(self, request: Request) -> bytes:
         """List the consumer groups that have a subscription to the topic, or a member that declares one.
 
-        An account that may delete the topic sees them all, and any other only those that it may see.
+        An account that may change or delete the topic sees them all, and any other only those that it may see.
         """
         header = TopicStatsHeader.from_ext(request.ext)
         found = {
@@ -421,7 +421,7 @@ class TopicAdmin(Component):
         if info is not None:
             found.update(group.name for group in self._subscriptions.subscribers(info))
         page = Page(request.ext)
-        is_owner = self._access.sees(request, TOPIC, header.topic, (DELETE,))
+        is_owner = self._access.sees(request, TOPIC, header.topic, MANAGE)
         shown = page.names(name for name in found if is_owner or self._access.sees(request, GROUP, name))
         return request.success(page.ext, body=encode_body({"groupList": shown}))
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import heapq
 import logging
-import math
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
@@ -29,8 +28,8 @@ from broker.deferred.cron import expand, next_time
 from broker.deferred.delay import IDLE_S, DeliveryLoop, addressed, transit_topic
 from broker.deferred.quarantine import Copier
 from broker.log.admission import Admission
+from broker.log.charging import schedule_charges
 from broker.log.requests import NO_HOST, PutMessage
-from broker.metadata.charges import CHARGES
 from broker.metadata.ops import LEVEL_4, LEVEL_7, Op
 from broker.metadata.row_kinds import SCHEDULES, SCHEDULES_DUE, CronSchedule
 from broker.metadata.state import Deleted, GroupState
@@ -48,7 +47,6 @@ from broker.server.routes import route
 from trimq.env import Clock
 from trimq.message import names, properties
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.quotas import Quota
 from trimq.wire.body.timers import ScheduleRow
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.base import I32, Header
@@ -57,6 +55,7 @@ __all__ = ["CronSchedules", "cron_schedules_of", "occurrence"]
 
 log = logging.getLogger(__name__)
 
+RATE_OCCURRENCES: Final = 10
 LATE_MS: Final = 60_000
 SCHEDULES_MAX: Final = 1_000
 """The limit for one topic."""
@@ -84,6 +83,14 @@ def occurrence(cron: str, zone: str, from_ms: int, *, back: bool = False) -> int
     if found is None:
         raise _bad(f"cron expression {cron!r} never matches any date")
     return found
+
+
+def _rate(schedule: CronSchedule, now_ms: int) -> int:
+    """Return the bytes per second that a schedule sends from its next occurrence on, over `RATE_OCCURRENCES`."""
+    first = last = occurrence(schedule.cron, schedule.zone, now_ms)
+    for _ in range(RATE_OCCURRENCES):
+        last = occurrence(schedule.cron, schedule.zone, last)
+    return (len(schedule.body) + len(schedule.properties)) * RATE_OCCURRENCES * 1000 // (last - first)
 
 
 def _message(schedule: CronSchedule, topic: Topic, due_ms: int) -> PutMessage:
@@ -170,7 +177,7 @@ class CronSchedules(DeliveryLoop):
             self._check_room(header.topic, tid)
         # Store the expanded form, because an older broker that becomes leader cannot parse shorthands.
         wanted = CronSchedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
-        ops = [SCHEDULES.put(key, wanted)]
+        ops = [SCHEDULES.put(key, wanted), *schedule_charges(tables, key, _rate(wanted, self._clock.wall_ms()))]
         if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
             ops.append(SCHEDULES_DUE.put(key, occurrence(wanted.cron, wanted.zone, self._admission.log_time())))
         try:
@@ -324,9 +331,6 @@ class CronSchedules(DeliveryLoop):
         if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
             return now
         topic = self._topic(tables.topics.by_id[schedule.tid].name)
-        charge, size = tables.rows.get(CHARGES[Quota.SCHEDULES], key), len(schedule.body) + len(schedule.properties)
-        if charge is not None and (wait_s := self._access.throttle.send_for(charge.account, size)):
-            return now + math.ceil(wait_s * 1000)
         if due < now - LATE_MS:
             log.warning(
                 "a schedule's message is late",

@@ -26,7 +26,16 @@ from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
-__all__ = ["OverQuota", "Payer", "current_payer", "paid_alike", "require_room", "unpaid", "with_charges"]
+__all__ = [
+    "OverQuota",
+    "Payer",
+    "current_payer",
+    "paid_alike",
+    "require_room",
+    "schedule_charges",
+    "unpaid",
+    "with_charges",
+]
 
 _QUOTA_OF_ROW: Final = {SUBSCRIPTIONS.name: Quota.SUBSCRIPTIONS, SCHEDULES.name: Quota.SCHEDULES}
 
@@ -37,7 +46,7 @@ class OverQuota(Refused):
     def __init__(self, account: Account, quota: str) -> None:
         remark = (
             f"account {account.name} would exceed its quota of {account.limit(quota)} {quota}: remove some, or raise "
-            f"it with trimq account quota {account.name} --{quota}"
+            f"it with trimq account quota {account.name} --{quota.replace('_', '-')}"
         )
         super().__init__(ResponseCode.NO_PERMISSION, remark, Reason.OVER_QUOTA.ext)
 
@@ -89,6 +98,21 @@ def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
     charges = [charge for op in ops for charge in _charges(tables, op, ops)]
     if not charges:
         return ops
+    _require_room_for(tables, charges)
+    return [*ops, *charges]
+
+
+def schedule_charges(tables: Tables, key: tuple[int, str], send_rate: int) -> list[Op]:
+    """Return the ops that charge a schedule, with its bytes per second, to whoever declares it. Raises `OverQuota`."""
+    kind, account = CHARGES[Quota.SCHEDULES], _paying_account()
+    if tables.settings.feature_level < LEVEL_7 or (not account and tables.rows.get(kind, key) is None):
+        return []
+    charge = kind.put(key, Charge(account, send_rate=send_rate)) if account else kind.delete(key)
+    _require_room_for(tables, [charge])
+    return [charge]
+
+
+def _require_room_for(tables: Tables, charges: Sequence[ProgressPut | ProgressDel]) -> None:
     if _paying_account():
         added = Counter[tuple[str, str]]()
         for charge in charges:
@@ -97,7 +121,6 @@ def with_charges(tables: Tables, ops: Sequence[Op]) -> Sequence[Op]:
                 added.subtract(amounts_of(charge.kind, tables.progress.get(charge.kind, charge.key)))
         for (name, quota), count in added.items():
             _require_room(tables, name, quota, count)
-    return [*ops, *charges]
 
 
 def current_payer() -> Payer | None:
@@ -146,9 +169,9 @@ def _charges(tables: Tables, op: Op, entry: Sequence[Op]) -> Sequence[ProgressPu
                 kept = tables.rows.keys_of_group(SUBSCRIPTIONS, gid)  # with the offsets of a deleted group
                 subscriptions = [CHARGES[Quota.SUBSCRIPTIONS].put(key, Charge(account)) for key in kept]
                 return [CHARGES[Quota.GROUPS].put(gid, Charge(account)), *subscriptions]
-        case ProgressPut(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
+        case ProgressPut(kind=SUBSCRIPTIONS.name as kind, key=key):
             if tables.progress.get(kind, key) is None and (account := _paying_account()):
-                return [CHARGES[_QUOTA_OF_ROW[kind]].put(key, Charge(account))]
+                return [CHARGES[Quota.SUBSCRIPTIONS].put(key, Charge(account))]
         case ProgressDel(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
             return [CHARGES[_QUOTA_OF_ROW[kind]].delete(key)]
     return ()

@@ -18,6 +18,8 @@ __all__ = ["CHARGES", "Charge", "amounts_of"]
 class Charge(NamedTuple):
     account: str
     queues: int = 0
+    send_rate: int = 0
+    """The bytes per second that a schedule sends."""
 
 
 _CODEC: Final = packed(Charge)
@@ -35,4 +37,5 @@ def amounts_of(kind: str, value: Scalar | None) -> Mapping[tuple[str, str], int]
     if kind not in _QUOTA_OF or value is None:
         return {}
     charge = _CODEC.decode(value)
-    return {(charge.account, _QUOTA_OF[kind]): 1, (charge.account, Quota.QUEUES): charge.queues}
+    amounts = {_QUOTA_OF[kind]: 1, Quota.QUEUES: charge.queues, Quota.SEND_RATE: charge.send_rate}
+    return {(charge.account, quota): amount for quota, amount in amounts.items()}

@@ -52,6 +52,7 @@ _READS: Final = frozenset(
         Code.LITE_PULL_MESSAGE,
         Code.POP_MESSAGE,
         Code.POP_LITE_MESSAGE,
+        Code.NOTIFICATION,
         Code.PEEK_MESSAGE,
         Code.QUERY_MESSAGE,
         Code.VIEW_MESSAGE_BY_ID,
@@ -181,16 +182,6 @@ class Throttle:
         rate = self._use(account.name).rates[quota]
         rate.limit = account.limit(quota) or math.inf
         return rate
-
-    def send_for(self, name: str, size: int) -> float:
-        """Count a message that the broker sends for an account and return 0, or return how long it must wait."""
-        account = self._accounts.get(name)
-        if account is None or not account.has_quotas:
-            return 0
-        rate = self._rate(account, Quota.SEND_RATE)
-        if not (wait_s := rate.wait_s()):
-            rate.spend(size)
-        return wait_s
 
     def used(self, name: str, quota: Quota) -> int:
         """Return an account's connections, or one of its recent rates."""

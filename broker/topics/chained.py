@@ -32,6 +32,9 @@ __all__ = ["ChainedQueue"]
 YOUNG_S: Final = 5.0
 """How long another replica group's response to `is_young` is cached."""
 
+REMOTE_RECORD_BYTES = 512
+"""The size that a quota assumes for a message which a filter has skipped in another replica group."""
+
 
 class _Redelivery(NamedTuple):
     group: str
@@ -86,7 +89,9 @@ class _RemoteQueue:
                 f"{item.group} reports only {found.max_offset} of its {item.size} messages in this queue: try again",
             )
         self._first = found.min_offset
-        return Found(found.next_begin_offset, sum(1 for _ in iter_records(response.body)), [response.body])
+        count = sum(1 for _ in iter_records(response.body))
+        skipped = max(0, found.next_begin_offset - max(offset, found.min_offset) - count)
+        return Found(found.next_begin_offset, count, [response.body], skipped * REMOTE_RECORD_BYTES)
 
     async def fetch_stored(self, group: str, offset: int, count: int, max_bytes: int) -> Found:
         return await self._pull(_Redelivery(group, self._topic), ALL, offset, count, max_bytes)
@@ -155,7 +160,7 @@ class ChainedQueue(Queue):
 
     def _logical(self, item: ChainItem, found: Found) -> Found:
         parts = [renumbered(b"".join(found.parts), self.number, item.start)] if found.count else []
-        return Found(item.start + found.next_offset, found.count, parts)
+        return Found(item.start + found.next_offset, found.count, parts, found.skipped_bytes)
 
     @property
     def has_moved(self) -> bool:

@@ -251,7 +251,7 @@ class LocalQueue(Queue):
     def _without_orphans(self, found: Found) -> Found:
         data, is_orphan = b"".join(found.parts), self._context.state.topics.is_orphan
         kept = [data[head.at : head.at + head.size] for head in iter_records(data) if not is_orphan(head)]
-        return found if len(kept) == found.count else Found(found.next_offset, len(kept), kept)
+        return found if len(kept) == found.count else Found(found.next_offset, len(kept), kept, found.skipped_bytes)
 
     async def fetch_stored(self, group: str, offset: int, count: int, max_bytes: int) -> Found:
         return await self._store.get_from_disk(self.key, offset, count, max_bytes, None)

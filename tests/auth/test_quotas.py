@@ -116,23 +116,28 @@ async def test_a_schedule_may_be_changed_or_replaced_at_the_quota(cluster, root,
 
 
 @with_quotas(send_rate=1_000)
-async def test_schedules_send_at_the_rate(cluster, root, shop):
-    for number in range(5):
-        await shop.repeat("jobs", bytes(1_000), name=f"job-{number}", cron="* * * * * *")
-    await trio.sleep(30)
-    (queue,) = await root.admin.topic_queues("jobs")
-    assert 25 <= queue.messages <= 33
+async def test_schedules_that_exceed_the_rate_together_are_refused(cluster, root, shop):
+    await shop.repeat("jobs", bytes(600), name="feed", cron="* * * * * *")
+    await shop.repeat("jobs", bytes(6_000), name="report", cron="* * * * *")
+    await root.repeat("jobs", bytes(600), name="other", cron="* * * * * *")
+    for name in "new", "other":
+        with pytest.raises(Denied, match="--send-rate"):
+            await shop.repeat("jobs", bytes(600), name=name, cron="* * 3 * * *")
+    await root.repeat("jobs", bytes(600), name="feed", cron="* * * * * *")
+    await shop.repeat("jobs", bytes(600), name="other", cron="* * * * * *")
+    assert (await used(root))["schedules"] == 2
 
 
-@pytest.mark.parametrize("mode", ["pop", "subscribe"])
-def test_the_messages_that_a_filter_skips_count_as_read(mode):
+@pytest.mark.parametrize(("mode", "topic"), [("pop", "jobs"), ("subscribe", "jobs"), ("subscribe", "logical")])
+def test_the_messages_that_a_filter_skips_count_as_read(mode, topic):
     @with_quotas(read_rate=100_000)
     async def scenario(cluster, root, shop):
+        assert (await cluster.command("topic", "spread", "logical", "--queues", "1", "--yes")).ok
         async with root.producer() as producer, producer.stream() as stream:
             for number in range(2_500):
-                await stream.send(Message(topic="jobs", body=bytes(1_000), properties={"n": str(number)}))
+                await stream.send(Message(topic=topic, body=bytes(1_000), properties={"n": str(number)}))
         began = trio.current_time()
-        async with getattr(shop, mode)("jobs", group="g", filter=Sql("n = 2499"), start=Start.FIRST) as jobs:
+        async with getattr(shop, mode)(topic, group="g", filter=Sql("n = 2499"), start=Start.FIRST) as jobs:
             await (await anext(jobs)).ack()
         assert 15 < trio.current_time() - began < 60
         assert (await used(root)).items() >= {("groups", 1), ("subscriptions", 1)}
