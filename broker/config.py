@@ -343,6 +343,8 @@ class BrokerConfig:
 
     # --- listeners and advertised addresses
     namesrv: tuple[str, ...] = _key("namesrvAddr", values.address_list(), ())
+    extra_namesrv: tuple[str, ...] = _key("extraNamesrvAddr", values.address_list(), ())
+    """More name servers to register with. Unlike `namesrv`, it can be changed at run time."""
     fetch_namesrv: bool = _key("fetchNamesrvAddrByAddressServer", values.boolean(), False)
     """If namesrvAddr is unset, fetch the name servers from http://rmqAddressServerDomain:8080/rocketmq/nsaddr."""
     address_server: str = _key("rmqAddressServerDomain", values.text(r"[\w.:-]*", "a host, or host:port"), "")
@@ -532,6 +534,7 @@ class BrokerConfig:
     preferred_leader: str = _key(
         "preferredLeaderId", values.text(r"[\w.]*", "one of the ids in dLegerPeers"), "", "preferredLeaderIds"
     )
+    maintenance_node: str = _key("maintenanceNode", values.text(r"[\w.]*", "one of the ids in dLegerPeers"), "")
     heartbeat_ms: int = _key("raftHeartbeatMs", values.integer(10, 10_000, unit="ms"), 100)
     election_ms: int = _key("raftElectionMs", values.integer(40, 60_000, unit="ms"), 400)
     unsafe_async_flush: bool = _key("raftUnsafeAsyncFlush", values.boolean(), False)

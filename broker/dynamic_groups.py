@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from broker.cluster.catalog.account_lock import ClusterAccounts
+from broker.cluster.live_config import in_force
 from broker.config import BrokerConfig, ConfigError, Strategy, peers_parser
 from broker.env import Env
 from broker.log.requests import Refused
@@ -219,6 +220,8 @@ class DynamicGroups:
 
     async def _open(self, config: BrokerConfig) -> str:
         """Start a supervised replica and return its client address. Raises `StartError`."""
+        if first := next((each for each in self._broker.replicas if each.config is self._base), None):
+            config = replace(config, extra_namesrv=in_force(self._base, first.state).extra_namesrv)
         number = self._broker.add()
         supervisor = Supervisor(self._broker, number, config, self._node, self._env, self)
         self._nursery.start_soon(supervisor.run)

@@ -22,6 +22,7 @@ from broker.store.fs_scratch import ScratchFiles
 from broker.store.tier import ObjectStore, Read
 from broker.supervisor import Broker, StartError, explain
 from raft.link import Address
+from trimq.env import Network, Stream, StreamHandler, TaskStatus
 from trimq.errors import first_cause
 
 __all__ = ["listening", "open_copies", "open_stopped", "read_only", "with_added"]
@@ -107,9 +108,28 @@ async def open_copies(configs: Sequence[BrokerConfig], env: Env, namesrv: str) -
             await survivor.recover(env.rng(config.node_id, "recovery"))
     async with env.open_fs(alone[0].store_dir) as fs:
         await save_added(fs, [])  # they are among the configurations
-    async with open_broker(alone, env) as broker:
+    async with open_broker(alone, replace(env, network=_PrivateNetwork(env.network, namesrv))) as broker:
         await broker.wait_ready()
         yield broker
+
+
+class _PrivateNetwork:
+    """Connects only to its own listeners and one name server. The stores may name the real cluster's name servers."""
+
+    def __init__(self, network: Network, namesrv: str) -> None:
+        self._network = network
+        self._allowed = {namesrv}
+
+    async def connect(self, host: str, port: int) -> Stream:
+        if f"{host}:{port}" not in self._allowed:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "a copy of a store stays apart from its cluster")
+        return await self._network.connect(host, port)
+
+    async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
+        async with trio.open_nursery() as nursery:
+            bound = await nursery.start(self._network.serve, handler, host, port)
+            self._allowed.add(f"{host}:{bound}")
+            task_status.started(bound)
 
 
 def _alone(config: BrokerConfig, namesrv: str) -> BrokerConfig:

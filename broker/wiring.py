@@ -673,7 +673,7 @@ class Wiring:
         add(History(config, state, store, admission, replicator, access, queues, peers))
         add(QueryProcessor(state, store, replicator, access, self.extensions.screen))
         add(Inspection(config, state, store, replicator, clients, statistics))
-        add(BrokerAdmin(parts, LiveConfig(config, state, store, admission), admission))
+        add(BrokerAdmin(parts, LiveConfig(config, state, store, admission, replicator), admission))
         add(CleanupAdmin(store))
         add(ReplicationAdmin(config, replicator, self.hosting))
         add(MasterSlaveAdmin(config, state, replicator))

@@ -319,6 +319,7 @@ def group_status(parts: Parts) -> dict[str, object]:
         group=parts.config.broker_name,
         leader=status.leader.leader_id or None,
         answeredBy=status.node_id,
+        maintenance=parts.replicator.avoided,
         strategy=status.strategy,
         term=status.term,
     )

@@ -13,6 +13,7 @@ from broker.config import BrokerConfig, ConfigError, parse_settings
 from broker.log.admission import Admission
 from broker.log.metadata_ops import CreationRules
 from broker.metadata.state import GroupState
+from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore
 
 __all__ = ["LiveConfig", "creation_rules", "in_force"]
@@ -23,6 +24,8 @@ _FIELDS = {
     "defaultTopicQueueNums": "default_topic_queues",
     "fileReservedTime": "reserved_hours",
     "diskMaxUsedSpaceRatio": "disk_used_ratio",
+    "extraNamesrvAddr": "extra_namesrv",
+    "maintenanceNode": "maintenance_node",
 }
 """Maps the keys of `metadata.settings.ALLOWED` to the fields of the configuration."""
 
@@ -48,7 +51,15 @@ def in_force(config: BrokerConfig, state: GroupState) -> BrokerConfig:
 class LiveConfig:
     """Applies the replica group's settings to the components of one replica."""
 
-    def __init__(self, config: BrokerConfig, state: GroupState, store: MessageStore, admission: Admission) -> None:
+    def __init__(
+        self,
+        config: BrokerConfig,
+        state: GroupState,
+        store: MessageStore,
+        admission: Admission,
+        replicator: RaftReplicator,
+    ) -> None:
+        self._replicator = replicator
         self._config = config
         self._state = state
         self._store = store
@@ -69,6 +80,7 @@ class LiveConfig:
             self._admission.leader_term.config, creation=creation_rules(self.now)
         )
         self._store.config = replace(self._store.config, retention=self.now.retention)
+        self._replicator.avoided = self.now.maintenance_node
 
 
 def check(key: str, value: str) -> object:

@@ -239,6 +239,9 @@ class Registration(Component):
         self._advertised = AdvertisedTopics(state, config)
         """The topics under the configuration that was in force when the last whole table was begun."""
         self._servers = {address: _Server() for address in config.namesrv}
+        self._listed = config.namesrv
+        """The name servers from the configuration or from the address page."""
+        self._settings_updated = trio.Event()
         self._changed = trio.Event()
         self._progress = trio.Event()
         self._has_accounts = bool(state.accounts.by_name)
@@ -265,6 +268,7 @@ class Registration(Component):
             self._publish()
 
     def _settings_changed(self) -> None:
+        self._settings_updated.set()
         self._tables += 1
         self._topics_changed()
 
@@ -326,10 +330,14 @@ class Registration(Component):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep all name servers up to date until cancelled."""
         async with trio.open_nursery() as nursery:
-            self._set_servers(nursery, self._config.namesrv)
+            self._set_servers(nursery)
             if self._look_up is not None:
                 nursery.start_soon(self._keep_resolving, nursery, self._look_up)
             task_status.started()
+            while True:
+                await self._settings_updated.wait()
+                self._settings_updated = trio.Event()
+                self._set_servers(nursery)
 
     async def _keep_resolving(self, nursery: trio.Nursery, look_up: Callable[[], Awaitable[Sequence[str]]]) -> None:
         """Poll the address page for name servers, keeping the last list while the page is unreachable."""
@@ -344,11 +352,12 @@ class Registration(Component):
             else:
                 if addresses != declared:
                     log.info("using name servers from the address page", extra={"addresses": ";".join(addresses)})
-                    declared = addresses
-                    self._set_servers(nursery, addresses)
+                    declared = self._listed = addresses
+                    self._set_servers(nursery)
             await trio.sleep(REFRESH_S if declared else RETRY_S)
 
-    def _set_servers(self, nursery: trio.Nursery, addresses: Sequence[str]) -> None:
+    def _set_servers(self, nursery: trio.Nursery) -> None:
+        addresses = (*self._listed, *in_force(self._config, self._state).extra_namesrv)
         for address in [each for each in self._following if each not in addresses]:
             self._following.pop(address).cancel()
             self._servers.pop(address, None)

@@ -26,12 +26,18 @@ def _count(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= 18 and int(text) >= 1
 
 
+def _word(text: str) -> bool:
+    return len(text) <= 4_096 and text.isprintable()
+
+
 ALLOWED: Mapping[str, Callable[[str], bool]] = {
     "autoCreateTopicEnable": _flag,
     "autoCreateSubscriptionGroup": _flag,
     "defaultTopicQueueNums": _count,
     "fileReservedTime": _count,
     "diskMaxUsedSpaceRatio": _percent,
+    "extraNamesrvAddr": _word,
+    "maintenanceNode": _word,
 }
 """The keys that can be changed at runtime, each with the validator for its values."""
 

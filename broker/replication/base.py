@@ -482,6 +482,11 @@ class Replicator(Protocol):
     def status(self) -> ReplicatorStatus: ...
 
     @property
+    def avoided(self) -> str:
+        """The node that leads only while no other can, or ""."""
+        ...
+
+    @property
     def identity(self) -> Introduction:
         """The store's lineage and term, and the last forced recovery that it knows of."""
         ...

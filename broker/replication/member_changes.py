@@ -26,6 +26,7 @@ leadership should be spread before the load arrives.
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections.abc import Collection
 from dataclasses import replace
@@ -259,6 +260,8 @@ class Balance:
         self._rng = rng
         self._due: float | None = None
         self._target: NodeId = ""
+        self.avoided: NodeId = ""
+        """A node in maintenance. It ranks last, and hands over without delay."""
 
     def tried(self, now: float) -> None:
         """Record an attempted transfer, and delay the next one by `PAUSE_S`."""
@@ -272,6 +275,8 @@ class Balance:
             if self._target:
                 self._target, self._due = "", None
             return ""
+        if core.id == self.avoided:
+            return best
         if self._due is None:
             self._due = now + self._rng.uniform(0, FRESH_JITTER_S if core.term <= FRESH_TERM else JITTER_S)
         self._target = best
@@ -282,11 +287,11 @@ class Balance:
         membership = core.membership
         if core.role is not CoreRole.LEADER or core.transferring or membership is None:
             return ""
-        ranks = {member.id: member.rank for member in membership.voters}
+        ranks = {member.id: math.inf if member.id == self.avoided else member.rank for member in membership.voters}
         own = ranks.get(core.id)
         if own is None:
             return ""
-        enough_ms = FRESH_STEADY_MS if core.term <= FRESH_TERM else STEADY_MS
+        enough_ms = FRESH_STEADY_MS if core.term <= FRESH_TERM or core.id == self.avoided else STEADY_MS
         steady = [
             (ranks[peer.id], peer.id)
             for peer in core.status().peers
@@ -305,7 +310,7 @@ class LeadershipTransfer:
         self._source = source
         self._leading = leading
         self._moved = moved
-        self._balance = Balance(rng)
+        self.balance = Balance(rng)
         self._next_balance = 0.0
 
     async def transfer(self, group: RaftGroup, target: str | None, hint: KnownLeader) -> None:
@@ -342,8 +347,8 @@ class LeadershipTransfer:
         if now < self._next_balance or group.core is None:
             return
         self._next_balance = now + BALANCE_S
-        target = self._balance.target(group.core, now)
+        target = self.balance.target(group.core, now)
         if target and group.members.connected(target):  # a replica that has just stopped still appears steady
-            self._balance.tried(now)
+            self.balance.tried(now)
             log.info("transferring leadership to the preferred leader", extra={"group": self._name, "target": target})
             nursery.start_soon(self._try, group, target, hint)

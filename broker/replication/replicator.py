@@ -288,6 +288,14 @@ class RaftReplicator:
         return self._turns.core
 
     @property
+    def avoided(self) -> str:
+        return self._turns.hand_over.balance.avoided
+
+    @avoided.setter
+    def avoided(self, node: str) -> None:
+        self._turns.hand_over.balance.avoided = node
+
+    @property
     def identity(self) -> Introduction:
         return self._group.introduction if self._group is not None else Introduction(self.node_id, "", "", 0, 0)
 

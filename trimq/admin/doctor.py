@@ -29,7 +29,7 @@ from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of
 from trimq.admin.dead_letters import open_since
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.placement import reopened_topics
-from trimq.admin.replica_groups import GroupReport, statuses
+from trimq.admin.replica_groups import LAG_BYTES, GroupReport, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.admin.topics import counted
@@ -49,8 +49,6 @@ from trimq.wire.reasons import Reason, reason_of
 __all__ = ["Finding", "Machine", "examine", "examine_with", "of_consumers", "of_group", "of_machines", "of_member"]
 
 
-LAG_BYTES = 16 << 20
-"""A replica that lags by more than this could not take over immediately."""
 CLOCK_MS = 2_000
 """The tolerated clock skew between brokers, and the tolerated jump of one clock."""
 SLOW_MS = 100
@@ -280,20 +278,29 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         return
     silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
     silent = [node for node in silent if group.replicas[node].addr not in refusals]
+    emptied = [node for node, replica in sorted(group.replicas.items()) if replica.is_empty]
+    emptied = emptied if any(replica.last for replica in group.replicas.values()) else []
     if group.leader is None:
-        count = f"{len(silent)} of {len(group.replicas)} replicas not responding: {', '.join(silent)}"
-        seen = count if silent else "all replicas are responding; an election may be in progress"
-        yield Finding(f"{group.name} has no leader and cannot accept messages", seen, command)
+        yield _leaderless(group, silent, emptied)
+    if group.maintenance:
+        seen = "it is down" if group.maintenance in silent else "it is up, and leads nothing"
+        advice = f"when it is running again, run trimq machine maintenance {group.maintenance} --end"
+        yield Finding(f"{group.maintenance} of {group.name} is in maintenance", seen, advice)
     for node in silent:
-        replica = group.replicas[node]
-        yield Finding(
-            f"{node} of {group.name} is not responding",
-            f"its client address is {replica.addr or 'unknown'}",
-            f"start it; to remove it permanently, run trimq broker remove-replica {group.name} {node}",
-        )
+        if node != group.maintenance:
+            seen = f"its client address is {group.replicas[node].addr or 'unknown'}"
+            yield Finding(f"{node} of {group.name} is not responding", seen, _for_silent(group, node))
     leader = group.replicas.get(group.leader or "")
     for node, replica in sorted(group.replicas.items()):
-        if replica.detail:
+        if node in emptied and not replica.learner and group.strategy == "raft":
+            yield Finding(
+                f"{node} of {group.name} has lost its store",
+                "it is a member, but has started with an empty disk, so it cannot vote",
+                f"trimq machine replace {node} (it does remove-replica --maintenance, add-replica and promote-learner)"
+                if leader is not None
+                else "see the advice for the replica group",
+            )
+        elif replica.detail:
             yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, command)
         lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
         if lacks > LAG_BYTES:
@@ -302,6 +309,32 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
                 f"its log is {lacks >> 20:,} MiB behind the leader's",
                 "check again in a minute; if the lag grows, its disk or network is too slow",
             )
+
+
+def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str]) -> Finding:
+    what, command = f"{group.name} has no leader and cannot accept messages", f"trimq broker show {group.name}"
+    total, causes = len(group.replicas or ()), []
+    if silent:
+        causes.append(f"{len(silent)} of {total} replicas not responding: {', '.join(silent)}")
+    if emptied:
+        causes.append(f"{len(emptied)} of {total} stores lost: {', '.join(emptied)}")
+    intact = [node for node in group.voters if node not in (*silent, *emptied)]
+    if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
+        command = (
+            f"start the others with their stores; if those are lost, stop all nodes and run trimq broker recover "
+            f"DIRECTORY on {' or '.join(intact)}"
+        )
+    return Finding(what, "; ".join(causes) or "all replicas are responding; an election may be in progress", command)
+
+
+def _for_silent(group: GroupReport, node: str) -> str:
+    if group.strategy != "raft" or group.leader is None:
+        return "start it"
+    flag = " --maintenance" if node in group.voters and len(group.voters) <= 3 else ""
+    return (
+        f"start it. If it is lost, run trimq machine replace {node} --with HOST; or without the directory of trimq "
+        f"init, trimq broker remove-replica {group.name} {node}{flag}, and add another"
+    )
 
 
 @dataclass(frozen=True, slots=True)

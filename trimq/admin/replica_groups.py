@@ -41,6 +41,7 @@ from trimq.wire.headers.group import (
 )
 
 __all__ = [
+    "LAG_BYTES",
     "BrokerAdmin",
     "Cluster",
     "ClusterGroup",
@@ -65,6 +66,8 @@ __all__ = [
 ]
 
 RETRY_S = 0.1
+LAG_BYTES = 16 << 20
+"""A replica that lags by more than this could not take over immediately."""
 _CLEANUPS = {
     "log": RequestCode.DELETE_EXPIRED_COMMITLOG,
     "queues": RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE,
@@ -112,6 +115,12 @@ class GroupReport:
     """
     errors: Mapping[str, TrimqError] = field(default_factory=dict)
     """The error for each address whose status could not be read."""
+    maintenance: str = ""
+    """The node that is in maintenance, if any."""
+
+    @property
+    def voters(self) -> list[str]:
+        return [node for node, replica in sorted((self.replicas or {}).items()) if not replica.learner]
 
     @property
     def is_apache(self) -> bool:
@@ -444,15 +453,27 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     errors = dict(sorted(errors.items()))
     if not reported:
         return GroupReport(broker.brokerName, broker.cluster, addresses, errors=errors)
-    newest = max(reported, key=lambda declared: (declared.term, declared.leader is not None))
+    newest = max(reported, key=lambda each: (each.term, each.leader == each.answeredBy, each.leader is not None))
     # The others may still report a replica that did not respond as the leader.
     replicas = {node: structs.replace(each, role="unknown") for node, each in newest.replicas.items()}
     for declared in reported:
         own = declared.replicas.get(declared.answeredBy)
-        if own is not None:
+        if own is not None and (listed := replicas.get(declared.answeredBy)) is not None:
+            # A replica that is catching up does not know yet whether it is a learner.
+            replicas[declared.answeredBy] = structs.replace(own, learner=listed.learner)
+        elif own is not None and newest.strategy != "raft":  # a slave that is about to join
             replicas[declared.answeredBy] = own
     addresses = (*addresses, *sorted(members))
-    return GroupReport(broker.brokerName, broker.cluster, addresses, newest.strategy, newest.leader, replicas, errors)
+    return GroupReport(
+        broker.brokerName,
+        broker.cluster,
+        addresses,
+        newest.strategy,
+        newest.leader,
+        replicas,
+        errors,
+        newest.maintenance,
+    )
 
 
 async def own_status(session: Session, addr: str, group: str = "") -> tuple[GroupStatus, ReplicaStatus]:

@@ -144,6 +144,7 @@ main = LazyGroup(
             "broker": CommandEntry(
                 "trimq.cli.nouns.broker:command", "Replica groups: state, settings, leaders, nodes."
             ),
+            "machine": CommandEntry("trimq.cli.nouns.machine:command", "Machines: add, replace, remove, maintenance."),
             "account": CommandEntry("trimq.cli.account:account", "Accounts: logins, rights, secrets."),
             "context": CommandEntry("trimq.cli.context:context", "Saved connections: address, login and CA."),
             "certs": CommandEntry("trimq.cli.certs:certs", "Create TLS certificates."),

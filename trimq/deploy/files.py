@@ -18,7 +18,19 @@ from tempfile import TemporaryDirectory
 from trimq.deploy.certificates import check_host, is_address, issue
 from trimq.errors import BadRequest
 
-__all__ = ["ADMIN", "write_cluster"]
+__all__ = [
+    "ADMIN",
+    "BROKER_PORT",
+    "HOSTS_MAX",
+    "NAMESRV_PORT",
+    "PEER_PORT",
+    "address_of",
+    "bind_address",
+    "checked_hosts",
+    "metrics_address",
+    "write_cluster",
+    "write_private",
+]
 
 NAMESRV_PORT, BROKER_PORT, METRICS_PORT, PEER_PORT = 9876, 10911, 10919, 40911
 HOSTS_MIN, HOSTS_MAX = 3, 7
@@ -38,7 +50,21 @@ class _Cluster:
     monitoring_secret: str = field(default_factory=_new_secret)
 
     def addresses(self, port: int) -> list[str]:
-        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in self.hosts]
+        return [address_of(host, port) for host in self.hosts]
+
+
+def address_of(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def metrics_address(client_address: str) -> str:
+    host, _, port = client_address.rpartition(":")
+    return address_of(host.strip("[]"), int(port) + METRICS_PORT - BROKER_PORT)
+
+
+def bind_address(host: str) -> str:
+    """A host name often resolves to loopback on its own machine, so bind only to an IP address."""
+    return host if is_address(host) else "0.0.0.0"  # noqa: S104
 
 
 def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
@@ -46,7 +72,9 @@ def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
 
     Writes nothing on failure. Raises `BadRequest` for invalid hosts, and `OSError`.
     """
-    cluster = _Cluster(_checked(hosts))
+    if not HOSTS_MIN <= len(hosts) <= HOSTS_MAX:
+        raise BadRequest(f"a replicated cluster needs {HOSTS_MIN} to {HOSTS_MAX} hosts, not {len(hosts)}")
+    cluster = _Cluster(checked_hosts(hosts))
     if directory.exists() and any(directory.iterdir()):
         raise FileExistsError(f"{directory} is not empty, so nothing was written: choose another --dir")
     directory.mkdir(0o700, parents=True, exist_ok=True)
@@ -56,7 +84,7 @@ def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
         issue(work / "ca", list(cluster.hosts))
         authority = (work / "ca" / "ca.pem").read_text()
         for number, host in enumerate(cluster.hosts):
-            _write(
+            write_private(
                 work / host,
                 {
                     "broker.conf": _broker_conf(cluster, number),
@@ -67,7 +95,7 @@ def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
             )
             for name in (f"{host}.pem", f"{host}.key"):
                 (work / "ca" / name).rename(work / host / name)
-        _write(
+        write_private(
             work / "prometheus",
             {
                 "prometheus.yml": _prometheus_yml(cluster),
@@ -76,17 +104,15 @@ def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
                 "ca.pem": authority,
             },
         )
-        _write(work, {".gitignore": "*\n"})  # the directory holds secrets, and may be inside a checkout
-        _write(work, {"admin.env": _admin_env(cluster, directory.resolve() / "ca" / "ca.pem")})
+        write_private(work, {".gitignore": "*\n"})  # the directory holds secrets, and may be inside a checkout
+        write_private(work, {"admin.env": _admin_env(cluster, directory.resolve() / "ca" / "ca.pem")})
         for entry in list(work.iterdir()):
             entry.rename(directory / entry.name)
     return list(cluster.hosts)
 
 
-def _checked(hosts: Sequence[str]) -> list[str]:
-    """Validate the hosts and return their canonical forms."""
-    if not HOSTS_MIN <= len(hosts) <= HOSTS_MAX:
-        raise BadRequest(f"a replicated cluster needs {HOSTS_MIN} to {HOSTS_MAX} hosts, not {len(hosts)}")
+def checked_hosts(hosts: Sequence[str]) -> list[str]:
+    """Validate the hosts and return their canonical forms. Raises `BadRequest`."""
     found: list[str] = []
     for given in hosts:
         check_host(given)
@@ -103,7 +129,7 @@ def _checked(hosts: Sequence[str]) -> list[str]:
     return found
 
 
-def _write(directory: Path, contents: dict[str, str]) -> None:
+def write_private(directory: Path, contents: dict[str, str]) -> None:
     directory.mkdir(0o700, exist_ok=True)
     for name, text in contents.items():
         (directory / name).touch(0o600, exist_ok=False)
@@ -116,11 +142,9 @@ def _template(name: str) -> str:
 
 def _server_conf(cluster: _Cluster, host: str) -> str:
     """Return the settings that a machine's broker and name server share."""
-    # A host name often resolves to loopback on its own machine, so bind only to an IP address.
-    bind = host if is_address(host) else "0.0.0.0"  # noqa: S104
     return f"""\
 # Use 0.0.0.0 if the machine is behind NAT.
-bindAddress={bind}
+bindAddress={bind_address(host)}
 
 # The cluster key, with which servers authenticate each other.
 innerClientAuthenticationCredentials={json.dumps({"accessKey": BROKERS, "secretKey": cluster.cluster_key})}

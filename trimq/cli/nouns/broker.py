@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 __all__ = ["command"]
 
+_UP = ("leader", "follower", "learner", "candidate")
+
 _name: Callable[[Any], Any] = click.argument("group", metavar="BROKER")
 _node: Callable[[Any], Any] = click.argument("node")
 _keys: Callable[[Any], Any] = click.option("-k", "--key", "keys", multiple=True, help="Show only this key. Repeatable.")
@@ -105,7 +107,7 @@ def list_brokers(namesrv: str, as_json: bool) -> None:
                     each["broker"],
                     each["strategy"] or "unknown",
                     each["leader"] or ("none" if each["strategy"] else "unknown"),
-                    f"{sum(r['role'] != 'unknown' for r in each['replicas'])} of {len(each['replicas'])}",
+                    f"{sum(r['role'] in _UP for r in each['replicas'])} of {len(each['replicas'])}",
                     " ".join(sorted({r["version"] for r in each["replicas"] if r["version"]})),
                 ]
                 for each in summaries

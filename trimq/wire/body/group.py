@@ -127,6 +127,11 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     visible: I64 = 0
     """The log position up to which consumers can read."""
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether its store belongs to no group yet."""
+        return self.role == "unformed"
+
 
 class GroupStatus(Body, frozen=True, kw_only=True):
     """The response to 9001: the state of a replica group, as seen by the responding replica."""
@@ -137,6 +142,8 @@ class GroupStatus(Body, frozen=True, kw_only=True):
     group: str
     leader: str | None = None
     """The node id of the leader, or None if no leader is known."""
+    maintenance: str = ""
+    """The node that is in maintenance, if any."""
     replicas: dict[str, ReplicaStatus] = {}
     strategy: str = "raft"
     term: I64 = 0

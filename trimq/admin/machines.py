@@ -1,0 +1,263 @@
+"""The life of a machine: joining all its replica groups, leaving them, and maintenance.
+
+Each step first looks at the cluster and does only what is missing, so an interrupted call can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+import anyio
+
+from trimq.admin.replica_groups import LAG_BYTES, BrokerAdmin, GroupReport, own_status
+from trimq.admin.session import ChangeFailed
+from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute
+from trimq.wire.body.group import ReplicaStatus
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.group import CreateGroupHeader
+
+__all__ = ["Machine", "Machines"]
+
+POLL_S: Final = 0.5
+PROGRESS_S: Final = 5.0
+"""How often a long catch-up is reported."""
+SETTLE_S: Final = 10.0
+VOTERS_MIN: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A broker process that is a member of some replica groups."""
+
+    node: str
+    host: str
+    groups: Sequence[GroupReport]
+
+    def __str__(self) -> str:
+        return f"{self.node} at {self.host}" if self.host else self.node
+
+
+class Machines:
+    """Changes the machines of a cluster. `report` receives a line for each step, and for the progress of long ones.
+
+    The methods that wait do so until they are cancelled.
+    """
+
+    def __init__(self, admin: BrokerAdmin, report: Callable[[str], None] = lambda line: None) -> None:
+        self._admin = admin
+        self._report = report
+
+    async def all(self) -> list[Machine]:
+        """Return the members of all replica groups. Raises unless the members of every one are known."""
+        if missing := (await self._admin.cluster()).missing:
+            raise NoRoute(f"{missing[0].name} is down", advice="start it, or see trimq doctor")
+        groups, hosts = await self._admin.replica_groups(), dict[str, set[str]]()
+        for group in groups:
+            if group.replicas is None:
+                raise next(iter(group.errors.values()))
+            for node, replica in group.replicas.items():
+                hosts.setdefault(node, set()).add(_host_of(replica))
+        return [
+            Machine(node, host, [group for group in groups if _is_member(group, node, host)])
+            for node in sorted(hosts)
+            for host in sorted(hosts[node] - {""}) or [""]
+        ]
+
+    async def find(self, name: str) -> Machine | None:
+        """Return the machine with this host or node id, or None. Raises `BadRequest` if there are several."""
+        found = [
+            machine for machine in await self.all() if name.strip("[]").lower() in (machine.node.lower(), machine.host)
+        ]
+        if len(found) > 1:
+            raise BadRequest(f"{name} is ambiguous: it means {' and '.join(map(str, found))}")
+        return found[0] if found else None
+
+    # --- joining
+
+    async def wait_for_start(self, *addresses: str) -> str:
+        """Wait until a broker responds at one of these client addresses, and return the first that does."""
+        while True:
+            for address in addresses:
+                with suppress(Disconnected):
+                    await own_status(self._admin.session, address)
+                    return address
+            await anyio.sleep(POLL_S)
+
+    async def join(self, address: str, groups: Sequence[str]) -> None:
+        """Make the process at a client address a voter of these replica groups, with new replicas where it has none.
+
+        A member whose store is empty is removed and added again.
+        """
+        session, host = self._admin.session, address.rpartition(":")[0]
+        declared, own = await own_status(session, address)
+        node = declared.answeredBy
+        for name in sorted(groups, key=lambda name: name != declared.group):  # the first one brings the accounts
+            (group,) = await self._admin.replica_groups(name)
+            _require_leader(group)
+            listed = (group.replicas or {}).get(node)
+            at = (
+                listed.addr if listed is not None and listed.addr else f"{host}:{group.addresses[0].rpartition(':')[2]}"
+            )
+            at = address if name == declared.group else at
+            if not await self._hosts(at, name, node):
+                peers = {each: replica.peer for each, replica in (group.replicas or {}).items() if replica.peer}
+                listing = ";".join(f"{each}-{peer}" for each, peer in sorted((peers | {node: own.peer}).items()))
+                header = CreateGroupHeader(group=name, node=node, peers=listing)
+                at = (await session.request(address, RequestCode.CREATE_GROUP, header.to_ext())).ext["addr"]
+            await self._join_one(name, node, at, listed)
+
+    async def refill(self, machine: Machine) -> None:
+        """Wait for a machine that has lost stores to start, and make it a voter of its replica groups again."""
+        addresses = [(group.replicas or {})[machine.node].addr for group in machine.groups]
+        self._report(f"waiting for {machine}")
+        address = await self.wait_for_start(
+            *sorted(filter(None, addresses), key=lambda each: int(each.rpartition(":")[2]))
+        )
+        await self.join(address, [group.name for group in machine.groups])
+
+    async def _hosts(self, address: str, group: str, node: str) -> bool:
+        try:
+            declared, _ = await own_status(self._admin.session, address)
+        except Disconnected:
+            return False
+        return (declared.group, declared.answeredBy) == (group, node)
+
+    async def _join_one(self, group: str, node: str, address: str, listed: ReplicaStatus | None) -> None:
+        if listed is not None and (await own_status(self._admin.session, address))[1].is_empty:
+            await self._admin.remove_replica(group, node, maintenance=True)
+            self._report(f"{group}: removed the lost store of {node}")
+            listed = None
+        if listed is None:
+            await self._admin.add_replica(group, address)
+            self._report(f"{group}: {node} is copying the log")
+        while listed is None or listed.learner:
+            try:
+                await self._admin.promote_learner(group, node, wait=PROGRESS_S)
+                break
+            except BrokerError as error:
+                if error.code not in (ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE):
+                    raise
+                (now,) = await self._admin.replica_groups(group)
+                self._report(f"{group}: {_shortcoming(now, node) or error.remark}")
+        self._report(f"{group}: {node} is a voter")
+
+    # --- leaving
+
+    def check_removal(self, machine: Machine, *, replaced: bool = False, also: Collection[str] = ()) -> None:
+        """Raise `BadRequest` if a replica group would be too weak without a machine and the nodes `also`."""
+        for group in machine.groups:
+            _require_leader(group)
+            others = [node for node in group.voters if node != machine.node and node not in also]
+            if machine.node in group.voters and len(others) + replaced < VOTERS_MIN:
+                raise BadRequest(
+                    f"without {machine}, one failure would stop {group.name}: use trimq machine replace, or add "
+                    "another machine first"
+                )
+            _require_majority(group, machine, others, len(others) + replaced, extra=replaced)
+
+    async def remove(self, machine: Machine) -> None:
+        """Remove a machine from all its replica groups."""
+        self.check_removal(machine)
+        for group in machine.groups:
+            if group.maintenance == machine.node:
+                await self._set("maintenanceNode", "", group.name)
+            await self._admin.remove_replica(group.name, machine.node)
+            self._report(f"{group.name}: removed {machine.node}")
+
+    async def register_with(self, name_servers: Sequence[str]) -> None:
+        """Make all brokers register with these name servers, beside those in their files."""
+        await self._set("extraNamesrvAddr", ";".join(name_servers))
+
+    async def _set(self, key: str, value: str, group: str | None = None) -> None:
+        """Change a setting. Retry for a while, because the step before may have changed the leader."""
+        deadline = anyio.current_time() + SETTLE_S
+        while True:
+            try:
+                await self._admin.set_broker_config(key, value, broker=group)
+                return
+            except (ChangeFailed, NoRoute) as error:
+                if anyio.current_time() >= deadline or isinstance(error.__cause__, Denied):
+                    raise
+            await anyio.sleep(POLL_S)
+
+    # --- maintenance
+
+    async def enter_maintenance(self, machine: Machine) -> None:
+        """Move all leadership off a machine and keep it off, if every replica group can do without it."""
+        for group in machine.groups:
+            _require_leader(group)
+            if group.maintenance not in ("", machine.node):
+                raise BadRequest(
+                    f"{group.maintenance} is in maintenance: end that first, with trimq machine maintenance "
+                    f"{group.maintenance} --end"
+                )
+            _require_majority(group, machine, set(group.voters) - {machine.node}, len(group.voters))
+        for group in machine.groups:
+            await self._set("maintenanceNode", machine.node, group.name)
+        for group in machine.groups:
+            now = await self._wait(
+                group.name, lambda now: "waiting for another leader" * (now.leader in (None, machine.node))
+            )
+            self._report(f"{group.name}: {now.leader} leads")
+
+    async def end_maintenance(self, machine: Machine) -> None:
+        """Wait until a machine has caught up in all its replica groups, and let it lead again."""
+        for group in machine.groups:
+            now = await self._wait(group.name, lambda now: _shortcoming(now, machine.node))
+            if now.maintenance == machine.node:
+                await self._set("maintenanceNode", "", group.name)
+            self._report(f"{group.name}: {machine.node} has caught up")
+
+    async def _wait(self, name: str, missing: Callable[[GroupReport], str]) -> GroupReport:
+        report_at = anyio.current_time() + 2 * POLL_S
+        while True:
+            (group,) = await self._admin.replica_groups(name)
+            if not (reason := missing(group)):
+                return group
+            if anyio.current_time() >= report_at:
+                self._report(f"{name}: {reason}")
+                report_at += PROGRESS_S
+            await anyio.sleep(POLL_S)
+
+
+def _host_of(replica: ReplicaStatus) -> str:
+    return replica.addr.rpartition(":")[0].strip("[]").lower()
+
+
+def _is_member(group: GroupReport, node: str, host: str) -> bool:
+    replica = (group.replicas or {}).get(node)
+    return replica is not None and _host_of(replica) in ("", host)
+
+
+def _shortcoming(group: GroupReport, node: str) -> str:
+    """Return why a replica could not take over now, or ""."""
+    replicas = group.replicas or {}
+    replica, leader = replicas.get(node), replicas.get(group.leader or "")
+    if replica is None or replica.role == "unknown":
+        return f"{node} is not responding"
+    if leader is None:
+        return "there is no leader"
+    if (lag := leader.lastPosition - replica.lastPosition) > LAG_BYTES:
+        return f"{node} is {lag >> 20:,} MiB behind"
+    if replica.detail:
+        return f"{node}: {replica.detail}"
+    return "" if replica.term == leader.term else f"{node} has no contact with the leader"
+
+
+def _require_leader(group: GroupReport) -> None:
+    if group.strategy != "raft":
+        raise BadRequest(f"{group.name} has a master and slaves, which join by themselves when they start")
+    if group.leader is None:
+        raise NoRoute(f"{group.name} has no leader", advice="see trimq doctor")
+
+
+def _require_majority(
+    group: GroupReport, machine: Machine, others: Collection[str], voters: int, *, extra: int = 0
+) -> None:
+    weak = [reason for node in sorted(others) if (reason := _shortcoming(group, node))]
+    if len(others) - len(weak) + extra <= voters // 2:
+        why = "; ".join(weak) or "it has too few voters"
+        raise BadRequest(f"{group.name} would have no healthy majority without {machine}: {why}")

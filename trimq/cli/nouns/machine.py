@@ -1,0 +1,282 @@
+"""`trimq machine`: add, replace and remove the machines of a cluster, and maintain them."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trimq.cli import OrderedGroup
+from trimq.cli.nouns.common import call, common_options, confirm_on_cluster
+from trimq.cli.output import echo, namesrv_option, print_json, print_table, yes_option
+from trimq.errors import BadRequest, NoRoute
+
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.admin.machines import Machine, Machines
+    from trimq.deploy.directory import ClusterDirectory
+
+__all__ = ["command"]
+
+_directory: Callable[[Any], Any] = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="trimq-cluster",
+    show_default=True,
+    help="The directory that trimq init wrote.",
+)
+_wait: Callable[[Any], Any] = click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0, min_open=True),
+    metavar="SECONDS",
+    help="Fail if it is not done by then.  [default: no limit]",
+)
+
+
+@click.group("machine", cls=OrderedGroup)
+def command() -> None:
+    """Machines: add, replace, remove, maintenance.
+
+    Each command acts on all replica groups of a machine, and refuses to endanger a majority. If it is interrupted, run
+    it again. A MACHINE is a host, or a node id such as n1.
+    """
+
+
+class _Change:
+    """One command's view of the cluster and of its directory."""
+
+    def __init__(self, admin: Admin, path: Path) -> None:
+        from trimq.admin.machines import Machines
+
+        self.admin = admin
+        self.machines: Machines = Machines(admin, echo)
+        self._path = path
+
+    def directory(self) -> ClusterDirectory:
+        from trimq.deploy.directory import ClusterDirectory
+
+        found = ClusterDirectory(self._path)
+        if set(found.name_servers).isdisjoint(self.admin.session.namesrvs):
+            raise BadRequest(
+                f"{self._path} is for another cluster, or the address is outdated: run . {self._path / 'admin.env'}"
+            )
+        return found
+
+    async def existing(self, name: str) -> Machine:
+        if (machine := await self.machines.find(name)) is None:
+            raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
+        return machine
+
+    async def add(self, hosts: Sequence[str], groups: Sequence[str]) -> None:
+        directory, members = self.directory(), await self.machines.all()
+        for host in hosts:
+            directory.add(host, directory.hosts, [member.node for member in members])
+        for host in hosts:
+            if all(member.host != host for member in members):
+                folder = shlex.quote(str(self._path / host))
+                echo(f"copy {folder} to {host}, and start it there: trimq node {folder}")
+        for host in hosts:
+            echo(f"waiting for {host}")
+            address = await self.machines.wait_for_start(directory.client_address(host))
+            node = (await self.admin.replica_status(address))[0].answeredBy
+            if node != directory.node_of(host):
+                raise BadRequest(
+                    f"{host} runs as {node}, not {directory.node_of(host)}: start it from {self._path / host}"
+                )
+            await self.machines.join(address, groups)
+            await self._record(directory, list(dict.fromkeys([*directory.hosts, host])))
+
+    async def remove(self, name: str) -> None:
+        directory = self.directory()
+        if (machine := await self.machines.find(name)) is not None:
+            await self.machines.remove(machine)
+        host = machine.host if machine is not None else self.listed(name)
+        await self._record(directory, [each for each in directory.hosts if each != host])
+        echo(f"removed {host}: stop its node")
+
+    def listed(self, name: str) -> str:
+        """Return the host of a machine that is in no replica group any more, but is still in the directory."""
+        directory = self.directory()
+        if host := next((each for each in directory.hosts if name in (each, directory.node_of(each))), None):
+            return host
+        raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
+
+    async def _record(self, directory: ClusterDirectory, hosts: Sequence[str]) -> None:
+        await self.machines.register_with(directory.name_servers_of(hosts))
+        await self.update_targets(directory)
+        directory.set_hosts(hosts)
+
+    async def update_targets(self, directory: ClusterDirectory) -> None:
+        from trimq.deploy.files import metrics_address
+
+        groups = await self.admin.replica_groups()
+        addresses = [replica.addr for group in groups for replica in (group.replicas or {}).values() if replica.addr]
+        targets = sorted(map(metrics_address, addresses))
+        if not directory.set_targets(targets):
+            echo(f"warning: prometheus.yml was not changed: its targets should be {', '.join(targets)}", err=True)
+
+
+def _change(namesrv: str, directory: Path, wait_s: float | None, work: Callable[[_Change], Awaitable[None]]) -> None:
+    async def run(admin: Admin) -> None:
+        import anyio
+
+        with anyio.move_on_after(wait_s) as limit:
+            await work(_Change(admin, directory))
+        if limit.cancelled_caught:
+            raise NoRoute(f"not done after {wait_s:g} s", advice="run the command again to continue")
+
+    call(namesrv, run)
+
+
+def _name_servers_changed(directory: Path) -> None:
+    echo(
+        "The name servers have changed. The other nodes need no restart.",
+        f"  1. Run again: . {shlex.quote(str(directory / 'admin.env'))}",
+        "  2. Give its NAMESRV_ADDR to your applications.",
+        "  3. Reload Prometheus.",
+    )
+
+
+@command.command("list")
+@common_options
+def list_machines(namesrv: str, as_json: bool) -> None:
+    """List machines, and their role in each replica group."""
+    from trimq.admin.machines import Machines
+    from trimq.cli.admin.group import require_observed
+
+    machines = call(namesrv, lambda admin: Machines(admin).all())
+    rows = [
+        {
+            "node": machine.node,
+            "host": machine.host,
+            "maintenance": any(group.maintenance == machine.node for group in machine.groups),
+            "roles": {group.name: (group.replicas or {})[machine.node].role for group in machine.groups},
+        }
+        for machine in machines
+    ]
+    if as_json:
+        print_json(rows)
+    else:
+        print_table(["node", "host", "replica groups"], [[row["node"], row["host"], _roles(row)] for row in rows])
+    require_observed({group.name: group for machine in machines for group in machine.groups}.values())
+
+
+def _roles(row: dict[str, Any]) -> str:
+    roles = ", ".join(f"{group} {role}" for group, role in row["roles"].items())
+    return f"{roles} (in maintenance)" if row["maintenance"] else roles
+
+
+@command.command()
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+@_directory
+@_wait
+@namesrv_option
+def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: str) -> None:
+    """Add machines to the cluster.
+
+    It writes each one's directory, and waits until you have started its node. Each then joins the replica groups that
+    all other machines have. Five machines tolerate two failures, but four only one.
+    """
+
+    async def work(change: _Change) -> None:
+        from trimq.deploy.files import HOSTS_MAX, checked_hosts
+
+        new = checked_hosts(hosts)
+        if len({*change.directory().hosts, *new}) > HOSTS_MAX:
+            raise BadRequest(f"a cluster can have at most {HOSTS_MAX} machines")
+        others = [machine for machine in await change.machines.all() if machine.host not in new]
+        common = set.intersection(
+            *({group.name for group in machine.groups} for machine in others or await change.machines.all())
+        )
+        await change.add(new, sorted(common))
+
+    _change(namesrv, directory, wait_s, work)
+    _name_servers_changed(directory)
+
+
+@command.command()
+@click.argument("machine")
+@click.option("--with", "host", metavar="HOST", help="The machine that takes its place.  [default: itself, emptied]")
+@_directory
+@_wait
+@namesrv_option
+def replace(machine: str, host: str | None, directory: Path, wait_s: float | None, namesrv: str) -> None:
+    """Replace a dead machine, or refill an empty disk.
+
+    After a disk is replaced, start the node with its old configuration and no data, and run this without --with. That
+    needs no directory from trimq init. With --with, the new machine is added as by `add`, and the old one is removed.
+    """
+
+    async def refill(change: _Change) -> None:
+        await change.machines.refill(await change.existing(machine))
+
+    async def exchange(new: str, change: _Change) -> None:
+        from trimq.deploy.files import checked_hosts
+
+        (new,) = checked_hosts([new])
+        if (old := await change.machines.find(machine)) is not None:
+            if new == old.host:
+                raise BadRequest(f"{new} is that machine: to refill its disk, leave out --with")
+            change.machines.check_removal(old, replaced=True)
+            await change.add([new], [group.name for group in old.groups])
+        await change.remove(machine)
+
+    _change(namesrv, directory, wait_s, refill if host is None else partial(exchange, host))
+    if host is not None:
+        _name_servers_changed(directory)
+
+
+@command.command()
+@click.argument("machines", nargs=-1, required=True, metavar="MACHINE...")
+@_directory
+@_wait
+@yes_option
+@namesrv_option
+def remove(machines: tuple[str, ...], directory: Path, wait_s: float | None, yes: bool, namesrv: str) -> None:
+    """Remove machines from the cluster. At least three stay."""
+
+    async def check(change: _Change) -> None:
+        change.directory()
+        leaving = {}
+        for name in machines:
+            if (found := await change.machines.find(name)) is None:
+                change.listed(name)
+            else:
+                leaving[found.node] = found
+        for each in leaving.values():
+            change.machines.check_removal(each, also=leaving.keys())
+
+    async def work(change: _Change) -> None:
+        for name in dict.fromkeys(machines):
+            await change.remove(name)
+
+    _change(namesrv, directory, wait_s, check)
+    if not yes:
+        confirm_on_cluster(f"Remove {', '.join(machines)}")
+    _change(namesrv, directory, wait_s, work)
+    _name_servers_changed(directory)
+
+
+@command.command()
+@click.argument("machine")
+@click.option("--end", is_flag=True, help="Wait until it has caught up, and let it lead again.")
+@_wait
+@namesrv_option
+def maintenance(machine: str, end: bool, wait_s: float | None, namesrv: str) -> None:
+    """Make a machine safe to stop, or end that.
+
+    It hands over all its leadership, and gets none back until --end. Only one machine can be in maintenance.
+    """
+
+    async def work(change: _Change) -> None:
+        found = await change.existing(machine)
+        await (change.machines.end_maintenance if end else change.machines.enter_maintenance)(found)
+        echo(f"{found} is back in service" if end else f"{found} is in maintenance, and can be stopped")
+
+    _change(namesrv, Path(), wait_s, work)
