@@ -241,7 +241,7 @@ def _of_tier(parts: Parts) -> list[Family]:
         gauge("trimq_tier_away", "1 after a failed read, until the tier responds again.", int(bool(tier.unavailable))),
         gauge(
             "trimq_tier_damaged_objects",
-            "Objects found missing or modified since the process started.",
+            "Objects that are known to be missing, modified or unreadable.",
             len(tier.damaged),
         ),
         Family("trimq_tier_errors_total", "counter", "Failed requests to the tier.", [({}, tier.errors)]),

@@ -65,7 +65,7 @@ class TierError(OSError):
 
 
 class TierDamaged(TierError):
-    """The tier responded, but not with the correct bytes of the file at `path`."""
+    """The tier responds, but no object in it yields the correct bytes of the file at `path`."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(reason)

@@ -27,7 +27,7 @@ from __future__ import annotations
 import errno
 import logging
 from array import array
-from collections.abc import AsyncIterator, Awaitable, Callable, Container
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -691,9 +691,9 @@ class MessageStore:
         rules, young_ms = self.config.retention, 0
         if self.tier is not None:
             rules = replace(rules, disk_share_force=1.0)
-        for info in infos:
+        for number, info in enumerate(infos):
             deleted = deleted and info.last_index <= removable and not await self.queues.holds_below(info.end_position)
-            newest_ms = young_ms or (0 if deleted else await self._newest_ms(info.last_index))
+            newest_ms = young_ms or (0 if deleted else await self._newest_ms_at_most(infos[number:]))
             if self.tier is not None and self.clock.wall_ms() - newest_ms < rules.reserved_ms:
                 young_ms = newest_ms  # it and all later segments stay, so fetch none from the tier
             segments.append(SealedSegment(info.last_index, newest_ms, share, deleted))
@@ -729,6 +729,13 @@ class MessageStore:
         await self.write_marks()
         return min((position for position in positions if position is not None), default=None)
 
+    async def _newest_ms_at_most(self, segments: Sequence[SegmentInfo]) -> int:
+        """Return the store time of the first segment's newest message or, if its object is faulty, a later time."""
+        for each in segments:
+            with suppress(TierDamaged):
+                return await self._newest_ms(each.last_index)
+        return self.clock.wall_ms()
+
     async def _newest_ms(self, last_index: int) -> int:
         """Return the store time of the newest message at or before an entry. Cached per sealed segment."""
         known = self._segment_times.get(last_index)
@@ -758,6 +765,7 @@ class MessageStore:
             try:
                 if tier.unavailable or not sweep_at:
                     await tier.probe()
+                await tier.recheck()
                 while self.log.formed and self.log.fault is None:
                     removed = self.log.first_index, len(self.queues.expired or ())
                     if removed != swept or trio.current_time() >= sweep_at:

@@ -12,8 +12,9 @@ wins. A moved file is fetched back to the disk before it is modified, as when th
 different content. Each replica has its own objects, and deletes one only if no stub refers to it and the replica's log
 starts after it. Segments are identical on all replicas, so a damaged block is read from another replica's object.
 
-A tier failure is a `TierError`, never a fault of the log. After one failure, all reads fail immediately until `probe`
-succeeds, so that readers of old messages cannot tie up the workers that other requests need.
+A tier failure is a `TierError`, never a fault of the log. Readers of old messages must not tie up the workers that
+other requests need, so a failed request is not repeated for them: after the tier has failed, all reads fail immediately
+until `probe` succeeds. If the tier can still be listed, only that object is skipped, until `recheck` can read it.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ READ_S: Final = 4.0
 """The timeout for one block, after which the tier counts as unavailable. Shorter than the broker's request timeout."""
 UPKEEP_S: Final = 60.0
 """The timeout for a listing, a deletion, and each `COPY_BYTES` of a move."""
+RECHECK_MAX_S: Final = 60.0
+"""The longest pause between two attempts to read a faulty object again."""
 
 Read = Callable[[int, int], Awaitable[bytes]]
 """A function that reads bytes by offset and size."""
@@ -116,6 +119,19 @@ class _Stub:
         return len(data) == size and self.sums.startswith(_sums(data, self.block_bytes), at // self.block_bytes * 4)
 
 
+@dataclass(slots=True)
+class _Fault:
+    """Why an object did not yield the block at `at` of a moved file."""
+
+    stub: _Stub
+    at: int
+    why: str
+    skipped: bool
+    """Whether the request itself failed. An object with wrong bytes may still have other blocks."""
+    pause_s: float = 0.5
+    recheck_at: float = 0.0
+
+
 def _sums(data: bytes, block_bytes: int) -> bytes:
     view = memoryview(data)
     return b"".join(crc32(view[at : at + block_bytes]).to_bytes(4) for at in range(0, len(data), block_bytes))
@@ -141,13 +157,15 @@ class TieredFiles:
         self.moved: dict[str, _Stub] = {}
         self.unavailable = ""
         """The reason why the tier currently counts as unavailable, or "" if it is available."""
-        self.damaged: set[str] = set()
-        """The objects that were found missing or corrupt since startup."""
         self.errors = self.read_bytes = 0
         self._objects = config.objects
         self._prefix = f"{cluster}/{group}"
         self._blocks: dict[tuple[str, int], bytes] = {}
         self._fetching: dict[tuple[str, int], trio.Event] = {}
+        self._faults: dict[str, _Fault] = {}
+        """By object name, including the copies of other replicas."""
+        self._interrupted: tuple[str, _Stub, int] | None = None
+        """The read that timed out, until `probe` has told whether the tier or only that object is at fault."""
         self._leaving: set[str] = set()
         """The files that are being moved, and have not been touched since their move started."""
         self._upkeep = trio.Lock()
@@ -172,6 +190,11 @@ class TieredFiles:
     def stub_bytes(self) -> int:
         """The disk space that the stubs of moved files use."""
         return sum(len(stub.sums) + len(stub.head) + len(stub.tail) for stub in self.moved.values())
+
+    @property
+    def damaged(self) -> dict[str, str]:
+        """This replica's objects that are missing, corrupt or unreadable, each with the reason."""
+        return {stub.name: self._faults[stub.name].why for stub in self.moved.values() if stub.name in self._faults}
 
     # -- the file system -----------------------------------------------------------------------------------------------
 
@@ -232,7 +255,7 @@ class TieredFiles:
     async def _drop_stub(self, path: str) -> None:
         await self.disk.sync_dir(_folder(path))  # make the stub's replacement durable first
         await self.disk.unlink(path + STUB)
-        self.damaged.discard(self.moved.pop(path, _Stub()).name)
+        self.moved.pop(path, None)
         await self.disk.sync_dir(_folder(path))
 
     # -- reading -------------------------------------------------------------------------------------------------------
@@ -275,25 +298,67 @@ class TieredFiles:
     async def _fetch(self, path: str, stub: _Stub, at: int) -> bytes:
         if self.unavailable:
             raise TierError(self.unavailable)
-        size, names = min(stub.block_bytes, stub.size - at), [stub.name]
-        async with self._requesting(READ_S):
+        names, why = [stub.name], ""
+        async with self._requesting(READ_S) as scope:
             for name in names:
-                data = await self._objects.get(name, at, size)
-                self.read_bytes += len(data)
-                if stub.holds(at, size, data):
-                    return data
-                if name == stub.name:
-                    self._note_damage(name)
+                fault = self._faults.get(name)
+                if fault is None or not fault.skipped:
+                    try:
+                        found = await self._get_block(name, stub, at)
+                    except trio.Cancelled:
+                        if scope.cancel_called:
+                            self._interrupted = name, stub, at
+                        raise
+                    if isinstance(found, bytes):
+                        return found
+                    fault = found
+                if name == stub.name:  # if the listing fails too, the fault is the tier's and not the object's
+                    why = fault.why
                     names += [each for each in await self._objects.names(name.rpartition("@")[0]) if each != name]
+                self._note(name, fault)
         self.errors += 1
-        raise TierDamaged(
-            path, f"{stub.name} is missing from the tier, or damaged from byte {at}; restore it from a copy"
-        )
+        raise TierDamaged(path, f"{stub.name} {why}; restore it")
 
-    def _note_damage(self, name: str) -> None:
-        if name not in self.damaged:
-            self.damaged.add(name)
-            log.error("an object in the tier is missing or damaged", extra={"object": name})
+    async def _get_block(self, name: str, stub: _Stub, at: int) -> bytes | _Fault:
+        size = min(stub.block_bytes, stub.size - at)
+        try:
+            data = await self._objects.get(name, at, size)
+        except OSError as error:
+            return _Fault(stub, at, f"cannot be read from the tier: {error}", skipped=True)
+        self.read_bytes += len(data)
+        if stub.holds(at, size, data):
+            return data
+        return _Fault(stub, at, f"is missing from the tier, or damaged from byte {at}", skipped=False)
+
+    def _note(self, name: str, fault: _Fault) -> None:
+        known = self._faults.get(name)
+        if known is fault:
+            return
+        if known is None:
+            log.error("an object in the tier is missing or damaged", extra={"object": name, "error": fault.why})
+        else:
+            fault.pause_s = min(2 * known.pause_s, RECHECK_MAX_S)
+        fault.recheck_at = trio.current_time() + fault.pause_s
+        self._faults[name] = fault
+
+    async def recheck(self) -> None:
+        """Read the faulty objects that are due again, up to the first that still fails."""
+        needed = {stub.name for stub in self.moved.values()} if self._faults else set()
+        self._faults = {name: fault for name, fault in self._faults.items() if fault.stub.name in needed}
+        for name, fault in sorted(self._faults.items(), key=lambda each: each[1].recheck_at):
+            if fault.recheck_at > trio.current_time() or not await self._verify(name, fault.stub, fault.at):
+                return
+
+    async def _verify(self, name: str, stub: _Stub, at: int) -> bool:
+        """Return whether an object yields a block, and note the result."""
+        found: bytes | _Fault = _Fault(stub, at, f"did not arrive from the tier within {READ_S:g} s", skipped=True)
+        with trio.move_on_after(READ_S):
+            found = await self._get_block(name, stub, at)
+        if isinstance(found, _Fault):
+            self._note(name, found)
+        elif self._faults.pop(name, None):
+            log.warning("an object in the tier can be read again", extra={"object": name})
+        return isinstance(found, bytes)
 
     @asynccontextmanager
     async def _requesting(self, seconds: float, *, reading: bool = True) -> AsyncIterator[trio.CancelScope]:
@@ -315,9 +380,12 @@ class TieredFiles:
             raise TierError(self.unavailable) from None
 
     async def probe(self) -> None:
-        """Check whether the tier responds. Raises `TierError`."""
+        """Check whether the tier responds, without depending on any one object. Raises `TierError`."""
         async with self._requesting(READ_S):
-            await self._objects.get(next((stub.name for stub in self.moved.values() if stub.name), "probe"), 0, 1)
+            await self._objects.names(f"{self._prefix}/probe")
+        if (interrupted := self._interrupted) is not None:
+            self._interrupted = None
+            await self._verify(*interrupted)
         if self.unavailable:
             self.unavailable = ""
             log.warning("the tier is available again", extra={"tier": str(self._objects)})
@@ -409,11 +477,11 @@ class TieredFiles:
         """Delete this replica's objects from before the start of its log, and report any that are missing."""
         prefix = f"{self._prefix}/{lineage:08x}/"
         async with self._upkeep, self._requesting(UPKEEP_S, reading=False) as scope:
-            needed = {stub.name for stub in self.moved.values() if stub.name.startswith(prefix)}
+            needed = {stub.name: stub for stub in self.moved.values() if stub.name.startswith(prefix)}
             found = set(await self._objects.names(prefix))
-            for name in sorted(needed - found):
-                self._note_damage(name)
-            for name in sorted(found - needed):
+            for name in sorted(needed.keys() - found - self._faults.keys()):
+                self._note(name, _Fault(needed[name], 0, "is missing from the tier", skipped=False))
+            for name in sorted(found - needed.keys()):
                 label, _, owner = name.removeprefix(prefix).rpartition("@")
                 file = label.partition("-")[2].rpartition("-")[0]
                 base, covered = segment_base(file), IndexSegment.range_of(file)

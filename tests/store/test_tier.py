@@ -165,6 +165,52 @@ async def test_damage_is_an_error_unless_another_replica_has_the_segment(left: b
         assert tier_of(writer).damaged
 
 
+@pytest.mark.parametrize("fault", ["archived", "hangs"])
+async def test_an_unreadable_object_affects_only_its_own_messages(fault: str, autojump_clock: object) -> None:
+    disk, writer = await filled(objects := Objects())
+    oldest, before = min(objects.held), len(objects.held)
+    objects.unreadable[oldest] = fault
+    async with open_store(disk, writer=writer, **tiered(objects)) as writer:
+        store, key = writer.store, writer.key(b"T", 0)
+        with pytest.raises(TierError):
+            await store.get_from_disk(key, 20, 1, 1, None)
+        await write(writer, 4)
+        await trio.sleep(20)
+        assert len(objects.held) > before
+        with trio.fail_after(0.001):
+            with pytest.raises(TierDamaged, match=oldest):
+                await store.get_from_disk(key, 20, 1, 1, None)
+            assert (await store.get_from_disk(key, 70, 1, 1, None)).count == 1
+        assert list(tier_of(writer).damaged) == [oldest]
+        objects.unreadable.clear()
+        await trio.sleep(70)
+        assert not tier_of(writer).damaged
+        await all_there(writer)
+
+
+async def test_an_unreadable_object_is_replaced_by_a_copy_or_a_rebuilt_index(autojump_clock: object) -> None:
+    disk, writer = await filled(objects := Objects())
+    objects.unreadable = {name: "archived" for name in objects.held if "/keys-" not in name}
+    await filled(objects, "n1")
+    objects.held = {name: data for name, data in objects.held.items() if "commitlog" in name or name.endswith("@n0")}
+    async with open_store(disk, writer=writer, **tiered(objects)) as writer:
+        for offset in range(0, 140, 20):
+            assert (await writer.store.get_from_disk(writer.key(b"T", 0), offset, 1, 1, None)).count == 1
+
+
+async def test_an_unreadable_object_does_not_stop_retention(autojump_clock: object) -> None:
+    disk, writer = await filled(objects := Objects())
+    objects.unreadable[min(objects.held)] = "archived"
+    clock = FixedClock(writer.clock.now_ms)
+    async with open_store(disk, writer=writer, clock=clock, **tiered(objects)) as writer:
+        assert await writer.store.retain(any_hour=True) == 0
+        clock.now_ms += 100 * 3_600_000
+        await write(writer, 6)
+        await trio.sleep(3)
+        assert await writer.store.retain(any_hour=True) == 3
+        assert not tier_of(writer).damaged
+
+
 async def test_retention_deletes_own_objects_and_a_start_after_it_needs_no_tier(autojump_clock: object) -> None:
     await filled(objects := Objects(), "n1")
     others = dict(objects.held)

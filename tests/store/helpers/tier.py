@@ -14,6 +14,8 @@ class Objects:
         self.held: dict[str, bytes] = {}
         self.fault = ""
         self.put_s = 0.0
+        self.unreadable: dict[str, str] = {}
+        """The objects that are "archived" or that hang, while all else works."""
 
     async def _call(self) -> None:
         await trio.sleep(1e6 if self.fault == "hangs" else 0)
@@ -28,6 +30,9 @@ class Objects:
 
     async def get(self, name: str, at: int, size: int) -> bytes:
         await self._call()
+        if name in self.unreadable:
+            await trio.sleep(1e6 if self.unreadable[name] == "hangs" else 0)
+            raise OSError("InvalidObjectState: archived")
         return self.held.get(name, b"")[at : at + size]
 
     async def names(self, prefix: str) -> list[str]:
