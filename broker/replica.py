@@ -162,9 +162,9 @@ async def open_replica(
             connections_max=env.connections_max,
             address_max=config.connections_per_address,
         )
-        if config.tls is not None:
-            config.tls.context()  # fail startup if the certificate files are unusable
         tls = config.client_port_tls
+        if tls is not None and tls.certificate:
+            tls.context()  # fail startup if the certificate files are unusable
         grpc = GrpcClients(isolate_namespaces=config.isolate_namespaces)
         server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc, screen=front.screen)
         gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened)
@@ -186,7 +186,7 @@ async def open_replica(
                     config, state, replicator, client, address, ha_address, _name_server_fetcher(config, env)
                 )
                 wired = Wiring(
-                    config, env, fs, state, store, admission, replicator, registration, address, client, hosting
+                    config, env, fs, state, store, admission, replicator, registration, address, client, hosting, tls
                 ).build(grpc)
                 await nursery.start(admission.run)
                 await nursery.start(replicator.run)

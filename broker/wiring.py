@@ -113,6 +113,7 @@ from broker.topics.resolver import Queues
 from broker.topics.retention import DiskReserve, TopicRetention
 from trimq.grpc.calls import GrpcClients
 from trimq.remoting.client import RemotingClient
+from trimq.remoting.tls import ServerTls
 from trimq.wire.codes import RequestCode
 
 if TYPE_CHECKING:
@@ -161,6 +162,8 @@ class Wiring:
     """The client for requests to other brokers."""
     hosting: Hosting | None = None
     """Adds replica groups to this process at run time. None if the process does not support that."""
+    tls: ServerTls | None = None
+    """The TLS settings that the client port uses."""
 
     def __post_init__(self) -> None:
         """Create the parts that many features use."""
@@ -577,6 +580,7 @@ class Wiring:
             stored=self._add(StoreMetrics(state, store, self.admission, replicator, clock, producing.timers)),
             logical_topics=self.queues.count_logical,
             registration_problems=self.registration.problems,
+            tls=self.tls,
             clients=self.clients,
             holds=consuming.holds,
             members=consuming.members,

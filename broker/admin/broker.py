@@ -12,9 +12,11 @@ there is nothing to clean up. The request to delete the expired log runs retenti
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import trio
@@ -46,6 +48,8 @@ from broker.server.worker_pool import WorkerPool
 from broker.store.errors import StoreError
 from broker.store.queue_index import UNIT_WORDS
 from trimq.message.tags import FilterError, TagFilter, parse_tags
+from trimq.remoting.tls import ServerTls
+from trimq.remoting.validity import Expiry, authority_expiry
 from trimq.typed_text import decode, read_properties
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.group import GroupStatus, ReplicaStatus, RoleChangeRow
@@ -81,6 +85,9 @@ VERSION_NAME = "V5_3_3"
 NO_POOL = (1 << 31) - 1
 """The number of free buffers that a RocketMQ broker reports when it has no buffer pool."""
 
+REFUSALS_MAX = 20
+"""The number of exceeded quotas that the runtime statistics name."""
+
 FACTS = {"filterServerNums": "0", "useTLS": "false"}
 """Keys that are not trimq settings, but that tools such as exportConfigs assume to be present."""
 
@@ -109,12 +116,22 @@ class Parts:
     address: Callable[[], str]
     """Returns the `ip:port` that is advertised to clients."""
     logical_topics: Callable[[], int]
-    registration_problems: Callable[[], str]
+    registration_problems: Callable[[], Mapping[str, str]]
+    tls: ServerTls | None
+    """The TLS settings that the client port uses."""
     pid: int
     started_ms: int
     started_s: float
     """The start time on the monotonic clock."""
     version: str
+
+    def expiries(self) -> dict[str, Expiry]:
+        """Return when the configured "certificate" and its "authority" expire."""
+        if self.tls is None or (own := self.tls.expiry()) is None:
+            return {}
+        paths = {self.config.tls_trusted, self.config.tls_authority} - {""}
+        signers = sorted(filter(None, (authority_expiry(path, own.path) for path in paths)), key=attrgetter("at_ms"))
+        return {"certificate": own} | ({"authority": signers[0]} if signers else {})
 
 
 class BrokerAdmin(Component):
@@ -202,7 +219,8 @@ class BrokerAdmin(Component):
             "accountsOn": str(parts.access.on).lower(),
             "innerAccount": str(parts.config.inner_account is not None).lower(),
             "logicalTopics": str(parts.logical_topics()),
-            "registrationProblems": parts.registration_problems(),
+            "registrationProblems": "; ".join(f"{at}: {why}" for at, why in parts.registration_problems().items()),
+            "quotaRefusals": json.dumps(parts.access.throttle.recently_refused()[:REFUSALS_MAX]),
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),
@@ -249,6 +267,14 @@ class BrokerAdmin(Component):
             "term": str(status.term),
             "ready": str(status.ready).lower(),
         }
+        for kind, expiry in parts.expiries().items():
+            figures |= {f"{kind}File": expiry.path, f"{kind}ExpiresMs": str(expiry.at_ms)}
+        if (tier := parts.store.tier) is not None:
+            damaged = tier.damaged
+            figures["tierUnavailable"] = tier.unavailable
+            figures["tierWriteError"] = min(tier.write_errors.values(), default="")
+            figures["tierDamagedObjects"] = str(len(damaged))
+            figures["tierDamage"] = " ".join(min(damaged.items(), default=()))
         if disk_s is not None:
             figures["diskWriteMs"] = f"{disk_s * 1000:g}"
         for name in ("send", "pull", "ack", "query"):

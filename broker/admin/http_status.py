@@ -239,6 +239,7 @@ def _of_tier(parts: Parts) -> list[Family]:
             "trimq_tier_local_bytes", "Local bytes that count towards tierLocalBytes.", parts.store.local_bytes(tier)
         ),
         gauge("trimq_tier_away", "1 after a failed read, until the tier responds again.", int(bool(tier.unavailable))),
+        gauge("trimq_tier_write_failing", "1 while uploads or deletions fail.", int(bool(tier.write_errors))),
         gauge(
             "trimq_tier_damaged_objects",
             "Objects that are known to be missing, modified or unreadable.",
@@ -290,6 +291,17 @@ def _of_replica(parts: Parts) -> list[Family]:
         ),
         gauge("trimq_disk_free_bytes", "Free bytes of the store's file system.", free),
         gauge("trimq_disk_on_reserve", "1 while less than diskReserveBytes is free.", int(parts.store.on_reserve)),
+        gauge(
+            "trimq_registrations_failing",
+            "Name servers that may lack this replica's routes.",
+            len(parts.registration_problems()),
+        ),
+        Family(
+            "trimq_certificate_expiry_timestamp_seconds",
+            "gauge",
+            "When this replica's certificate, or its authority, expires.",
+            [({"kind": kind}, expiry.at_ms // 1000) for kind, expiry in parts.expiries().items()],
+        ),
     ]
 
 

@@ -192,6 +192,8 @@ class _Server:
     """Whether the name server is known to accept pages. It is asked when the table has several."""
     problem: str = ""
     """Why the name server may lack routes although it responds."""
+    failure: str = ""
+    """Why the last attempt to register got no response."""
 
 
 _Send = Callable[[RoutePage, DataVersion, dict[str, str]], Awaitable[None]]
@@ -392,6 +394,8 @@ class Registration(Component):
                 extra={"namesrv": address, "broker": self._config.broker_name},
             )
         server.reached, server.published = reached, reported
+        if reached:
+            server.failure = ""
         event, self._progress = self._progress, trio.Event()
         event.set()
 
@@ -426,6 +430,7 @@ class Registration(Component):
             return True
         except (TrimqError, trio.TooSlowError) as error:
             log.debug("registration failed", extra={"namesrv": address, "error": str(error)})
+            server.failure = str(error) or f"no response within {CALL_S:g} s"
             return False
         if server.losses == begun[1]:
             server.table = begun[0]
@@ -437,9 +442,9 @@ class Registration(Component):
             log.warning("the name server may lack this broker's routes", extra=about)
         server.problem = problem
 
-    def problems(self) -> str:
-        """Return why name servers may lack this replica's routes, or an empty string."""
-        return "; ".join(f"{address}: {server.problem}" for address, server in self._servers.items() if server.problem)
+    def problems(self) -> dict[str, str]:
+        """Return the name servers that may lack this replica's routes, each with the reason."""
+        return {address: why for address, each in self._servers.items() if (why := each.problem or each.failure)}
 
     def _version(self) -> DataVersion:
         return data_version(self._state, self._replicator, self._stamp)

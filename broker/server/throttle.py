@@ -36,6 +36,8 @@ PAUSE_MAX_S: Final = 1.0
 REFUSALS_PER_S: Final = 500
 WINDOW_S: Final = 10.0
 """The time over which a reported rate is averaged."""
+RECENT_S: Final = 300.0
+"""For how long a refusal counts as recent. The alert uses the same period."""
 _SENDS: Final = frozenset(
     {
         Code.SEND_MESSAGE,
@@ -93,6 +95,8 @@ class _Use:
     rates: dict[str, _Rate] = field(default_factory=lambda: {quota: _Rate() for quota in RATES})
     connections: set[Pacing] = field(default_factory=set)
     refused: Counter[str] = field(default_factory=Counter)
+    last_refused: dict[str, tuple[float, int | None]] = field(default_factory=dict)
+    """The time of each quota's last refusal, and the limit at that time."""
     refusals: _Rate = field(default_factory=lambda: _Rate(REFUSALS_PER_S))
 
     def refuse(self, quota: str) -> float:
@@ -164,6 +168,7 @@ class Throttle:
 
     def _refused(self, reply: ReplyTo, name: str, quota: str) -> None:
         pause_s = self._use(name).refuse(quota)
+        self._uses[name].last_refused[quota] = trio.current_time(), self._limit(name, quota)
         if (pacing := getattr(reply, "pacing", None)) is not None:
             pacing.pause(pause_s)
 
@@ -192,3 +197,15 @@ class Throttle:
 
     def refusals(self, name: str, quota: Quota) -> int:
         return self._uses[name].refused[quota] if name in self._uses else 0
+
+    def recently_refused(self) -> list[tuple[str, str, int]]:
+        """Return the account, quota and limit of each quota that has recently refused a request and is unchanged."""
+        return sorted(
+            (name, quota, limit)
+            for name, use in self._uses.items()
+            for quota, (at, limit) in use.last_refused.items()
+            if limit is not None and limit == self._limit(name, quota) and trio.current_time() - at < RECENT_S
+        )
+
+    def _limit(self, name: str, quota: str) -> int | None:
+        return self._accounts[name].limit(Quota(quota)) if name in self._accounts else None

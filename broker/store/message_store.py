@@ -103,6 +103,8 @@ The pause then doubles up to `snapshot_every_s`, so a long-running process pays 
 RETENTION_EVERY_S: Final = 10.0
 TIER_EVERY_S: Final = 1.0
 TIER_PAUSE_MAX_S: Final = 16.0
+PROBE_EVERY_S: Final = 30.0
+"""How often an idle tier is checked, and a failed cleanup repeated."""
 SWEEP_EVERY_S: Final = 600.0
 MOVED_INDEX_BYTES: Final = 1024 * 1024
 """A smaller index file stays on the local disk, so that it can be merged."""
@@ -759,19 +761,22 @@ class MessageStore:
 
     async def run_tier(self, tier: TieredFiles) -> None:
         """Move files to the tier, and delete from it what retention has removed."""
-        swept, sweep_at, pause = (0, 0), 0.0, TIER_EVERY_S
+        swept, sweep_at, probe_at, pause = (0, 0), 0.0, 0.0, TIER_EVERY_S
         while True:
             await trio.sleep(pause)
             try:
-                if tier.unavailable or not sweep_at:
+                if tier.unavailable or trio.current_time() >= probe_at:
+                    probe_at = trio.current_time() + PROBE_EVERY_S
                     await tier.probe()
                 await tier.recheck()
                 while self.log.formed and self.log.fault is None:
                     removed = self.log.first_index, len(self.queues.expired or ())
                     if removed != swept or trio.current_time() >= sweep_at:
-                        swept, sweep_at = removed, trio.current_time() + SWEEP_EVERY_S
+                        swept, sweep_at = removed, trio.current_time() + PROBE_EVERY_S
                         await tier.sweep(self.log.lineage, self.log.first_index, self.log.first_position)
+                        sweep_at = trio.current_time() + SWEEP_EVERY_S
                     if not await self.move_oldest(tier):
+                        tier.write_errors.pop("upload", None)  # nothing is left to upload
                         break
                 pause = TIER_EVERY_S
             except (OSError, StoreError, LookupError) as error:

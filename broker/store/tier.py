@@ -157,6 +157,8 @@ class TieredFiles:
         self.moved: dict[str, _Stub] = {}
         self.unavailable = ""
         """The reason why the tier currently counts as unavailable, or "" if it is available."""
+        self.write_errors: dict[str, str] = {}
+        """Why the last "upload" or "cleanup" has failed, if it has."""
         self.errors = self.read_bytes = 0
         self._objects = config.objects
         self._prefix = f"{cluster}/{group}"
@@ -361,19 +363,22 @@ class TieredFiles:
         return isinstance(found, bytes)
 
     @asynccontextmanager
-    async def _requesting(self, seconds: float, *, reading: bool = True) -> AsyncIterator[trio.CancelScope]:
+    async def _requesting(self, seconds: float, *, writing: str = "") -> AsyncIterator[trio.CancelScope]:
         """Apply a timeout to tier calls, and turn their errors into `TierError`.
 
         Only a failed read marks the tier as unavailable. A tier that is merely full or read-only can still be read.
+        `writing` is the key in `write_errors`.
         """
         try:
             with trio.fail_after(seconds) as scope:
                 yield scope
+            self.write_errors.pop(writing, None)
         except (OSError, trio.TooSlowError) as error:
             self.errors += 1
             why = str(error) or f"no response within {seconds:g} s"
-            if not reading:
-                raise TierError(f"cannot write to the tier {self._objects}: {why}") from None
+            if writing:
+                self.write_errors[writing] = f"cannot write to the tier {self._objects}: {why}"
+                raise TierError(self.write_errors[writing]) from None
             if not self.unavailable:
                 log.error("the tier is unavailable", extra={"tier": str(self._objects), "error": why})
             self.unavailable = f"the tier {self._objects} is unavailable: {why}"
@@ -429,7 +434,7 @@ class TieredFiles:
         return _Stub(name, size, block_bytes, sums, await file.pread(0, head), await file.pread(size - tail, tail))
 
     async def _copy(self, file: File, stub: _Stub) -> None:
-        async with self._requesting(UPKEEP_S, reading=False) as scope:
+        async with self._requesting(UPKEEP_S, writing="upload") as scope:
 
             async def read(at: int, size: int) -> bytes:
                 scope.relative_deadline = UPKEEP_S
@@ -476,7 +481,7 @@ class TieredFiles:
     async def sweep(self, lineage: int, first_index: int, first_position: int) -> None:
         """Delete this replica's objects from before the start of its log, and report any that are missing."""
         prefix = f"{self._prefix}/{lineage:08x}/"
-        async with self._upkeep, self._requesting(UPKEEP_S, reading=False) as scope:
+        async with self._upkeep, self._requesting(UPKEEP_S, writing="cleanup") as scope:
             needed = {stub.name: stub for stub in self.moved.values() if stub.name.startswith(prefix)}
             found = set(await self._objects.names(prefix))
             for name in sorted(needed.keys() - found - self._faults.keys()):

@@ -45,3 +45,32 @@ tests:
           - {labels: '{node_id="a"}', value: 1}
           - {labels: '{node_id="b"}', value: 1}
       - {expr: 'ALERTS{alertname="TrimqDeadLetters"}', eval_time: 45m, exp_samples: []}
+  - name: tiers, certificates, quotas and registrations, each faulty at a and healthy at b
+    interval: 1m
+    input_series:
+      - {series: 'trimq_leader{node_id="a"}', values: 1+0x30}
+      - {series: 'trimq_tier_away{node_id="a"}', values: 1+0x9 0+0x20}
+      - {series: 'trimq_tier_away{node_id="b"}', values: 0+0x30}
+      - {series: 'trimq_tier_write_failing{node_id="a"}', values: 1+0x30}
+      - {series: 'trimq_tier_write_failing{node_id="b"}', values: 0+0x30}
+      - {series: 'trimq_tier_damaged_objects{node_id="a"}', values: 1+0x30}
+      - {series: 'trimq_tier_damaged_objects{node_id="b"}', values: 0+0x30}
+      - {series: 'trimq_certificate_expiry_timestamp_seconds{node_id="a"}', values: 2592600+0x30}
+      - {series: 'trimq_certificate_expiry_timestamp_seconds{node_id="b"}', values: 2600000+0x30}
+      - {series: 'trimq_quota_refused_total{account="a"}', values: 0+0x17 1+0x12}
+      - {series: 'trimq_quota_refused_total{account="b"}', values: 7+0x30}
+      - {series: 'trimq_registrations_failing{node_id="a"}', values: 0+0x9 1+0x20}
+      - {series: 'trimq_registrations_failing{node_id="b"}', values: 0+0x30}
+    promql_expr_test:
+      - expr: count by (alertname, node_id) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="TrimqTierUnavailable",node_id="a"}', value: 1}
+      - expr: count by (alertname, node_id, account) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TrimqTierRefusesWrites",node_id="a"}', value: 1}
+          - {labels: '{alertname="TrimqTierObjectsUnreadable",node_id="a"}', value: 1}
+          - {labels: '{alertname="TrimqCertificateExpires",node_id="a"}', value: 1}
+          - {labels: '{alertname="TrimqQuotaRefusals",account="a"}', value: 1}
+          - {labels: '{alertname="TrimqRegistrationFails",node_id="a"}', value: 1}

@@ -301,3 +301,24 @@ async def test_a_broadcast_consumer_needs_no_subscription(cluster, root, shop):
     await shop.send("jobs", "x")
     async with shop.subscribe("jobs", group="g", mode="broadcast", start=Start.FIRST) as jobs:
         await (await anext(jobs)).ack()
+
+
+@with_quotas(topics=1)
+async def test_doctor_reports_refusals_until_they_end_or_its_advice_is_followed(cluster, root, shop):
+    async def refusals():
+        return [each for each in await root.admin.diagnose() if "quota" in each.what]
+
+    await shop.send("one", "x")
+    assert await refusals() == []
+    with pytest.raises(Denied):
+        await shop.send("two", "x")
+    (found,) = await refusals()
+    assert found.what == "account shop is being refused for its quota topics"
+    await cluster.command(*found.next.partition("trimq ")[2].split())
+    assert await refusals() == []
+    await shop.send("two", "x")
+    with pytest.raises(Denied):
+        await shop.send("three", "x")
+    assert len(await refusals()) == 1
+    await trio.sleep(301)
+    assert await refusals() == []

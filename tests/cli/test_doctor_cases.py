@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import random
+import shlex
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
+from click.testing import CliRunner
 
 import trimq
+from broker.admin.http_status import make_pages
 from broker.env import Env
+from broker.store.errors import TierDamaged
 from tests.broker.helpers.registration import NAMESRV, name_server
+from tests.broker.helpers.tiering import KEYS, WithTier, send_all
 from tests.broker.machines import Cluster, open_cluster
-from tests.broker.support import SLOW_TIMERS, LoopClock, World
+from tests.broker.support import SLOW_TIMERS, LoopClock, World, open_local
 from trimq.admin.doctor import Finding, examine_with
 from trimq.admin.session import Session
+from trimq.cli import main
 from trimq.client.client import Client, open_client
+from trimq.deploy.certificates import issue
 from trimq.remoting.client import open_remoting_client
+from trimq.remoting.validity import certificate_expiry
 from trimq.version import VERSION
 
 pytestmark = pytest.mark.trio
@@ -280,3 +291,102 @@ async def test_dead_letters_are_reported_until_they_are_redriven_or_old(autojump
             assert (await here.findings())[-1].seen.startswith("2 in the last hour")
             assert [each.ok async for each in letters.redrive()] == [True, True]
         assert not [each for each in await here.findings() if "dead" in each.what]
+
+
+@dataclass
+class TieredMachines(Machines, WithTier):
+    pass
+
+
+class Single:
+    """One broker, as `doctor` and Prometheus see it."""
+
+    def __init__(self, replica: Any, user: Any, session: Session) -> None:
+        self.replica, self.user, self.session = replica, user, session
+
+    async def findings(self) -> list[Finding]:
+        return [each for each in await examine_with(self.session, LoopClock()) if "anyone who" not in each.what]
+
+    async def metric(self, name: str) -> list[float]:
+        page = (await make_pages(self.replica.parts)["/metrics"]({}))[2].decode()
+        return [float(line.split()[-1]) for line in page.splitlines() if line.startswith(name + "{")]
+
+
+@asynccontextmanager
+async def single(world: World, **keys: Any) -> AsyncIterator[Single]:
+    async with (
+        name_server(world),
+        open_local(world, **{"namesrv": (NAMESRV,), **SLOW_TIMERS, **keys}) as (replica, user, _),
+        open_remoting_client(world.at("10.0.9.1")) as remoting,
+    ):
+        await trio.sleep(5)
+        yield Single(replica, user, Session(remoting, NAMESRV))
+
+
+async def test_a_faulty_tier_is_reported_until_it_works_again(autojump_clock: object) -> None:
+    world = TieredMachines()
+    objects = world.objects
+
+    async def reported(what: str, seen: str, metric: str) -> None:
+        await trio.sleep(35)
+        (found,) = await here.findings()
+        assert (found.what, seen in found.seen) == (f"the tier of n0 (broker-a) {what}", True)
+        assert await here.metric(metric) == [1]
+        objects.fault, objects.unreadable = "", {}
+        await trio.sleep(65)
+        assert (await here.findings(), await here.metric(metric)) == ([], [0])
+
+    async with single(world, **KEYS) as here:
+        objects.fault = "away"  # and nothing is read or moved
+        await reported("is unavailable", "no route", "trimq_tier_away")
+        objects.fault = "full"
+        await send_all(here.user)
+        await reported("is full or refuses writes", "QuotaExceeded", "trimq_tier_write_failing")
+        tier = here.replica.store.tier
+        path = max(each for each in tier.moved if each.startswith("commitlog"))
+        objects.unreadable = {tier.moved[path].name: "archived"}
+        with pytest.raises(TierDamaged):  # a pull would be served from memory
+            await tier.read(path, 100_000, 1)
+        await reported("has 1 unreadable object", "InvalidObjectState", "trimq_tier_damaged_objects")
+
+
+async def test_a_name_server_that_a_broker_cannot_reach_is_reported(autojump_clock: object) -> None:
+    world = Machines()
+    async with single(world) as here:
+        world.network.partition("10.0.8.1", ["10.0.0.1"])
+        await trio.sleep(45)
+        assert await here.metric("trimq_registrations_failing") == [1]
+        (found,) = await here.findings()
+        assert (found.what, NAMESRV in found.seen) == ("a name server may lack the routes of n0 (broker-a)", True)
+        world.network.heal()
+        await trio.sleep(45)
+        assert (await here.findings(), await here.metric("trimq_registrations_failing")) == ([], [0])
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+async def test_an_expiring_certificate_is_reported_until_the_advised_command_has_renewed_it(
+    autojump_clock: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    folder, world, day_ms = Path("trimq-cluster/ca"), Machines(), 86_400_000
+    with monkeypatch.context() as short:
+        short.setattr("trimq.deploy.certificates.VALID_DAYS", 40)
+        issue(folder, ["10.0.0.1"])
+    certificate, key, authority = (str(folder / name) for name in ("10.0.0.1.pem", "10.0.0.1.key", "ca.pem"))
+    until_ms, authority_ms = (certificate_expiry(path).at_ms for path in (certificate, authority))
+    assert round((authority_ms - until_ms) / day_ms) == 3650 - 40
+
+    async def expiring(now_ms: int) -> list[Finding]:
+        clock = world.clocks["10.0.0.1"]
+        clock.ahead_ms += now_ms - clock.wall_ms()
+        return [each for each in await here.findings() if "clock" not in each.what]
+
+    async with single(world, tls_certificate=certificate, tls_key=key, tls_authority=authority) as here:
+        assert await here.metric("trimq_certificate_expiry_timestamp_seconds") == [until_ms / 1000, authority_ms / 1000]
+        assert await expiring(until_ms - 31 * day_ms) == []
+        assert [each.what for each in await expiring(until_ms + 1)] == ["the certificate of 10.0.0.1 has expired"]
+        (found,) = await expiring(until_ms - 29 * day_ms)
+        assert found.what == "the certificate of 10.0.0.1 expires soon"
+        assert CliRunner().invoke(main, shlex.split(found.next.partition(" (")[0])[2:]).exit_code == 0
+        assert await expiring(until_ms) == []
+        assert (await expiring(authority_ms - day_ms))[1].what == "the certificate authority of 10.0.0.1 expires soon"

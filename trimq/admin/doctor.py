@@ -9,11 +9,9 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from shlex import quote
-from statistics import median
-from typing import Literal
 
 from trimq.admin.accounts import accounts_at, rules_in_force
 from trimq.admin.catalog import (
@@ -27,19 +25,20 @@ from trimq.admin.catalog import (
 )
 from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of, progress_at, summaries, whole_progress
 from trimq.admin.dead_letters import open_since
-from trimq.admin.inner_account import REMEDY, stranded_groups
+from trimq.admin.findings import Finding, unchecked
+from trimq.admin.machine_checks import Machine, of_hosts, of_machines
 from trimq.admin.placement import reopened_topics
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.admin.topics import counted
 from trimq.env import Clock
-from trimq.errors import BrokerError, Denied, TrimqError, first_cause
+from trimq.errors import TrimqError, first_cause
 from trimq.message.names import is_derived
 from trimq.plural import plural
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.heartbeat import MQ
-from trimq.wire.body.route import ClusterInfo, KVTable
+from trimq.wire.body.route import ClusterInfo
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import TimeSpans
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -49,11 +48,6 @@ from trimq.wire.reasons import Reason, reason_of
 __all__ = ["Finding", "Machine", "examine", "examine_with", "of_consumers", "of_group", "of_machines", "of_member"]
 
 
-CLOCK_MS = 2_000
-"""The tolerated clock skew between brokers, and the tolerated jump of one clock."""
-SLOW_MS = 100
-"""A disk is slow if its median write takes longer than this."""
-FULL = 0.9
 STALLED_MS = 60_000
 """A consumer is stalled if it has finished no message for this long while messages are waiting."""
 QUERIED_MAX = 64
@@ -68,30 +62,12 @@ NEW_MS = 3_600_000
 """A dead letter counts as new for this long."""
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    what: str
-    seen: str
-    """The evidence."""
-    next: str
-    """The recommended next step."""
-    state: Literal["unhealthy", "unknown"] = "unhealthy"
-    """`unknown` means that a check could not run, so there may or may not be a fault."""
-
-
-def _unchecked(subject: str, error: BaseException) -> Finding:
-    denied = isinstance(error, Denied) or (isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION)
-    advice = "set TRIMQ_USER and TRIMQ_SECRET to an account with the --look right"
-    retry = "fix the cause, then run trimq doctor again"
-    return Finding(f"{subject} could not be checked", str(error), advice if denied else retry, "unknown")
-
-
 async def _checked(subject: str, check: Awaitable[list[Finding]]) -> list[Finding]:
     """Return the findings of a check, or a single `unknown` finding if the check fails."""
     try:
         return await check
     except* TrimqError as errors:
-        failure = _unchecked(subject, first_cause(errors))
+        failure = unchecked(subject, first_cause(errors))
     return [failure]
 
 
@@ -127,7 +103,7 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
         ]
     groups = await in_parallel(brokers, partial(statuses, session))
     found += [finding for group in groups for finding in of_group(group)]
-    found += await _of_hosts(session, groups, clock)
+    found += await of_hosts(session, groups, clock)
     leaders = {group.name: group.addresses[0] for group in groups if group.leader is not None or group.is_apache}
     if leaders:
         found += await _checked("consumer groups", _of_consumer_groups(session, clock, leaders))
@@ -266,7 +242,7 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         return
     if refusals := group.refusals:
         subject = group.name if group.replicas is None else f"{group.name} at {', '.join(refusals)}"
-        yield _unchecked(subject, group.errors[min(refusals)])
+        yield unchecked(subject, group.errors[min(refusals)])
         if group.replicas is None:
             return
     if group.replicas is None:
@@ -337,108 +313,6 @@ def _for_silent(group: GroupReport, node: str) -> str:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Machine:
-    """A replica's statistics about the machine that it runs on."""
-
-    name: str
-    group: str
-    figures: Mapping[str, str]
-    """The statistics shown by `trimq admin brokerStatus`."""
-    ahead_ms: int = 0
-    """How far the machine's clock is ahead of the local clock."""
-
-
-async def _of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
-    async def invoke(place: tuple[str, str, str]) -> Machine | Finding:
-        group, node, address = place
-        started_ms = clock.wall_ms()
-        try:
-            response = await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)
-        except TrimqError as error:
-            return _unchecked(f"{node} ({group})", error)
-        figures = KVTable.from_json(response.body).table
-        here_ms = (started_ms + clock.wall_ms()) // 2
-        return Machine(f"{node} ({group})", group, figures, int(figures.get("clockMs", here_ms)) - here_ms)
-
-    places = [
-        (group.name, node, replica.addr)
-        for group in groups
-        for node, replica in sorted((group.replicas or {}).items())
-        if replica.pid and replica.addr
-    ]
-    results = await in_parallel(places, invoke)
-    machines = [each for each in results if isinstance(each, Machine)]
-    return [*(each for each in results if isinstance(each, Finding)), *of_machines(machines)]
-
-
-def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
-    """Yield the findings for clocks, disks, background tasks and installations."""
-    set_clock = (
-        "synchronize its clock with NTP (check chronyc tracking); delays, retention and consumer start times depend "
-        "on it"
-    )
-    usual = median(machine.ahead_ms for machine in machines) if machines else 0
-    for machine in machines:
-        if diverged := int(machine.figures.get("divergedMessages", 0)):
-            yield Finding(
-                f"{machine.name} has messages that its replica group lost",
-                f"its store has a copy of {plural(diverged, 'committed message')}: "
-                f"{machine.figures.get('divergedFiles', '')}",
-                f"on that machine, run trimq admin diverged resend FILE -g {machine.group}, then delete the file",
-            )
-        if problems := machine.figures.get("registrationProblems"):
-            advice = "see that name server's log; for a large topic table, use trimq's name servers of this version"
-            yield Finding(f"a name server may lack the routes of {machine.name}", problems, advice)
-        if failures := int(machine.figures.get("taskFailuresPerMinute", 0)):
-            yield Finding(
-                f"a background task of {machine.name} is failing",
-                f"{plural(failures, 'failure')} in the last minute; delayed messages, retries or compaction may "
-                "be stalled",
-                "see the traceback in the broker's log, and report it as a bug",
-            )
-        moved = int(machine.figures.get("clockMovedMs", 0))
-        if abs(moved) > CLOCK_MS:
-            seen = (
-                f"it was set {'ahead' if moved > 0 else 'back'} by {abs(moved) / 1000:,.0f} s since the broker started"
-            )
-            yield Finding(f"the clock of {machine.name} jumped", seen, set_clock)
-        elif abs(machine.ahead_ms - usual) > CLOCK_MS:
-            apart = machine.ahead_ms - usual
-            seen = f"it is {abs(apart) / 1000:,.0f} s {'ahead of' if apart > 0 else 'behind'} the others"
-            yield Finding(f"the clock of {machine.name} is skewed", seen, set_clock)
-        if float(machine.figures.get("diskWriteMs", 0)) > SLOW_MS:
-            yield Finding(
-                f"the disk of {machine.name} is slow",
-                f"median write latency exceeded {SLOW_MS} ms in the last minute",
-                "run iostat -x 1 on that machine; meanwhile, move leadership with trimq broker transfer "
-                f"{machine.group}",
-            )
-        used = float(machine.figures.get("commitLogDiskRatio", 0))
-        if used > FULL:
-            yield Finding(
-                f"the disk of {machine.name} is nearly full",
-                f"{used:.0%} used. {machine.figures.get('commitLogDirCapacity', '')}".strip(),
-                "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot "
-                "store messages",
-            )
-    if stranded := ", ".join(stranded_groups((machine.group, machine.figures) for machine in machines)):
-        yield Finding(
-            f"logical queues of {stranded} cannot be fully read or moved",
-            "authentication is enabled, but the brokers have no credentials for other replica groups",
-            REMEDY,
-        )
-    versions: dict[str, list[str]] = {}
-    for machine in machines:
-        versions.setdefault(machine.figures.get("trimqVersion", "older"), []).append(machine.name)
-    if len(versions) > 1:
-        yield Finding(
-            "brokers are running different versions",
-            "; ".join(f"{version}: {', '.join(names)}" for version, names in sorted(versions.items())),
-            "install the latest version on every machine, then restart the brokers one at a time",
-        )
-
-
 async def _stalled_members(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
     """Find members of a lagging consumer group that hold messages but finish none."""
     waiting: dict[MQ, int] = {}
@@ -454,7 +328,7 @@ async def _stalled_members(session: Session, clock: Clock, leaders: Mapping[str,
         try:
             response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
         except TrimqError as error:  # the group has old unconsumed messages, and this client may be the cause
-            found.append(_unchecked(f"{client} ({group.group})", error))
+            found.append(unchecked(f"{client} ({group.group})", error))
             continue
         found += of_member(group.group, client, ConsumerRunningInfo.from_json(response.body), waiting, clock.wall_ms())
     return found

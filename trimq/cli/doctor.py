@@ -20,8 +20,8 @@ __all__ = ["doctor"]
 def doctor(namesrv: str, as_json: bool) -> None:
     """Check a cluster for problems and suggest fixes.
 
-    Checks replicas, disks, clocks, versions, consumers, growing lag and new dead letters. Exits with status 1 if it
-    finds a problem or a check could not run.
+    Checks replicas, disks, tiers, clocks, certificates, versions, quotas, consumers, growing lag and new dead letters.
+    Exits with status 1 if it finds a problem or a check could not run.
     """
     run_async(partial(_doctor, namesrv, as_json))
 

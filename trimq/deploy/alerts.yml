@@ -102,3 +102,44 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "A consumer group is missing some of its messages. See `trimq group list`."
+      - alert: TrimqTierUnavailable
+        expr: trimq_tier_away > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "The tier of {{ $labels.replica }} ({{ $labels.node_id }}) is unavailable. See `trimq doctor`."
+      - alert: TrimqTierRefusesWrites
+        expr: trimq_tier_write_failing > 0 unless trimq_tier_away > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: >-
+            The tier of {{ $labels.replica }} ({{ $labels.node_id }}) is full or refuses writes. See `trimq doctor`.
+      - alert: TrimqTierObjectsUnreadable
+        expr: trimq_tier_damaged_objects > 0 unless trimq_tier_away > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The tier of {{ $labels.replica }} ({{ $labels.node_id }}) has unreadable objects. See `trimq doctor`.
+      - alert: TrimqCertificateExpires
+        expr: trimq_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The {{ $labels.kind }} of {{ $labels.instance }} expires within 30 days. Renew it with `trimq certs`;
+            `trimq doctor` prints the command.
+      - alert: TrimqQuotaRefusals
+        expr: sum by (cluster, account, quota) (increase(trimq_quota_refused_total[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Account {{ $labels.account }} is being refused for its quota {{ $labels.quota }}.
+            See `trimq account quota {{ $labels.account }}`.
+      - alert: TrimqRegistrationFails
+        expr: trimq_registrations_failing > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A name server may lack the routes of {{ $labels.replica }} ({{ $labels.node_id }}). See `trimq doctor`.

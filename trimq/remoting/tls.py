@@ -21,6 +21,7 @@ import anyio
 from trimq.env import Network, NonBlockingStream, Stream, StreamHandler, TaskStatus
 from trimq.errors import BadRequest
 from trimq.logs import ThrottledLog
+from trimq.remoting.validity import Expiry, certificate_expiry
 from trimq.typed_values import plain
 
 __all__ = [
@@ -219,6 +220,7 @@ class ServerTls:
     """Whether to offer HTTP/2 through ALPN."""
     _context: ssl.SSLContext | None = None
     _seen: tuple[tuple[int, int], ...] = ()
+    _expiry: Expiry | None = None
 
     def load(self) -> ssl.SSLContext:
         """Create a context from the current contents of the files."""
@@ -262,11 +264,18 @@ class ServerTls:
             self._seen = seen
             try:
                 self._context = self.load()
+                self._expiry = certificate_expiry(self.certificate)
             except (OSError, ValueError) as error:
                 if self._context is None:
                     raise
                 log.warning("cannot load the new certificate, keeping the current one", extra={"error": str(error)})
         return self._context
+
+    def expiry(self) -> Expiry | None:
+        """Return when the certificate that a new connection gets expires, or None if none is configured."""
+        if self.certificate:
+            self.context()
+        return self._expiry
 
 
 def _version(path: str) -> tuple[int, int]:

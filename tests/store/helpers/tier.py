@@ -24,6 +24,8 @@ class Objects:
 
     async def put(self, name: str, size: int, read: Read) -> None:
         await self._call()
+        if self.fault == "full":
+            raise OSError("QuotaExceeded")
         data = await read(0, size)
         await trio.sleep(self.put_s)
         self.held[name] = data[:-1] + b"?" if self.fault == "garbles" else data

@@ -1,0 +1,194 @@
+"""The health checks that read the replicas' runtime statistics: clocks, disks, tiers, certificates and quotas."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from shlex import quote
+from statistics import median
+
+from trimq.admin.findings import Finding, unchecked
+from trimq.admin.inner_account import REMEDY, stranded_groups
+from trimq.admin.replica_groups import GroupReport
+from trimq.admin.session import Session, in_parallel
+from trimq.admin.times import utc
+from trimq.env import Clock
+from trimq.errors import TrimqError
+from trimq.plural import plural
+from trimq.wire.body.quotas import RATES
+from trimq.wire.body.route import KVTable
+from trimq.wire.codes import RequestCode
+
+__all__ = ["Machine", "of_hosts", "of_machines"]
+
+CLOCK_MS = 2_000
+"""The tolerated clock skew between brokers, and the tolerated jump of one clock."""
+SLOW_MS = 100
+"""A disk is slow if its median write takes longer than this."""
+FULL = 0.9
+RENEW_MS = 30 * 86_400_000
+"""A certificate is reported this long before it expires. The alert uses the same period."""
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A replica's statistics about the machine that it runs on."""
+
+    name: str
+    group: str
+    figures: Mapping[str, str]
+    """The statistics shown by `trimq admin brokerStatus`."""
+    ahead_ms: int = 0
+    """How far the machine's clock is ahead of the local clock."""
+    host: str = ""
+    """The name or address at which clients reach it."""
+
+
+async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
+    async def invoke(place: tuple[str, str, str]) -> Machine | Finding:
+        group, node, address = place
+        started_ms = clock.wall_ms()
+        try:
+            response = await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)
+        except TrimqError as error:
+            return unchecked(f"{node} ({group})", error)
+        figures = KVTable.from_json(response.body).table
+        here_ms = (started_ms + clock.wall_ms()) // 2
+        ahead_ms = int(figures.get("clockMs", here_ms)) - here_ms
+        return Machine(f"{node} ({group})", group, figures, ahead_ms, address.rpartition(":")[0].strip("[]"))
+
+    places = [
+        (group.name, node, replica.addr)
+        for group in groups
+        for node, replica in sorted((group.replicas or {}).items())
+        if replica.pid and replica.addr
+    ]
+    results = await in_parallel(places, invoke)
+    machines = [each for each in results if isinstance(each, Machine)]
+    return [*(each for each in results if isinstance(each, Finding)), *of_machines(machines)]
+
+
+def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
+    """Yield the findings in the statistics of these replicas."""
+    set_clock = (
+        "synchronize its clock with NTP (check chronyc tracking); delays, retention and consumer start times depend "
+        "on it"
+    )
+    usual = median(machine.ahead_ms for machine in machines) if machines else 0
+    for machine in machines:
+        if diverged := int(machine.figures.get("divergedMessages", 0)):
+            yield Finding(
+                f"{machine.name} has messages that its replica group lost",
+                f"its store has a copy of {plural(diverged, 'committed message')}: "
+                f"{machine.figures.get('divergedFiles', '')}",
+                f"on that machine, run trimq admin diverged resend FILE -g {machine.group}, then delete the file",
+            )
+        if problems := machine.figures.get("registrationProblems"):
+            advice = (
+                "check that the broker can reach that name server, and see its log; for a large topic table, use "
+                "trimq's name servers of this version"
+            )
+            yield Finding(f"a name server may lack the routes of {machine.name}", problems, advice)
+        if failures := int(machine.figures.get("taskFailuresPerMinute", 0)):
+            yield Finding(
+                f"a background task of {machine.name} is failing",
+                f"{plural(failures, 'failure')} in the last minute; delayed messages, retries or compaction may "
+                "be stalled",
+                "see the traceback in the broker's log, and report it as a bug",
+            )
+        moved = int(machine.figures.get("clockMovedMs", 0))
+        if abs(moved) > CLOCK_MS:
+            seen = (
+                f"it was set {'ahead' if moved > 0 else 'back'} by {abs(moved) / 1000:,.0f} s since the broker started"
+            )
+            yield Finding(f"the clock of {machine.name} jumped", seen, set_clock)
+        elif abs(machine.ahead_ms - usual) > CLOCK_MS:
+            apart = machine.ahead_ms - usual
+            seen = f"it is {abs(apart) / 1000:,.0f} s {'ahead of' if apart > 0 else 'behind'} the others"
+            yield Finding(f"the clock of {machine.name} is skewed", seen, set_clock)
+        if float(machine.figures.get("diskWriteMs", 0)) > SLOW_MS:
+            yield Finding(
+                f"the disk of {machine.name} is slow",
+                f"median write latency exceeded {SLOW_MS} ms in the last minute",
+                "run iostat -x 1 on that machine; meanwhile, move leadership with trimq broker transfer "
+                f"{machine.group}",
+            )
+        used = float(machine.figures.get("commitLogDiskRatio", 0))
+        if used > FULL:
+            yield Finding(
+                f"the disk of {machine.name} is nearly full",
+                f"{used:.0%} used. {machine.figures.get('commitLogDirCapacity', '')}".strip(),
+                "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot "
+                "store messages",
+            )
+    checks = (_of_tier, _of_certificates, _of_quotas)
+    yield from dict.fromkeys(finding for check in checks for machine in machines for finding in check(machine))
+    if stranded := ", ".join(stranded_groups((machine.group, machine.figures) for machine in machines)):
+        yield Finding(
+            f"logical queues of {stranded} cannot be fully read or moved",
+            "authentication is enabled, but the brokers have no credentials for other replica groups",
+            REMEDY,
+        )
+    versions: dict[str, list[str]] = {}
+    for machine in machines:
+        versions.setdefault(machine.figures.get("trimqVersion", "older"), []).append(machine.name)
+    if len(versions) > 1:
+        yield Finding(
+            "brokers are running different versions",
+            "; ".join(f"{version}: {', '.join(names)}" for version, names in sorted(versions.items())),
+            "install the latest version on every machine, then restart the brokers one at a time",
+        )
+
+
+def _of_tier(machine: Machine) -> Iterator[Finding]:
+    if error := machine.figures.get("tierUnavailable"):
+        advice = "bring the tier back, or correct tierLocation and tierCredentials; the broker reconnects by itself"
+        yield Finding(f"the tier of {machine.name} is unavailable", error, advice)
+        return
+    if error := machine.figures.get("tierWriteError"):
+        advice = "make room in the tier, or let the broker write and delete there, before the local disk fills"
+        yield Finding(f"the tier of {machine.name} is full or refuses writes", error, advice)
+    if count := int(machine.figures.get("tierDamagedObjects", 0)):
+        yield Finding(
+            f"the tier of {machine.name} has {plural(count, 'unreadable object')}",
+            machine.figures.get("tierDamage", ""),
+            "restore the object, or copy another replica's over it; the broker's log names each one",
+        )
+
+
+def _of_certificates(machine: Machine) -> Iterator[Finding]:
+    """Name the host and not the replica, because the replicas of a machine share its files."""
+    figures, host = machine.figures, machine.host
+    for kind in ("certificate", "authority"):
+        if f"{kind}ExpiresMs" not in figures:
+            continue
+        until_ms = int(figures[f"{kind}ExpiresMs"])
+        left_ms = until_ms - int(figures["clockMs"])
+        if left_ms >= RENEW_MS:
+            continue
+        seen = f"{figures[f'{kind}File']} is valid until {utc(until_ms)} UTC"
+        if kind == "certificate":
+            yield Finding(
+                f"the certificate of {host} {'expires soon' if left_ms > 0 else 'has expired'}",
+                seen,
+                f"run trimq certs trimq-cluster/ca {quote(host)} (or ask your own authority), and copy the new "
+                "certificate and key over the old ones; no restart is needed",
+            )
+        else:
+            yield Finding(
+                f"the certificate authority of {host} {'expires soon' if left_ms > 0 else 'has expired'}",
+                seen,
+                f"run trimq certs new-ca {quote(host)}; append new-ca/ca.pem to the CA file of every server and "
+                "client and restart them, then install the new certificate and key",
+            )
+
+
+def _of_quotas(machine: Machine) -> Iterator[Finding]:
+    for account, quota, limit in json.loads(machine.figures.get("quotaRefusals", "[]")):
+        yield Finding(
+            f"account {account} is being refused for its quota {quota}",
+            f"it has reached its limit of {limit:,}{' bytes/s' if quota in RATES else ''} in the last 5 minutes",
+            f"reduce its use, or raise the limit with trimq account quota {quote(account)} "
+            f"--{quota.replace('_', '-')} {max(1, 2 * limit)}",
+        )
