@@ -271,6 +271,16 @@ class App:
         self._resources.append(asynccontextmanager(function))
         return function
 
+    def _needed_rights(self) -> dict[str, list[str]]:
+        """Return the names that the handlers' declarations need each right of an account on."""
+        handlers = [each for group in self._groups.values() for each in group.handlers.items()]
+        return {
+            "send": [handler.to for _, handler in handlers if handler.to is not None],
+            "read": [topic for topic, _ in handlers],
+            "use": list(self._groups),
+            "configure": [name for name, group in self._groups.items() if group.retry],
+        }
+
     # Running
 
     def open(self, namesrv: str | Sequence[str] | None = None) -> AbstractAsyncContextManager[Self]:
@@ -503,7 +513,7 @@ def _declared_topic(group: _Group, message: Received) -> str:
 
 
 async def _declare_policy(client: Client, group: str, policy: RetryPolicy) -> None:
-    """Store the retry policy, but only if it differs, since writing it needs admin rights."""
+    """Store the retry policy, but only if it differs, since writing it needs the right to configure the group."""
     stored = None
     with suppress(NoRoute, BadRequest):  # the group is new, or its replica groups disagree
         stored = await client.admin.retry_policy(group)

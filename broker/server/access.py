@@ -287,9 +287,11 @@ class Access:
                         "consumer group, or grant the rights on that one too"
                     )
                 if set(need.actions).issubset(MANAGE):
+                    grant = f"; to allow it, run as an admin: trimq account grant {account.name} --configure {name}"
                     raise _lacks_right(
                         f"{account.name} may not {need.actions[0].lower()} {need.kind.lower()} {name}"
                         f" ({decision.reason}): that needs an admin, or a policy that names {need.actions[0]}"
+                        + (grant if (need.kind, need.actions[0]) == (GROUP, CREATE) else "")
                     )
                 raise _lacks_right(_explain(account, need, name, address))
 

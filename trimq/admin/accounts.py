@@ -60,6 +60,7 @@ RIGHTS: Final = {
     "read": ("Topic", "Sub"),
     "use": ("Group", "Sub"),
     "look": ("Cluster", "Get"),
+    "configure": ("Group", "Create"),
 }
 
 Rights = list[tuple[str, str]]
@@ -359,7 +360,7 @@ class AccountAdmin(AdminBase):
         await self.session.request(target, RequestCode.AUTH_UPDATE_USER, ext, user.to_json())
 
     async def check_access(self, name: str, action: str, resource: str = "*", *, address: str = "") -> list[Access]:
-        """Check whether an account may `send`, `read`, `use` or `look`, from `address` (default: this machine)."""
+        """Check whether an account may `send`, `read`, `use`, `configure` or `look`, from `address` or from here."""
         if action not in RIGHTS:
             raise BadRequest(f"unknown right {action!r}", advice=f"valid rights: {', '.join(RIGHTS)}")
         kind, verb = RIGHTS[action]
@@ -637,13 +638,17 @@ def rights_text(rights: Iterable[tuple[str, str]]) -> str:
 
 
 def rights_of(
-    send: Sequence[str] = (), read: Sequence[str] = (), use: Sequence[str] = (), look: bool = False
+    send: Sequence[str] = (),
+    read: Sequence[str] = (),
+    use: Sequence[str] = (),
+    look: bool = False,
+    configure: Sequence[str] = (),
 ) -> Rights:
-    """Build the rights to send to and read topics, use consumer groups, and view the cluster's state.
+    """Build the rights to send to and read topics, use and configure consumer groups, and view the cluster's state.
 
     Names may end in `*`.
     """
-    named = {"send": send, "read": read, "use": use, "look": ("*",) if look else ()}
+    named = {"send": send, "read": read, "use": use, "look": ("*",) if look else (), "configure": configure}
     return [(f"{RIGHTS[word][0]}:{name}", RIGHTS[word][1]) for word, names in named.items() for name in names]
 
 

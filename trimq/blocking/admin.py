@@ -20,7 +20,7 @@ from trimq.admin.api import Admin as AsyncAdmin
 from trimq.admin.consumers import GroupInfo, Lag, Member, Members, OffsetChange, ProducerClient, Settings, Summary
 from trimq.admin.dead_letters import DeadLetterMessage, DeadLetterPage, DeadLetterQueue, Edit, Reasons, Redriven
 from trimq.admin.dead_letters import DeadLetters as AsyncDeadLetters
-from trimq.admin.doctor import Finding
+from trimq.admin.findings import Finding
 from trimq.admin.history import Savepoint, Schedule
 from trimq.admin.messages import MessagePage, QueueIndex, Track, Transactions
 from trimq.admin.quotas import QuotaUse
@@ -815,7 +815,7 @@ class Admin:
     def check_access(
         self, name: str, action: str, resource: str = "*", *, address: str = "", timeout: float | None = None
     ) -> list[Access]:
-        """Check whether an account may `send`, `read`, `use` or `look`, from `address` (default: this machine)."""
+        """Check whether an account may `send`, `read`, `use`, `configure` or `look`, from `address` or from here."""
         return self._portal.call(partial(self._inner.check_access, name, action, resource, address=address), timeout)
 
     def audit(self, account: str = "", *, timeout: float | None = None) -> list[AuditEntry]:

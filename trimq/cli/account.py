@@ -5,7 +5,7 @@ Each replica group stores accounts in its own log. As with mqadmin, a change is 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from copy import copy
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -45,6 +45,7 @@ from trimq.cli.output import (
     yes_option,
 )
 from trimq.cli.quota import quota
+from trimq.cli.run import load_app
 from trimq.errors import TrimqError
 from trimq.plural import plural
 from trimq.typed_text import decode
@@ -56,7 +57,16 @@ T = TypeVar("T")
 
 def _rights_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
+        click.option(
+            "--app", metavar="MODULE:APP", help="The rights that this App's handlers declare. Imports the module."
+        ),
         click.option("--look", is_flag=True, help="Allow viewing cluster state and metrics, for monitoring."),
+        click.option(
+            "--configure",
+            multiple=True,
+            metavar="GROUP",
+            help="Allow changing this group's settings, such as its retry policy (or PREFIX*). Repeatable.",
+        ),
         click.option(
             "--use", multiple=True, metavar="GROUP", help="Allow consuming as this group (or PREFIX*). Repeatable."
         ),
@@ -82,6 +92,7 @@ def account() -> None:
     Example:
       trimq account create root --admin
       trimq account create shop --send orders
+      trimq account create billing --app billing:app
     """
 
 
@@ -111,14 +122,16 @@ async def _everywhere(change: Awaitable[T]) -> T:
 @json_option
 @with_admin
 async def create(
-    library: Admin, name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool,
-    admin: bool, secret: str | None, broker: str | None, as_json: bool,
-) -> None:  # fmt: skip
+    library: Admin, name: str, admin: bool, secret: str | None, broker: str | None, as_json: bool, **named: Any
+) -> None:
     """Create an account and print its secret once.
 
-    With --read but no --use, the account may use the consumer groups NAME and NAME-*.
+    With --read but no --use, the account may use the consumer groups NAME and NAME-*. For a service, --app
+    grants what its handlers declare; add --send for the topics that their code sends to.
     """
-    rights = rights_of(send, read, default_groups(name) if read and not use else use, look)
+    if named["app"] is None and named["read"] and not named["use"]:
+        named["use"] = default_groups(name)
+    rights = _rights(**named)
     may_be_first = admin and not library.session.logged_in
     if may_be_first:  # without its secret nobody could log in, so that is printed whenever it may have been stored
         secret = secret or new_secret()
@@ -133,7 +146,8 @@ async def create(
     if as_json:
         print_json({"user": name, "secret": secret})
     else:
-        echo(f"user    {name}", f"secret  {secret}    (shown only once)", "")
+        echo(f"user    {name}", f"secret  {secret}    (shown only once)")
+        echo(*[f"rights  {rights_text(rights)}"] * (named["app"] is not None), "")
         echo("Shell   set TRIMQ_USER and TRIMQ_SECRET, or save them with trimq context")
         echo(f'Python  trimq.connect(..., user="{name}", secret="...")')
         echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
@@ -161,8 +175,13 @@ async def _warn_of_stranded_queues(admin: Admin) -> None:
         )
 
 
-def _named_rights(send: Sequence[str], read: Sequence[str], use: Sequence[str], look: bool) -> Rights:
-    return rights_of(send, read, use, look) or fail("specify at least one of --send, --read, --use or --look")
+def _rights(app: str | None, **named: Any) -> Rights:  # Any: the arguments of `rights_of`
+    declared = rights_of(look=False, **load_app(app)._needed_rights()) if app is not None else []
+    return list(dict.fromkeys([*declared, *rights_of(**named)]))
+
+
+def _named_rights(**named: Any) -> Rights:
+    return _rights(**named) or fail("specify at least one of --send, --read, --use, --configure, --look or --app")
 
 
 def _report(as_json: bool, document: object, *lines: str) -> None:
@@ -202,11 +221,12 @@ async def revoke(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
     texts = [rights_text([right]) for right in rights]
     revoked, absent = [each for each in texts if each in changed], [each for each in texts if each not in changed]
     allowed: dict[str, str] = {}
-    for action, resources in {**named, "look": ["*"] * named["look"]}.items():
-        for resource in resources:
-            for each in await admin.check_access(name, action, resource):
-                if each.allowed:
-                    allowed[rights_text([(f"{RIGHTS[action][0]}:{resource}", RIGHTS[action][1])])] = each.reason
+    words = {right: word for word, right in RIGHTS.items()}
+    for text, (resource, action) in zip(texts, rights, strict=True):
+        kind, _, pattern = resource.partition(":")
+        for each in await admin.check_access(name, words[kind, action], pattern):
+            if each.allowed:
+                allowed[text] = each.reason
     _report(
         as_json,
         {"account": name, "revoked": revoked, "not_granted": absent, "still_allowed": allowed},
@@ -377,8 +397,9 @@ async def show(admin: Admin, name: str, as_json: bool) -> None:
 async def apply(admin: Admin, file: Path, yes: bool, as_json: bool) -> None:
     """Create or update accounts from a TOML file.
 
-    The changes are shown before they are applied. The file has one table per account, with `send`, `read` and `use`
-    (lists of names) and `look` and `admin` (booleans). Accounts that are not in the file are left unchanged.
+    The changes are shown before they are applied. The file has one table per account, with `send`, `read`, `use`
+    and `configure` (lists of names) and `look` and `admin` (booleans). Accounts that are not in the file are left
+    unchanged.
     """
     import tomllib
 
@@ -422,11 +443,15 @@ def _describe(step: AccountChange) -> str:
 
 
 def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: unvalidated TOML
-    known = {"send": list, "read": list, "use": list, "look": bool, "admin": bool}
+    known = {"send": list, "read": list, "use": list, "configure": list, "look": bool, "admin": bool}
     if not isinstance(table, dict) or any(type(table[key]) is not known.get(key) for key in table):
-        raise ValueError(f"[{name}] may contain only the lists send, read and use, and the booleans look and admin")
+        raise ValueError(
+            f"[{name}] may contain only the lists send, read, use and configure, and the booleans look and admin"
+        )
     use = table.get("use", default_groups(name) if table.get("read") else [])
-    rights = rights_of(table.get("send", ()), table.get("read", ()), use, bool(table.get("look")))
+    rights = rights_of(
+        table.get("send", ()), table.get("read", ()), use, bool(table.get("look")), table.get("configure", ())
+    )
     return bool(table.get("admin")), rights
 
 

@@ -25,7 +25,7 @@ from trimq.errors import TrimqError, first_cause
 if TYPE_CHECKING:
     from trimq.app import App
 
-__all__ = ["command"]
+__all__ = ["command", "load_app"]
 
 POLL_S = 0.25
 RESTART_POLLS = 4
@@ -79,7 +79,7 @@ def _work(target: str, namesrv: str | None, context: str | None, loop: str, *, s
     if supervised:
         threading.Thread(target=_stop_at_end_of_input, args=(_take_standard_input(), stop), daemon=True).start()
     try:
-        app = _load(target)
+        app = load_app(target)
         if namesrv is None and context is None and app.namesrv:
             namesrv = app.namesrv if isinstance(app.namesrv, str) else ";".join(app.namesrv)
         try:
@@ -118,7 +118,8 @@ def _stop_at_end_of_input(pipe: int, stop: threading.Event) -> None:
     stop.set()
 
 
-def _load(target: str) -> App:
+def load_app(target: str) -> App:
+    """Import `MODULE:APP` from the current directory, or exit with the reason."""
     from trimq.app import App
 
     name, _, attribute = target.partition(":")

@@ -105,6 +105,7 @@ async def _with_secret(secret: str, change: Awaitable[object]) -> Row:
 
 
 def _rights(arguments: Arguments) -> list[tuple[str, str]]:
-    """Build rights from the space-separated names in `send`, `read` and `use`, and the flag `look`."""
-    send, read, use = (arguments.get(word, "").replace(",", " ").split() for word in ("send", "read", "use"))
-    return rights_of(send, read, use, bool(arguments.get("look")))
+    """Build rights from the space-separated names in `send`, `read`, `use` and `configure`, and the flag `look`."""
+    words = ("send", "read", "use", "configure")
+    send, read, use, configure = (arguments.get(word, "").replace(",", " ").split() for word in words)
+    return rights_of(send, read, use, bool(arguments.get("look")), configure)

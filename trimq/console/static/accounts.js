@@ -10,13 +10,14 @@ import { number, size, t } from './words.js';
 // Describe an ACL rule in the same words as `trimq account`.
 function right([resource, actions, allow, from]) {
   const [kind, name = ''] = resource.split(/:(.*)/);
-  const words = { 'Topic Pub': t('send to {name}', { name }), 'Topic Sub': t('consume from {name}', { name }), 'Group Sub': t('consume as {name}', { name }), 'Cluster Get': t('monitor the cluster') };
+  const words = { 'Topic Pub': t('send to {name}', { name }), 'Topic Sub': t('consume from {name}', { name }), 'Group Sub': t('consume as {name}', { name }), 'Group Create': t('configure {name}', { name }), 'Cluster Get': t('monitor the cluster') };
   return actions.map((each) => h('span.chip', { class: allow ? null : 'bad' }, allow ? null : `${t('denied:')} `, words[`${kind} ${each}`] ?? `${each} ${resource}`, from.length ? ` (${from.join(', ')})` : null));
 }
 
 const rightsFields = () => [
   field(t('May send to'), input('send', { placeholder: 'orders shop-*' }), t('Separate names with spaces. A trailing * matches a prefix.')),
   h('div.pair', {}, field(t('May consume from'), input('read')), field(t('As consumer groups'), input('use'))),
+  field(t('May configure consumer groups'), input('configure'), t('A service needs this to declare its retry policy.')),
   check('look', t('May monitor the cluster')),
 ];
 
