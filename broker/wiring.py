@@ -578,6 +578,7 @@ class Wiring:
             ),
             lag=self._add(ConsumerLag(state, store, replicator, clock, backlog, consuming.commits.pulled_to)),
             stored=self._add(StoreMetrics(state, store, self.admission, replicator, clock, producing.timers)),
+            broker_id=lambda: self.registration.broker_id,
             logical_topics=self.queues.count_logical,
             registration_problems=self.registration.problems,
             tls=self.tls,

@@ -27,7 +27,7 @@ from broker.auth.rights import INSPECT, SEE_TOPIC
 from broker.cluster.live_config import LiveConfig, check
 from broker.cluster.registration import create_system_topics, resized_template
 from broker.cluster.wire_forms import data_version
-from broker.config import BrokerConfig, ConfigError
+from broker.config import BrokerConfig, BrokerRole, ConfigError, FlushDiskType, Strategy
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.long_poll import HoldTable
 from broker.deferred.delay import DelayLevels
@@ -115,6 +115,8 @@ class Parts:
     pools: Mapping[str, WorkerPool]
     address: Callable[[], str]
     """Returns the `ip:port` that is advertised to clients."""
+    broker_id: Callable[[], int]
+    """Returns the id under which this replica is registered. The leader's is 0."""
     logical_topics: Callable[[], int]
     registration_problems: Callable[[], Mapping[str, str]]
     tls: ServerTls | None
@@ -157,10 +159,31 @@ class BrokerAdmin(Component):
                 shown[each.metadata["key"]] = str(round(seconds * 1000))
         shown["tls.server.keyPassword"] = ""
         shown["messageDelayLevel"] = " ".join(_level(delay) for delay in config.delay_levels_ms)
-        lines = [f"{key}={value}" for key, value in shown.items()]
+        lines = [f"{key}={value}" for key, value in (shown | self._in_effect()).items()]
         version = data_version(self._parts.state, self._parts.replicator)
         body = ("\n".join(sorted(lines)) + "\n").encode()
         return request.success({"version": version.to_json().decode()}, body=body)
+
+    def _in_effect(self) -> dict[str, str]:
+        """Return the settings whose effective value follows from the replica group's state, and not from the file."""
+        config, replicator = self._parts.config, self._parts.replicator
+        found = dict.fromkeys(
+            ("aclEnable", "authenticationEnabled", "authorizationEnabled"), _text(self._parts.access.on)
+        )
+        if config.replication is Strategy.LOCAL and len(replicator.replicas.voters) <= 1:
+            return found
+        strategy, broker_id = Strategy(replicator.strategy), self._parts.broker_id()
+        master = BrokerRole.ASYNC_MASTER if strategy is Strategy.ASYNC else BrokerRole.SYNC_MASTER
+        found |= {
+            "replicationStrategy": strategy,
+            "enableDLegerCommitLog": _text(strategy is Strategy.RAFT),
+            "brokerId": str(broker_id),
+            "brokerRole": BrokerRole.SLAVE if broker_id else master,
+        }
+        if strategy is Strategy.RAFT:
+            unsafe = config.unsafe_async_flush
+            found["flushDiskType"] = FlushDiskType.ASYNC_FLUSH if unsafe else FlushDiskType.SYNC_FLUSH
+        return found
 
     @route(RequestCode.UPDATE_BROKER_CONFIG, destructive=True)
     async def update_configuration(self, request: Request) -> bytes:

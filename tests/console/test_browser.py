@@ -351,6 +351,7 @@ def test_the_successor_of_a_killed_leader_is_shown_with_the_pause(at_shop, clust
         assert re.fullmatch(rf"(?!{old})n\d took over .* for [\d.]+ m?s", reported)
         if left:
             cluster.start(old)
+    user.sees(f"{old} of broker-a is not responding")  # the doctor's words
     for language in ("en", "zh"):
         user.speak(language)
         user.inspect("election")

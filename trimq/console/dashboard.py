@@ -47,7 +47,7 @@ class Dashboard:
         self.kinds = {
             "cluster": Feed(self._cluster, 0.5, sampler.news),
             "pulse": Feed(self._cluster, 3.0, sampler.news),
-            "health": Feed(self._health, 15.0, self._changed),
+            "health": Feed(self._health, 15.0, sampler.news),
             "drill": Feed(self._last_drill, 60.0, drills.news),
             "traffic": self._page(traffic.summary, 5.0, traffic.news),
             "history": self._page(traffic.history, 10.0, traffic.news),
@@ -112,6 +112,7 @@ class Dashboard:
             finally:
                 self._traffic.invalidate()
                 self._changed.notify()
+                self.sampler.news.notify()
 
         return run
 
@@ -119,7 +120,7 @@ class Dashboard:
         return self.sampler.snapshot()
 
     async def _health(self, _: Arguments) -> object:
-        return {"findings": await self.admin.diagnose()}
+        return {"changes": self.sampler.changes, "findings": await self.admin.diagnose()}
 
     async def _last_drill(self, _: Arguments) -> object:
         return self._drills.last

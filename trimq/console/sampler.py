@@ -87,9 +87,12 @@ class Sampler:
         self.viewing: Callable[[], str] = lambda: ""
         """Returns "cluster" while a browser shows the timelines, "else" for any other page, and "" for none."""
         self.news = Notifier()
-        """Notified when a replica's role or reachability changes."""
+        """Notified when a replica's role or reachability changes, and when a replica or group comes or goes."""
+        self.changes = 0
+        """The number of such changes."""
         self._admin = client.admin
-        self._error = ""
+        self._listed: set[str] | None = set()
+        """The replica groups that the name server has last listed, or None if it did not respond."""
         self._groups: dict[str, ClusterGroup] = {}
         self._replicas: dict[str, SampledReplica] = {}
         self._hurried = Notifier()
@@ -120,27 +123,35 @@ class Sampler:
             while True:
                 hurried = self._hurried.next
                 known = await self._find()
-                for address in [each for each in self._replicas if each not in known]:
+                for address in [each for each in self._replicas if known.get(each) != self._replicas[each].group]:
                     del self._replicas[address]  # this also ends its task
+                    self._announce()
                 for address, name in known.items():
                     if address not in self._replicas:
                         self._replicas[address] = SampledReplica(name, address)
                         nursery.start_soon(self._follow, self._replicas[address])
                 await self._rest(hurried)
 
+    def _announce(self) -> None:
+        self.changes += 1
+        self.news.notify()
+
     async def _find(self) -> dict[str, str]:
         """Map each replica's address to its replica group, as reported by the name servers and by other replicas."""
-        try:
-            with trio.fail_after(2 * RESPONSE_TIMEOUT_S):
-                cluster = await self._admin.cluster()
+        listed = None
+        with suppress(TrimqError), trio.move_on_after(2 * RESPONSE_TIMEOUT_S):
+            cluster = await self._admin.cluster()
+            listed = {group.name for group in cluster.groups}
             self._groups = {group.name: group for group in (*cluster.missing, *cluster.groups)} or self._groups
-            self._error = ""
-        except (TrimqError, trio.TooSlowError) as error:
-            self._error = str(error) or "no name server responds"
+        if listed != self._listed:
+            self._listed = listed
+            self._announce()
         known = {address: group.name for group in self._groups.values() for address in group.addresses.values()}
+        by_group: dict[str, list[SampledReplica]] = {}
         for replica in self._replicas.values():
-            if replica.declared is not None and replica.group in self._groups:
-                known |= {each.addr: replica.group for each in replica.declared.replicas.values() if each.addr}
+            by_group.setdefault(replica.group, []).append(replica)
+        for name in self._groups:
+            known |= dict.fromkeys(_members(by_group.get(name, [])), name)
         return known
 
     async def _follow(self, replica: SampledReplica) -> None:
@@ -152,7 +163,7 @@ class Sampler:
                 now = trio.current_time()
                 if replica.summary != before:
                     self._changed_at = stats_or_empty = now  # it may have restarted
-                    self.news.notify()
+                    self._announce()
                     self.hurry()  # the other replicas have probably changed too
                 if now >= stats_or_empty and replica.alive and not nursery.child_tasks:
                     stats_or_empty = now + (FIGURES_S if replica.is_trimq else RATES_S)
@@ -191,7 +202,7 @@ class Sampler:
         now = trio.current_time()
         groups = [self._group(group, now) for _, group in sorted(self._groups.items())]
         _name_nodes([replica for group in groups for replica in group["replicas"]])
-        return {"unreachable": self._error, "groups": groups}
+        return {"groups": groups, "changes": self.changes}
 
     def _group(self, group: ClusterGroup, now: float) -> Row:
         replicas = [each for each in self._replicas.values() if each.group == group.name]
@@ -212,7 +223,6 @@ class Sampler:
             "strategy": newest.strategy if newest is not None else "",
             "term": newest.term if newest is not None else 0,
             "leader": leader.timeline.node if leader is not None else None,
-            "leaderless": _ms(now - _last_led(timelines, now)) if is_trimq and leader is None else None,
             "replicas": sorted(
                 (
                     {
@@ -239,6 +249,15 @@ def _leader(replicas: list[SampledReplica]) -> SampledReplica | None:
     terms = [(each.status.term, each) for each in replicas if each.status is not None]
     newest = max((term for term, _ in terms), default=0)
     return next((each for term, each in terms if each.leads and term == newest), None)
+
+
+def _members(replicas: list[SampledReplica]) -> list[str]:
+    """Return the addresses of a group's members, from the best informed replica. A removed one still lists itself."""
+    views = [(each.declared, each) for each in replicas if each.declared is not None]
+    if not views:
+        return []
+    declared, _ = max(views, key=lambda view: (view[1].leads, view[0].term, view[1].alive))
+    return [each.addr for each in declared.replicas.values() if each.addr]
 
 
 def _replica(replica: SampledReplica, end: int | None, now: float) -> dict[str, object]:
@@ -280,14 +299,6 @@ def _name_nodes(replicas: list[Row]) -> None:
 
 def _others(timeline: Timeline, timelines: list[Timeline]) -> list[Timeline]:
     return [each for each in timelines if each is not timeline]
-
-
-def _last_led(timelines: list[Timeline], now: float) -> float:
-    """Return the last time at which any replica was leader, or else the start of the earliest timeline."""
-    led = [
-        span.end for timeline in timelines for span in spans(timeline, (), now - PAST_S, now) if span.kind == "leads"
-    ]
-    return max(led, default=min((timeline.changes[0].at for timeline in timelines if timeline.changes), default=now))
 
 
 def _election(pause: Pause, timelines: list[Timeline], now: float) -> dict[str, object]:

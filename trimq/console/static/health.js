@@ -66,7 +66,7 @@ export default {
   command: () => shell('doctor'),
   view: (health, at, beside) => [
     summary(health, beside.stale),
-    h('p.soft', {}, t('Name servers, replicas, leaders and consumer groups are checked every 15 seconds.')),
+    h('p.soft', {}, t('These are the findings of trimq doctor. It runs every 15 seconds, and whenever a replica changes.')),
     health.findings.length ? h('ol.findings', {}, health.findings.map((each) => h('li.card', { 'data-state': each.state }, h('h2', {}, finding(each.what)), h('p', {}, finding(each.seen), ' ', findingLink(each)), h('p', {}, h('span.soft', {}, t('Next step:'), ' '), h('code', {}, finding(each.next)))))) : null,
     drill(beside.drill),
   ],

@@ -35,10 +35,8 @@ function state({ replicas, up }) {
 const uptime = (node) => (node.since ? span(Math.max(0, Date.now() - node.since)) : none());
 
 function list(all) {
-  const builds = new Set(all.filter((each) => each.version).map((each) => `${each.version} ${each.commit}`));
   return [
     heading(null, t('Nodes')),
-    builds.size > 1 ? note('warn', t('The nodes run different builds.')) : null,
     all.length
       ? table(t('Nodes'), [
           [t('Node'), (each) => link(address('nodes', each.name), each.name), { class: 'name' }],
