@@ -21,6 +21,8 @@ spec:
   replicas: 3
   # A new replica group forms only when all three are up, so the pods must start in parallel.
   podManagementPolicy: Parallel
+  # With parallel pods, a rolling update would take a healthy pod while another is down. Run rollout.sh instead.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: trimq}
   template:

@@ -19,6 +19,8 @@ spec:
   serviceName: trimq-namesrv
   replicas: 2
   podManagementPolicy: Parallel
+  # With parallel pods, a rolling update would take a healthy pod while another is down. Run rollout.sh instead.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: trimq-namesrv}
   template:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -50,3 +53,38 @@ def test_a_broker_under_systemd_can_write_to_a_tier_directory(unit: str) -> None
     assert settings["ProtectSystem"] != "strict"
     assert "DynamicUser" not in settings  # implies "strict", and a user id that may change
     assert settings["User"] == "trimq"
+
+
+@pytest.mark.parametrize("name", ["broker.yaml", "namesrv.yaml"])
+def test_only_evictions_replace_pods_and_one_at_a_time(name: str) -> None:
+    found = {each["kind"]: each["spec"] for each in yaml.safe_load_all((KUBERNETES / name).read_text())}
+    assert found["StatefulSet"]["updateStrategy"] == {"type": "OnDelete"}
+    assert found["PodDisruptionBudget"]["maxUnavailable"] == 1
+    assert found["PodDisruptionBudget"]["selector"] == found["StatefulSet"]["selector"]
+
+
+KUBECTL = """#!/bin/sh
+case "$*" in
+  *eviction*) pod=$(sed 's/.*"name":"\\([^"]*\\)".*/\\1/')
+              if [ -s down ]; then echo "refused $pod" >>log; exit 1; fi
+              echo "$pod" >down; rm "old/$pod"; echo "evicted $pod" >>log ;;
+  *"get pods"*app=trimq,*) ls old ;;
+  *"get pods"*) ;;
+  *readyReplicas*) if [ -s down ]; then echo 2; else echo 3; fi ;;
+  *"get statefulset"*) echo 3 ;;
+  *) exit 2 ;;
+esac
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a POSIX shell")
+def test_the_rollout_repeats_refused_evictions_until_every_pod_is_new_and_ready(tmp_path: Path) -> None:
+    for name, text in {"kubectl": KUBECTL, "sleep": "#!/bin/sh\n: >down; echo ready >>log\n"}.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o700)
+    (tmp_path / "old").mkdir()
+    for pod in "ab":
+        (tmp_path / "old" / pod).touch()
+    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}"}
+    subprocess.run([KUBERNETES / "rollout.sh", "mq"], cwd=tmp_path, env=environment, check=True)
+    assert (tmp_path / "log").read_text().splitlines() == ["evicted a", "refused b", "ready", "evicted b", "ready"]
