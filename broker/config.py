@@ -343,8 +343,8 @@ class BrokerConfig:
 
     # --- listeners and advertised addresses
     namesrv: tuple[str, ...] = _key("namesrvAddr", values.address_list(), ())
-    extra_namesrv: tuple[str, ...] = _key("extraNamesrvAddr", values.address_list(), ())
-    """More name servers to register with. Unlike `namesrv`, it can be changed at run time."""
+    cluster_namesrv: tuple[str, ...] = _key("clusterNamesrvAddr", values.address_list(), ())
+    """The name servers since the last change of machines. The broker registers with these and with `namesrv`."""
     fetch_namesrv: bool = _key("fetchNamesrvAddrByAddressServer", values.boolean(), False)
     """If namesrvAddr is unset, fetch the name servers from http://rmqAddressServerDomain:8080/rocketmq/nsaddr."""
     address_server: str = _key("rmqAddressServerDomain", values.text(r"[\w.:-]*", "a host, or host:port"), "")

@@ -24,7 +24,7 @@ _FIELDS = {
     "defaultTopicQueueNums": "default_topic_queues",
     "fileReservedTime": "reserved_hours",
     "diskMaxUsedSpaceRatio": "disk_used_ratio",
-    "extraNamesrvAddr": "extra_namesrv",
+    "clusterNamesrvAddr": "cluster_namesrv",
     "maintenanceNode": "maintenance_node",
 }
 """Maps the keys of `metadata.settings.ALLOWED` to the fields of the configuration."""

@@ -359,7 +359,7 @@ class Registration(Component):
             await trio.sleep(REFRESH_S if declared else RETRY_S)
 
     def _set_servers(self, nursery: trio.Nursery) -> None:
-        addresses = (*self._listed, *in_force(self._config, self._state).extra_namesrv)
+        addresses = (*self._listed, *in_force(self._config, self._state).cluster_namesrv)
         for address in [each for each in self._following if each not in addresses]:
             self._following.pop(address).cancel()
             self._servers.pop(address, None)
@@ -443,8 +443,16 @@ class Registration(Component):
         server.problem = problem
 
     def problems(self) -> dict[str, str]:
-        """Return the name servers that may lack this replica's routes, each with the reason."""
-        return {address: why for address, each in self._servers.items() if (why := each.problem or each.failure)}
+        """Return the name servers that may lack this replica's routes, each with the reason.
+
+        One that only the file lists may be silent, because the file is not changed when a machine is removed.
+        """
+        expected = in_force(self._config, self._state).cluster_namesrv or self._servers
+        return {
+            address: why
+            for address, each in self._servers.items()
+            if (why := each.problem or (each.failure if address in expected else ""))
+        }
 
     def _version(self) -> DataVersion:
         return data_version(self._state, self._replicator, self._stamp)

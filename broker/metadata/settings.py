@@ -36,7 +36,7 @@ ALLOWED: Mapping[str, Callable[[str], bool]] = {
     "defaultTopicQueueNums": _count,
     "fileReservedTime": _count,
     "diskMaxUsedSpaceRatio": _percent,
-    "extraNamesrvAddr": _word,
+    "clusterNamesrvAddr": _word,
     "maintenanceNode": _word,
 }
 """The keys that can be changed at runtime, each with the validator for its values."""

@@ -39,6 +39,8 @@ OFFLINE = {
     "drill": "starts its own cluster",
     "init": "writes local files",
     "node": "starts its own servers",
+    "broker recover": "changes a stopped store",
+    **{f"machine {verb}": "needs a directory too; see tests/cli/test_machines.py" for verb in ("add", "remove")},
     **{
         f"cluster {verb}": "acts on local processes; see tests/testing/drill/test_cluster_status.py"
         for verb in ("up", "status", "kill", "drill", "down", "wipe", "logs", "start", "stop", "pause", "resume")
@@ -119,6 +121,9 @@ WHOLE_CLUSTER = {
     "broker drain": "broker-a --wait 0 --dry-run",
     "broker delete": "broker-a --dry-run",
     "broker sync": "",
+    "machine list": "",
+    "machine maintenance": "n0 --end --wait 20",
+    "machine replace": "n0 --wait 20",
     "admin clusterList": "",
     "admin group list": "",
     "admin haStatus": "",

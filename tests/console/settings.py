@@ -21,6 +21,8 @@ LIVE = {
     "defaultTopicQueueNums": "The most queues that an automatically created topic gets in each replica group",
     "fileReservedTime": "Retention: the hours for which messages are kept, consumed or not. Topics can have less",
     "diskMaxUsedSpaceRatio": "Retention: above this disk usage, in percent, expired messages are deleted at any hour",
+    "clusterNamesrvAddr": "The name servers since the last change of machines. Brokers also register with these",
+    "maintenanceNode": "The node that is in maintenance: it hands over leadership, and gets none back",
 }
 """Keys whose text in the reference depends on neighbouring entries, which the console does not show."""
 

@@ -167,7 +167,8 @@ async def lose_two(site: Site) -> None:
     site.stop("a")
     shutil.rmtree("a/data")
     site.start("a")
-    assert sorted((await site.run("consume kept --no-follow")).split()[-3:]) == ["one", "three", "two"]
+    kept = (await site.run("consume kept --no-follow")).splitlines()
+    assert sorted(line.split()[-1] for line in kept) == ["one", "three", "two"]
     await site.run("machine add {a} {f}")
     await site.healthy()
     await site.run("machine list")

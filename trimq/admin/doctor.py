@@ -254,8 +254,7 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         return
     silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
     silent = [node for node in silent if group.replicas[node].addr not in refusals]
-    emptied = [node for node, replica in sorted(group.replicas.items()) if replica.is_empty]
-    emptied = emptied if any(replica.last for replica in group.replicas.values()) else []
+    emptied = [node for node, replica in sorted(group.replicas.items()) if replica.is_empty and group.has_data]
     if group.leader is None:
         yield _leaderless(group, silent, emptied)
     if group.maintenance:
@@ -308,8 +307,8 @@ def _for_silent(group: GroupReport, node: str) -> str:
         return "start it"
     flag = " --maintenance" if node in group.voters and len(group.voters) <= 3 else ""
     return (
-        f"start it. If it is lost, run trimq machine replace {node} --with HOST; or without the directory of trimq "
-        f"init, trimq broker remove-replica {group.name} {node}{flag}, and add another"
+        f"start it. If its disk is lost, then run trimq machine replace {node}. If the machine is lost, run trimq "
+        f"machine replace {node} --with HOST, or trimq broker remove-replica {group.name} {node}{flag}"
     )
 
 

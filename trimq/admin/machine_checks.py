@@ -62,7 +62,7 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
         (group.name, node, replica.addr)
         for group in groups
         for node, replica in sorted((group.replicas or {}).items())
-        if replica.pid and replica.addr
+        if replica.pid and replica.addr and not (replica.is_empty and group.has_data)
     ]
     results = await in_parallel(places, invoke)
     machines = [each for each in results if isinstance(each, Machine)]

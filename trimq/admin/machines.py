@@ -169,7 +169,7 @@ class Machines:
 
     async def register_with(self, name_servers: Sequence[str]) -> None:
         """Make all brokers register with these name servers, beside those in their files."""
-        await self._set("extraNamesrvAddr", ";".join(name_servers))
+        await self._set("clusterNamesrvAddr", ";".join(name_servers))
 
     async def _set(self, key: str, value: str, group: str | None = None) -> None:
         """Change a setting. Retry for a while, because the step before may have changed the leader."""

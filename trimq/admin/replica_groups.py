@@ -123,6 +123,11 @@ class GroupReport:
         return [node for node, replica in sorted((self.replicas or {}).items()) if not replica.learner]
 
     @property
+    def has_data(self) -> bool:
+        """Whether the group has formed, so that a member with an empty store has lost it."""
+        return any(replica.last for replica in (self.replicas or {}).values())
+
+    @property
     def is_apache(self) -> bool:
         """Whether these are Apache RocketMQ brokers, which do not support the status request."""
         return self.replicas is None and any(map(is_unsupported, self.errors.values()))

@@ -46,6 +46,8 @@ def _in_node(path: Path) -> Iterator[tuple[list[BrokerConfig], Env]]:
             yield configs, system_env()
     except* (ConfigError, StartError) as errors:
         raise BadRequest(str(first_cause(errors))) from None
+    except* BlockingIOError:
+        raise BadRequest(f"the node of {path} is running: stop it first") from None
 
 
 @click.command()
