@@ -221,7 +221,7 @@ class DynamicGroups:
     async def _open(self, config: BrokerConfig) -> str:
         """Start a supervised replica and return its client address. Raises `StartError`."""
         if first := next((each for each in self._broker.replicas if each.config is self._base), None):
-            config = replace(config, extra_namesrv=in_force(self._base, first.state).extra_namesrv)
+            config = replace(config, cluster_namesrv=in_force(self._base, first.state).cluster_namesrv)
         number = self._broker.add()
         supervisor = Supervisor(self._broker, number, config, self._node, self._env, self)
         self._nursery.start_soon(supervisor.run)
