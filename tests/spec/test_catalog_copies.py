@@ -1,5 +1,6 @@
 """What is copied on the side, with a topic or a queue, respects deletions, limits and quotas."""
 
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -165,8 +166,12 @@ def test_kept_offsets_move_with_their_queue(case):
         run_cluster(scenario)
 
 
-@in_cluster
-async def test_a_missed_deletion_drops_the_offsets_that_an_earlier_one_has_kept(cluster, mq, a, b):
+@pytest.mark.parametrize("drops", [[True], [False, True], [True, False]], ids=str)
+def test_a_missed_deletion_drops_the_offsets_that_an_earlier_one_has_kept(drops):
+    in_cluster(partial(miss_deletions, drops))()
+
+
+async def miss_deletions(drops, cluster, mq, a, b):
     async def consume():
         async with mq.subscribe("jobs", group="billing", start=Start.FIRST) as jobs:
             with trio.fail_after(30):
@@ -177,8 +182,9 @@ async def test_a_missed_deletion_drops_the_offsets_that_an_earlier_one_has_kept(
     await consume()
     await mq.admin.delete_group("billing", offsets=False)
     files = await backup_of(b)
-    await subscribe(mq, "billing")
-    await mq.admin.delete_group("billing")
+    for drop in drops:
+        await mq.admin.update_group("billing")
+        await mq.admin.delete_group("billing", offsets=drop)
     await b.kill()
     b.restore(files)
     await b.boot()

@@ -76,7 +76,10 @@ def tombstone_op(admission: Admission, name: str, token: str, *, drop_offsets: b
     known = export(admission.view.tables, name)[0]
     identity = token if drop_offsets else token + _KEEPS_OFFSETS
     if known.identity != identity:
-        known = Version(known.generation + 1, identity, admission.log_time())
+        generation = known.generation + 1
+        known = Version(
+            generation, identity, admission.log_time(), dropped=generation if drop_offsets else known.dropped
+        )
     return VERSIONS.put((CONSUMER_GROUP, name), known)
 
 
@@ -129,7 +132,7 @@ def adopt(admission: Admission, name: str, version: Version, fields: Fields | No
         if not version.supersedes(known):
             return
         merged = structs.replace(version, stamps={})
-        _delete_unless_used(admission, name, merged)
+        _delete_unless_used(admission, name, merged, drop_offsets=_drops_offsets(version, known))
         after = None
         if known.copied == version.identity and before is not None and before == fields:
             merged, after = version, before
@@ -149,7 +152,12 @@ def adopt(admission: Admission, name: str, version: Version, fields: Fields | No
         admission.put_ops([*ops, VERSIONS.put((CONSUMER_GROUP, name), merged)])
 
 
-def _delete_unless_used(admission: Admission, name: str, deletion: Version) -> None:
+def _drops_offsets(deletion: Version, known: Version) -> bool:
+    """Return whether this deletion keeps no offsets, or an earlier one that is not known here."""
+    return not deletion.identity.endswith(_KEEPS_OFFSETS) or deletion.dropped > known.dropped
+
+
+def _delete_unless_used(admission: Admission, name: str, deletion: Version, *, drop_offsets: bool) -> None:
     """Delete a group with its retries and dead letters, unless consumers have used it here since the deletion.
 
     Those consumers would have created a new group, whose offsets and messages are not to be lost.
@@ -157,11 +165,12 @@ def _delete_unless_used(admission: Admission, name: str, deletion: Version) -> N
     tables = admission.view.tables
     group = tables.groups.get(name)
     if group is None:
-        _drop_kept_offsets(admission, name, deletion)
+        if drop_offsets:
+            _drop_kept_offsets(admission, name, deletion)
         return
     if _last_use_ms(admission, group) >= deletion.since_ms:
         return
-    ops = deletion_ops(tables, name, drop_offsets=not deletion.identity.endswith(_KEEPS_OFFSETS))
+    ops = deletion_ops(tables, name, drop_offsets=drop_offsets)
     if len(REDRIVE_PREFIX + name) < MAX_GROUP_BYTES:  # a name that was cut short may serve other groups too
         ops += deletion_ops(tables, REDRIVE_PREFIX + name, drop_offsets=True)
     for owned in (retry_topic(name), dlq_topic(name)):
@@ -171,10 +180,10 @@ def _delete_unless_used(admission: Admission, name: str, deletion: Version) -> N
 
 
 def _drop_kept_offsets(admission: Admission, name: str, deletion: Version) -> None:
-    """Drop the offsets that an earlier deletion has kept, if this one keeps none. Only a group can be deleted."""
+    """Drop the offsets that an earlier deletion has kept. Only a group can be deleted."""
     gid = admission.view.tables.groups.retired.get(name)
     is_earlier = admission.state.change_times.deleted[CONSUMER_GROUP].get(name, 0) < deletion.since_ms
-    if gid is not None and is_earlier and not deletion.identity.endswith(_KEEPS_OFFSETS):
+    if gid is not None and is_earlier:
         admission.put_ops(
             [GroupPut(gid, name, {}), GroupDel(gid, True), VERSIONS.put((CONSUMER_GROUP, name), deletion)]
         )
