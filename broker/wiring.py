@@ -591,7 +591,6 @@ class Wiring:
             address=lambda: self.address,
             pid=self.env.pid,
             started_ms=clock.wall_ms(),
-            started_s=trio.current_time(),
             version=self.env.version,
         )
 

@@ -123,7 +123,6 @@ class Parts:
     """The TLS settings that the client port uses."""
     pid: int
     started_ms: int
-    started_s: float
     """The start time on the monotonic clock."""
     version: str
 
@@ -235,7 +234,6 @@ class BrokerAdmin(Component):
         now = parts.clock.wall_ms()
         times = self._admission.leader_term.statistics.put_times
         used = f"{1 - free / total:.4f}" if total else "0"
-        passed_ms = (trio.current_time() - parts.started_s) * 1000
         disk_s = parts.timings.disk.median()
         figures = {
             "trimqVersion": parts.version,
@@ -248,7 +246,7 @@ class BrokerAdmin(Component):
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),
             "taskFailuresPerMinute": str(round(60 * rates.rate("task_failures", 6))),
-            "clockMovedMs": str(round(now - parts.started_ms - passed_ms)),
+            "clockMovedMs": str(parts.store.ages.moved_ms()),
             "brokerVersionDesc": VERSION_NAME,
             "brokerVersion": str(VERSION),
             "brokerActive": str(status.health is StorageHealth.OK).lower(),

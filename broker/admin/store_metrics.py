@@ -16,6 +16,7 @@ from broker.deferred.timer import UNIT_WORDS, TimerService
 from broker.histogram import Histogram
 from broker.hooks import Component, background_task
 from broker.log.admission import Admission
+from broker.log.steady_time import stored_shift_ms
 from broker.metadata.ops import key_of
 from broker.metadata.state import GroupState
 from broker.replication.replicator import RaftReplicator
@@ -90,7 +91,8 @@ class StoreMetrics(Component):
         ]
         if sum(end - start for start, end in waiting.values()) > TIMERS_MAX:
             return families
-        now_ms, remaining, overdue_ms = self._clock.wall_ms(), Histogram(DUE_WITHIN_S), 0
+        now_ms = self._clock.wall_ms() + stored_shift_ms(self._state.tables)
+        remaining, overdue_ms = Histogram(DUE_WITHIN_S), 0
         for queue, (start, end) in waiting.items():
             for first in range(start, end, SLICE):
                 words = await self._store.queues.units(keys[queue], first, min(SLICE, end - first))

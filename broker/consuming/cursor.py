@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
 from broker.hooks import Component, on_term_begin, on_term_end
+from broker.log.steady_time import stored_shift_ms
 from broker.metadata import legacy
 from broker.metadata.holds import HOLDS
 from broker.metadata.leases import Lease, LeaseState, LeaseTable
@@ -123,7 +124,20 @@ class Cursors(Component):
         return self._admission.view.tables.settings.feature_level >= LEVEL_7
 
     def log_time(self) -> int:
+        """Return the time that orders pops and resets."""
         return self._admission.log_time()
+
+    def steady_time(self) -> int:
+        """Return the time at which leases end."""
+        return self._admission.steady_time()
+
+    def log_time_of(self, steady_ms: int) -> int:
+        if not self._admission.clock_shift_ms():
+            return steady_ms
+        return steady_ms - self.steady_time() + self.log_time()
+
+    def wall_time_of(self, steady_ms: int) -> int:
+        return steady_ms - stored_shift_ms(self._admission.view.tables)
 
     def newest_offset(self, gid: int, key: int) -> int:
         """Return the latest offset that a member which pulls has committed, even if it is not in the log yet."""
@@ -218,7 +232,7 @@ class Cursors(Component):
 
     def start_timer(self, gid: int, key: int, lease: Lease, offsets: Sequence[int], grace_s: float = 0.0) -> None:
         """Start the timer of a lease on these ascending offsets. A consumer that holds it gets at least `grace_s`."""
-        left_s = max((lease.until_ms - self._admission.log_time()) / 1000, grace_s if lease.is_held else 0.0)
+        left_s = max((lease.until_ms - self.steady_time()) / 1000, grace_s if lease.is_held else 0.0)
         self.timers.start(LeaseTimer(trio.current_time() + left_s, gid, key, offsets[0], offsets[-1], lease))
 
     def _arrived(self, queues: Sequence[ChainedQueue]) -> None:
@@ -439,8 +453,9 @@ class Cursor:
         unfinished = [*(at for at in self.offsets() if at >= head and at not in retried), self._leases.next]
         gaps = [(at + 1, end) for at, end in pairwise(unfinished) if at + 1 < end]
         progress = replace(progress, finished=union([*progress.finished, *gaps])[:PAIRS_MAX])
-        if (left_ms := lease.until_ms - self._all.log_time()) > 0:
-            progress = replace(progress, delayed=Delay(offset=head, due_ms=lease.until_ms, length_ms=left_ms))
+        if (left_ms := lease.until_ms - self._all.steady_time()) > 0:
+            due_ms = self._all.wall_time_of(lease.until_ms)
+            progress = replace(progress, delayed=Delay(offset=head, due_ms=due_ms, length_ms=left_ms))
         attempts = dict(progress.attempts)
         for offset, lease in batch.items():
             attempt = lease.failures + (offset == head and self._has_failed(head)) + 1
@@ -532,7 +547,7 @@ class Cursor:
         if unread := range(start, min(end, start + ADOPT_MAX - self.unfinished)):
             finished = self.pushed.finished
             offsets = [offset for offset in unread if not includes(finished, offset)]
-            self.take_unread(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.log_time()), unread.stop)
+            self.take_unread(change, offsets, Lease(LeaseState.RELEASED, 0, self._all.steady_time()), unread.stop)
 
     def adopt_ready(self) -> None:
         """Do the same for the ready messages, which otherwise wait in their queue."""

@@ -81,7 +81,7 @@ class DeletedRetries(Component):
         if not is_deleted and _record_at(offset, await queue.fetch_stored(group.name, offset, 1, PAGE_BYTES)):
             return b""  # compaction has kept it
         record = _record_at(offset, await queue.fetch_delivered(group.name, offset, 1, PAGE_BYTES))
-        return b"" if record is None else _as_delayed(record, group.name, lease.until_ms)
+        return b"" if record is None else _as_delayed(record, group.name, self._cursors.wall_time_of(lease.until_ms))
 
 
 def _record_at(offset: int, found: Found) -> Record | None:

@@ -55,8 +55,13 @@ __all__ = ["CronSchedules", "cron_schedules_of", "occurrence"]
 
 log = logging.getLogger(__name__)
 
-RATE_OCCURRENCES: Final = 10
+MINUTE_MS: Final = 60_000
+HOUR_MS: Final = 60 * MINUTE_MS
+HEADER_BYTES: Final = 200
+"""About what an occurrence's record has besides the declared body and properties."""
 LATE_MS: Final = 60_000
+REWIND_MS: Final = 3 * HOUR_MS
+"""After the clock is set back by less, no occurrence is sent again. cron draws the line at the same place."""
 SCHEDULES_MAX: Final = 1_000
 """The limit for one topic."""
 SHARED_MAX: Final = 10_000
@@ -86,11 +91,19 @@ def occurrence(cron: str, zone: str, from_ms: int, *, back: bool = False) -> int
 
 
 def _rate(schedule: CronSchedule, now_ms: int) -> int:
-    """Return the bytes per second that a schedule sends from its next occurrence on, over `RATE_OCCURRENCES`."""
-    first = last = occurrence(schedule.cron, schedule.zone, now_ms)
-    for _ in range(RATE_OCCURRENCES):
-        last = occurrence(schedule.cron, schedule.zone, last)
-    return (len(schedule.body) + len(schedule.properties)) * RATE_OCCURRENCES * 1000 // (last - first)
+    """Return the bytes per second that a schedule sends in an hour in which it runs. All such hours are alike."""
+    first = occurrence(schedule.cron, "UTC", now_ms)
+    per_minute = _count(schedule.cron, first - first % MINUTE_MS, MINUTE_MS, 1000)
+    minutes = _count(schedule.cron, first - first % HOUR_MS, HOUR_MS, MINUTE_MS)
+    return (HEADER_BYTES + len(schedule.body) + len(schedule.properties)) * per_minute * minutes * 1000 // HOUR_MS
+
+
+def _count(cron: str, start_ms: int, length_ms: int, step_ms: int) -> int:
+    """Return how many steps of a period have an occurrence."""
+    count, at = 0, start_ms
+    while (at := occurrence(cron, "UTC", at - 1)) < start_ms + length_ms:
+        count, at = count + 1, at - at % step_ms + step_ms
+    return count
 
 
 def _message(schedule: CronSchedule, topic: Topic, due_ms: int) -> PutMessage:
@@ -150,6 +163,7 @@ class CronSchedules(DeliveryLoop):
         self._access = access
         self._pipeline = pipeline
         self._peers = peers
+        self._shift_ms = 0
         self._stuck: set[tuple[int, str]] = set()  # membership only
         """The schedules whose failure to send has already been logged."""
         self._due: list[tuple[int, tuple[int, str]]] = []
@@ -283,7 +297,8 @@ class CronSchedules(DeliveryLoop):
                 await trio.lowlevel.checkpoint()
 
     async def _deliver_due(self) -> float:
-        if len(self._due) >= self._reload_at:
+        before_ms, self._shift_ms = self._shift_ms, self._admission.clock_shift_ms()
+        if len(self._due) >= self._reload_at or self._shift_ms != before_ms:
             await self._reload()
         keys, now = dict[tuple[int, str], None](), self._clock.wall_ms()
         while self._due and self._due[0][0] <= now and len(keys) < SLICE:
@@ -305,7 +320,7 @@ class CronSchedules(DeliveryLoop):
             self._log(_ending(key))
             return retry_at
         if due > now:
-            return due
+            return retry_at if self._rewind(key, due, now) else due
         await trio.lowlevel.checkpoint()
         await self._replicator.capacity()
         try:
@@ -323,6 +338,16 @@ class CronSchedules(DeliveryLoop):
             return retry_at
         self._stuck.discard(key)
         return again
+
+    def _rewind(self, key: tuple[int, str], due: int, now: int) -> bool:
+        """Return a schedule to the present if a clock that was far ahead has moved it on, and say whether so."""
+        schedule = self._admission.view.tables.rows.get(SCHEDULES, key)
+        if schedule is None or self._state.log_time <= now + REWIND_MS:
+            return False
+        following = occurrence(schedule.cron, schedule.zone, now)
+        if following < due:
+            self._log([SCHEDULES_DUE.put(key, following)])
+        return following < due
 
     def _deliver(self, key: tuple[int, str]) -> int:
         """Store one occurrence if it is still due, and return when to check again. Raises `Refused`."""

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import trio
 
@@ -22,6 +23,7 @@ from broker.deferred.quarantine import Copier, PendingCopy
 from broker.hooks import Component, leader_task, on_stored, retains_log
 from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused
+from broker.log.steady_time import STEP_MS
 from broker.metadata.ops import Op, TopicPut, key_of, tid_of
 from broker.metadata.row_kinds import DELAY_OFFSETS
 from broker.metadata.state import GroupState
@@ -57,6 +59,7 @@ DELAY_TOPIC = "SCHEDULE_TOPIC_XXXX"
 
 BATCH_MAX = 64
 """The maximum number of messages delivered in one entry."""
+SEEN_MAX = 64
 FORMING_S = 0.05
 """The polling interval until a group's first leader has created the topic. Short, so that no early message is late."""
 IDLE_S = 1.0
@@ -212,6 +215,29 @@ class _Level:
     key: int
     next: int
     """The next queue offset to deliver, past any deliveries that are still in flight."""
+    seen: deque[tuple[int, float]] = field(default_factory=deque)
+    """While store times are ahead of the clock: the queue's end, and the Trio time at which it is due up to there."""
+
+    def note_end(self, end: int, now_s: float) -> None:
+        """Start the wait of the messages that are new, rounded up so that there are at most `SEEN_MAX` notes."""
+        due_s = now_s + self.delay_ms / 1000
+        if self.seen and end <= self.seen[-1][0]:
+            return
+        if self.seen and due_s <= self.seen[-1][1]:
+            self.seen[-1] = end, self.seen[-1][1]
+        else:
+            self.seen.append((end, due_s + self.delay_ms / 1000 / SEEN_MAX))
+
+    def waited(self, now_s: float) -> tuple[int, float]:
+        """Return how many messages have waited for the delay since they were noted, and the seconds until more have."""
+        while self.seen and self.seen[0][0] <= self.next:
+            self.seen.popleft()
+        count = 0
+        for end, due_s in self.seen:
+            if due_s > now_s:
+                return count, due_s - now_s
+            count = end - self.next
+        return count, IDLE_S
 
 
 class DelayLevels(DeliveryLoop):
@@ -292,7 +318,9 @@ class DelayLevels(DeliveryLoop):
 
     async def _deliver_level(self, level: _Level) -> float:
         """Deliver the due messages of one level. Return the seconds until its next message is due."""
-        while level.next < self._store.queues.next_offset(level.key):
+        while level.next < (end := self._store.queues.next_offset(level.key)):
+            if self._state.log_time > self._clock.wall_ms() + STEP_MS:
+                level.note_end(end, trio.current_time())
             await self._replicator.capacity()
             found = await self._store.get_from_disk(level.key, level.next, BATCH_MAX, self._copier.batch_bytes, None)
             records = [record for part in found.parts for record in unpack_records(part)]
@@ -301,11 +329,12 @@ class DelayLevels(DeliveryLoop):
                 continue
             now = self._clock.wall_ms()
             # Deliver in order, stopping at the first message that is not due yet.
-            due = records[: _due_count(records, now - level.delay_ms)]
+            waited, left_s = level.waited(trio.current_time())
+            due = records[: max(waited, _due_count(records, now - level.delay_ms))]
             if due:
                 self._deliver(level, due)
             if len(due) < len(records):
-                return (records[len(due)].store_ms + level.delay_ms - now) / 1000
+                return min(left_s, (records[len(due)].store_ms + level.delay_ms - now) / 1000)
         return IDLE_S
 
     def _deliver(self, level: _Level, records: Sequence[Record]) -> None:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.config import BrokerConfig
 from broker.deferred.delay import delayed, divert, real_message
@@ -42,12 +42,15 @@ __all__ = [
     "TIMER_QUEUES",
     "TIMER_TOPIC",
     "DelayRouter",
+    "Now",
     "Wheel",
+    "corrected_due",
     "delay_level",
     "due_of",
     "real_timed",
+    "rolled",
     "slot_of",
-    "time",
+    "stored_at",
     "wanted_due",
 ]
 
@@ -108,33 +111,72 @@ def wanted_due(found: Mapping[str, str], now_ms: int) -> int | None:
     return None
 
 
-def time(message: PutMessage, due_ms: int, now_ms: int, wheel: Wheel, queue: int) -> None:
-    """Turn `message` into one that waits for `due_ms` and then goes to `queue`. Raises `Refused`."""
-    message.properties = properties.updated(message.properties, {b"TIMER_OUT_MS": b"%d" % due_ms})
-    divert(message, queue, TIMER_TOPIC, wheel.queue_for(due_ms, now_ms))
+class Now(NamedTuple):
+    """A leader's reading of the clock. Due times in the timer topic are steady times (`broker.log.steady_time`)."""
+
+    wall_ms: int
+    shift_ms: int
+
+    @property
+    def steady_ms(self) -> int:
+        return self.wall_ms + self.shift_ms
 
 
-def due_of(record: Record) -> int:
-    """Return the due time of a stored timed message."""
-    text = properties.get(record.properties, b"TIMER_OUT_MS")
+def _stamped(raw: bytes, due_ms: int, now: Now) -> bytes:
+    stamps = {b"TIMER_OUT_MS": b"%d" % due_ms}
+    if now.shift_ms:
+        stamps |= {properties.TIMER_SHIFT: b"%d" % now.shift_ms, b"TIMER_ENQUEUE_MS": b"%d" % now.wall_ms}
+    return properties.updated(raw, stamps)
+
+
+def _number(record: Record, name: bytes) -> int:
+    text = properties.get(record.properties, name)
     return int(text) if text is not None and text.isdigit() else 0
 
 
-def real_timed(record: Record, now_ms: int) -> PutMessage | None:
+def due_of(record: Record) -> int:
+    """Return the due time under which a timed message is stored."""
+    return _number(record, b"TIMER_OUT_MS")
+
+
+def stored_at(record: Record) -> Now:
+    """Return the clock's reading when a timed message was stored."""
+    shift_ms = _number(record, properties.TIMER_SHIFT)
+    return Now(_number(record, b"TIMER_ENQUEUE_MS") if shift_ms else record.store_ms, shift_ms)
+
+
+def corrected_due(record: Record, now: Now) -> int:
+    """Return a timed message's due time, which is later than `due_of` if the clock has been set back since.
+
+    The exception is a duration that began while the clock was ahead: it ends when that much time has passed.
+    """
+    if not now.shift_ms:
+        return due_of(record)
+    then, raw = stored_at(record), record.properties
+    is_duration = any(properties.get(raw, name) is not None for name in (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS"))
+    if is_duration and then.wall_ms > now.wall_ms and not _number(record, b"TIMER_ROLL_TIMES"):
+        return due_of(record)
+    return due_of(record) + now.shift_ms - then.shift_ms
+
+
+def real_timed(record: Record, now: Now) -> PutMessage | None:
     """Return the message that a timed record becomes in its real topic, or None if it names no real topic."""
     message = real_message(record)
     if message is not None:
-        message.properties = properties.annotated(message.properties, {b"TIMER_DEQUEUE_MS": b"%d" % now_ms})
+        stamps = {b"TIMER_DEQUEUE_MS": b"%d" % now.wall_ms}
+        if now.shift_ms:
+            stamps = {b"TIMER_OUT_MS": b"%d" % (corrected_due(record, now) - now.shift_ms), **stamps}
+            message.properties = properties.without(message.properties, properties.TIMER_SHIFT)
+        message.properties = properties.annotated(message.properties, stamps)
     return message
 
 
-def rolled(record: Record, now_ms: int, wheel: Wheel) -> PutMessage:
+def rolled(record: Record, now: Now, wheel: Wheel) -> PutMessage:
     """Return a copy of a timed message for its slot if it is due soon, and otherwise for the far queue again."""
-    message = copy_of(record)
-    text = properties.get(record.properties, b"TIMER_ROLL_TIMES")
-    times = int(text) + 1 if text is not None and text.isdigit() else 1
-    message.properties = properties.annotated(record.properties, {b"TIMER_ROLL_TIMES": b"%d" % times})
-    message.queue_id = wheel.queue_for(due_of(record), now_ms)
+    message, due_ms = copy_of(record), corrected_due(record, now)
+    times = {b"TIMER_ROLL_TIMES": b"%d" % (_number(record, b"TIMER_ROLL_TIMES") + 1)}
+    message.properties = properties.annotated(_stamped(record.properties, due_ms, now), times)
+    message.queue_id = wheel.queue_for(due_ms, now.steady_ms)
     return message
 
 
@@ -178,10 +220,11 @@ class DelayRouter:
         if self._admission.view.topic(TIMER_TOPIC.encode()) is None:
             raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this replica group is still initializing: try again")
         real, queue = message.topic.decode(), self.queue_of(message)
-        # The due time must be after the log time, which the timer's cursor may have reached (`broker.deferred.timer`).
-        logged = self._admission.log_time()
-        due = max(due, logged + 1)
-        time(message, due, logged, self._wheel, queue)
+        # The due time must be after the steady time, which the timer's cursor may have reached (`timer.py`).
+        steady, shift = self._admission.steady_time(), self._admission.clock_shift_ms()
+        due = max(due + shift, steady + 1)
+        message.properties = _stamped(message.properties, due, Now(now, shift))
+        divert(message, queue, TIMER_TOPIC, self._wheel.queue_for(due, steady))
         unique = found.get(properties.UNIQ_KEY, "")
         if unique:
             message.recall_handle = make_handle(real, self._config.broker_name, due, unique)

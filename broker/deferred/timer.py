@@ -12,7 +12,7 @@ step takes longer as the number of messages grows.
 There is one subtlety. A message that is admitted but not dispatched yet is not in the slot, and the cursor must not
 pass it. Before delivering up to a time T, the task therefore waits until the queue is dispatched up to the end that it
 had when T was read. Anything admitted later is due after T, because `DelayRouter` never sets a due time at or before
-the log time.
+the steady time.
 
 **A recall** finds its message by due time if the slot is short, and otherwise by unique id in the key index, which also
 finds a copy that has been rolled since. Checking that the message is still pending and adding op 25 are one step, so a
@@ -29,7 +29,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import compress, repeat
+from itertools import compress, repeat, takewhile
 from typing import Final
 
 import trio
@@ -44,16 +44,20 @@ from broker.deferred.delay_routing import (
     SLOTS,
     TIMER_QUEUES,
     TIMER_TOPIC,
+    Now,
     Wheel,
+    corrected_due,
     due_of,
     real_timed,
     rolled,
     slot_of,
+    stored_at,
 )
 from broker.deferred.quarantine import Copier
 from broker.hooks import Component, background_task, on_stored, retains_log
 from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Response, refusal_frame
+from broker.log.steady_time import stored_shift_ms
 from broker.metadata.ops import key_of, queue_of, tid_of
 from broker.metadata.state import GroupState
 from broker.metadata.timers import CANCELLED_MAX, QueueDone, TimerCancel, TimerDone
@@ -277,8 +281,12 @@ class TimerService(DeliveryLoop):
         self._roll_ms = 0
         self._active = set(range(TIMER_QUEUES))
 
+    def _now(self) -> Now:
+        shift_ms = self._admission.clock_shift_ms()
+        return Now(self._clock.wall_ms(), shift_ms)
+
     async def _deliver_due(self) -> float:
-        soonest = self._clock.wall_ms() + int(IDLE_S * 1000)
+        soonest = self._now().steady_ms + int(IDLE_S * 1000)
         for queue in sorted(self._active):
             if self._failed:
                 break
@@ -286,12 +294,12 @@ class TimerService(DeliveryLoop):
             if start >= end:
                 self._active.discard(queue)
             elif queue == FAR_QUEUE:
-                if self._clock.wall_ms() >= self._roll_ms:
+                if self._now().steady_ms >= self._roll_ms:
                     self._roll_ms = await self._roll(start, end)
                 soonest = min(soonest, self._roll_ms)
             else:
                 soonest = min(soonest, await self._serve(queue, start))
-        return (soonest - self._clock.wall_ms()) / 1000
+        return (soonest - self._now().steady_ms) / 1000
 
     def _bounds(self, queue: int) -> tuple[int, int]:
         """Return a queue's range of pending offsets in the leader's view, which excludes deliveries in flight."""
@@ -302,8 +310,8 @@ class TimerService(DeliveryLoop):
     # --- one slot
 
     async def _serve(self, queue: int, start: int) -> int:
-        """Deliver one queue's due messages. Return when to check it again, in wall-clock milliseconds."""
-        now = self._clock.wall_ms()
+        """Deliver one queue's due messages. Return the steady time at which to check it again."""
+        now = self._now().steady_ms
         slot = self._slots.get(queue)
         if slot is None:
             number = self._ahead.get(queue)
@@ -318,7 +326,7 @@ class TimerService(DeliveryLoop):
             del self._ahead[queue]
         await self._fill(queue, slot)
         while True:
-            until = self._clock.wall_ms()
+            until = self._now().steady_ms
             due = slot.next_due()
             ended = due is None and until >= slot.end_ms
             if not ended and (due is None or due > until):
@@ -332,7 +340,7 @@ class TimerService(DeliveryLoop):
 
     async def _catch_up(self, queue: int, slot: OpenSlot) -> None:
         """Wait until everything admitted so far is dispatched, so that the slot is complete."""
-        self._admission.log_time()
+        self._admission.steady_time()
         key = key_of(self._tid, queue)
         end = self._admission.view.next_offset(key)
         while self._store.queues.next_offset(key) < end:  # noqa: ASYNC110  (a few milliseconds, and only under load)
@@ -363,18 +371,19 @@ class TimerService(DeliveryLoop):
         records = await self._read(queue, slot, [offset for _, offset in places])
         cancelled = self._admission.view.tables.timers.cancelled
         skipped = [offset for _, offset in places if (queue, offset) in cancelled]
-        now = self._clock.wall_ms()
         waiting = [record for record in records if not skipped or record.queue_offset not in skipped]
         due, offset = places[-1]
         # After the last message, mark everything seen as done, so that retention need not wait for the slot to end.
         done = TimerDone(queue, slot.first if len(slot) else slot.seen, due, offset, tuple(skipped))
-        count = self._put(waiting, partial(self._real, now), [done])
+        count = self._put(waiting, partial(self._next_step, self._now()), [done])
         if count is None:
             slot.put_back(places)
             return False
         self._counters.timers_delivered += count
-        dues = {offset: due for due, offset in places}
-        self._counters.latencies.delays.add_all([max(0, dues[it.queue_offset] - it.born_ms) / 1000 for it in waiting])
+        dues, shift_ms = {offset: due for due, offset in places}, self._admission.clock_shift_ms()
+        self._counters.latencies.delays.add_all(
+            [max(0, dues[it.queue_offset] - shift_ms - it.born_ms) / 1000 for it in waiting]
+        )
         return True
 
     async def _read(self, queue: int, slot: OpenSlot, offsets: Sequence[int]) -> list[Record]:
@@ -401,40 +410,41 @@ class TimerService(DeliveryLoop):
     # --- the far queue
 
     async def _roll(self, start: int, end: int) -> int:
-        """Roll the messages that have spent `roll_ms` in the far queue. Return when to check again (wall clock)."""
+        """Roll the messages that have spent `roll_ms` in the far queue. Return when to check again."""
         key = key_of(self._tid, FAR_QUEUE)
         while start < end:
             await self._replicator.capacity()
             found = await self._store.get_from_disk(key, start, BATCH_MAX, self._copier.batch_bytes, None)
             records = [record for part in found.parts for record in unpack_records(part)]
             if not records:
-                return self._clock.wall_ms() + 100
-            now = self._clock.wall_ms()
-            aged = [record for record in records if record.store_ms + self._wheel.roll_ms <= now]
+                return self._now().steady_ms + 100
+            now = self._now()
+            aged = list(takewhile(partial(self._is_aged, now), records))
             if aged:
                 cancelled = self._admission.view.tables.timers.cancelled
                 skipped = [r.queue_offset for r in aged if (FAR_QUEUE, r.queue_offset) in cancelled]
                 waiting = [record for record in aged if record.queue_offset not in skipped]
                 start = aged[-1].queue_offset + 1
                 count = self._put(
-                    waiting, partial(self._moved, now), [TimerDone(FAR_QUEUE, start, 0, 0, tuple(skipped))]
+                    waiting, partial(self._next_step, now), [TimerDone(FAR_QUEUE, start, 0, 0, tuple(skipped))]
                 )
                 if count is None:
-                    return now
+                    return now.steady_ms
                 self._counters.timers_rolled += count
             if len(aged) < len(records):
-                return records[len(aged)].store_ms + self._wheel.roll_ms
-        return self._clock.wall_ms() + int(IDLE_S * 1000)
+                return stored_at(records[len(aged)]).steady_ms + self._wheel.roll_ms
+        return self._now().steady_ms + int(IDLE_S * 1000)
 
-    def _real(self, now: int, record: Record) -> PutMessage | None:
-        return self._with_topic(real_timed(record, now), record)
+    def _is_aged(self, now: Now, record: Record) -> bool:
+        return stored_at(record).steady_ms + self._wheel.roll_ms <= now.steady_ms
 
-    def _moved(self, now: int, record: Record) -> PutMessage | None:
-        # Roll only if it is due after the log time, so that no cursor has reached it. The error is at most the clock
+    def _next_step(self, now: Now, record: Record) -> PutMessage | None:
+        """Return the message for its real topic if it is due, or else its copy for another place in the wheel."""
+        # Roll only if it is due after the steady time, so that no cursor has reached it. The error is at most the clock
         # skew.
-        due = due_of(record) <= max(now, self._admission.log_time())
+        due = corrected_due(record, now) <= self._admission.steady_time()
         if due or self._admission.view.tables.topics.is_orphan(record):  # a copy would belong to a recreated topic
-            return self._real(now, record)
+            return self._with_topic(real_timed(record, now), record)
         return rolled(record, now, self._wheel)
 
 
@@ -691,10 +701,13 @@ class TimerProcessor(Component):
                 found.append(shown)
         return found
 
+    def _now(self) -> Now:
+        return Now(self._clock.wall_ms(), stored_shift_ms(self._state.tables))
+
     def _cursor(self, after: str) -> tuple[int, int, int]:
         """Parse a page cursor into the listing's first queue, and the queue and offset to continue at."""
         if not after:
-            first = 1 + slot_of(self._clock.wall_ms()) % SLOTS
+            first = 1 + slot_of(self._now().steady_ms) % SLOTS
             return first, first, 0
         parts = after.split(":")
         if len(parts) != 3 or not all(part.isdigit() and len(part) < 19 for part in parts) or int(parts[0]) > SLOTS:
@@ -717,11 +730,11 @@ class TimerProcessor(Component):
         real, unique = found.get("REAL_TOPIC", ""), found.get("UNIQ_KEY", "")
         if topic and real != topic:
             return None
-        due = due_of(record)
+        due, now = due_of(record), self._now()
         return TimedMessage(
             topic=real,
             queueId=int(found.get("REAL_QID", "0")),
-            dueMs=due,
+            dueMs=corrected_due(record, now) - now.shift_ms,
             msgId=unique,
             keys=found.get("KEYS", ""),
             tag=found.get("TAGS", ""),

@@ -45,6 +45,7 @@ from broker.deferred.delay_routing import DelayRouter
 from broker.hooks import Component, leader_task, retains_log
 from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused
+from broker.log.steady_time import STEP_MS
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
 from broker.metadata.transactions import OPEN_MAX, End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
@@ -275,10 +276,12 @@ class TransactionChecks(Component):
     @leader_task
     async def run_term(self) -> None:
         """Run checks until cancelled."""
-        self._schedule, self._newest = CheckSchedule(), -1
         while True:
-            await trio.sleep(self._tick_s)
-            await self._pass()
+            self._schedule, self._newest = CheckSchedule(), -1
+            shift_ms = self._admission.clock_shift_ms()
+            while self._admission.clock_shift_ms() == shift_ms:  # start again after the clock was set back
+                await trio.sleep(self._tick_s)
+                await self._pass()
 
     async def _pass(self) -> None:
         now, schedule = self._clock.wall_ms(), self._schedule
@@ -302,13 +305,17 @@ class TransactionChecks(Component):
         for at in range(0, len(offsets), SLICE):
             for offset in offsets[at : at + SLICE]:
                 if (half := transactions.open.get(offset)) is not None:
-                    self._schedule.add(offset, self._due_ms(half))
+                    self._schedule.add(offset, self._due_ms(half, self._clock.wall_ms()))
             await trio.lowlevel.checkpoint()
 
-    def _due_ms(self, half: OpenHalf) -> int:
+    def _due_ms(self, half: OpenHalf, if_ahead_ms: int) -> int:
+        """Return when to check a half message. If its time is far ahead of the clock, count from `if_ahead_ms`."""
+        since_ms = half.checked_ms or half.begun_ms
+        if since_ms > self._clock.wall_ms() + STEP_MS:
+            since_ms = if_ahead_ms
         if half.checked_ms:
-            return half.checked_ms + self._config.transaction_check_interval_ms
-        return half.begun_ms + (half.immunity_ms or self._config.transaction_timeout_ms)
+            return since_ms + self._config.transaction_check_interval_ms
+        return since_ms + (half.immunity_ms or self._config.transaction_timeout_ms)
 
     def responded(self, group: str, half: Record) -> None:
         """Record a producer's response to a check of this half message. It may be a duplicate."""
@@ -335,7 +342,7 @@ class TransactionChecks(Component):
             half = self._state.transactions.open.get(offset)
             if half is None:
                 continue
-            if (due_ms := self._due_ms(half)) > now:
+            if (due_ms := self._due_ms(half, 0)) > now:
                 schedule.add(offset, due_ms)
                 continue
             record = await self._read(half.position)
@@ -343,7 +350,7 @@ class TransactionChecks(Component):
                 schedule.add(offset, soon)  # unreadable for now, but a corrupt range is repaired from a peer
                 continue
             group = _producer_group(record)
-            too_old = now - half.begun_ms > self._store.config.retention.reserved_ms
+            too_old = self._store.ages.now_ms() - half.begun_ms > self._store.config.retention.reserved_ms
             if self._admission.view.tables.topics.is_orphan(record):
                 self._discard(offset)
             elif not too_old and self._is_queued(group, half, now):

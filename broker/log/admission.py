@@ -78,6 +78,14 @@ class Admission:
         """Return the wall clock, but no less than any time in the log. Later writes get this time or a later one."""
         return self.leader_term.leading.now()
 
+    def steady_time(self) -> int:
+        """Return the time on which leases and timers wait. It keeps running after the wall clock is set back."""
+        return self.leader_term.leading.steady_now()
+
+    def clock_shift_ms(self) -> int:
+        """Return how far `steady_time` is ahead of the wall clock."""
+        return self.leader_term.leading.shift_ms()
+
     async def settle(self) -> None:
         """Wait until everything admitted so far is applied on this replica. Raises `NotLeading` if the term ends."""
         if not await self.leader_term.all_applied(self.leader_term.leading):

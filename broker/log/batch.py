@@ -24,7 +24,9 @@ from typing import TYPE_CHECKING, Final
 
 from broker.log.offset_commits import ROW_BYTES, ROWS_MAX, CommitBuffer, notify_all
 from broker.log.requests import Response, RunResponse, illegal, report_failure
-from broker.metadata.ops import Op, OwnRecords, ProducerRun, ProducersPut, assemble, encode_op
+from broker.log.steady_time import SteadyTime
+from broker.metadata.ops import LEVEL_7, Op, OwnRecords, ProducerRun, ProducersPut, assemble, encode_op
+from broker.metadata.row_kinds import CLOCK_SHIFT
 from broker.replication.base import OK, EntryFate, Fate, Overloaded, Settled, SourceOwner, TooFewInSync, WriteOutcome
 from broker.store.entry import (
     ENTRY_MAX_BYTES,
@@ -67,6 +69,8 @@ _PAYLOAD_BYTES: Final = 64
 """Upper bound on the framing of a payload's ops, plus the headers of ops 7 and 8."""
 RUN_BYTES: Final = 48
 """Upper bound on one producer run in op 7: six numbers of at most nine bytes, usually far fewer."""
+_SHIFT_BYTES: Final = 64
+"""Upper bound on the op that stores the clock's shift."""
 OWN_BYTES: Final = 12
 """Upper bound on one range in op 8."""
 
@@ -357,6 +361,7 @@ class Term:
         )
         self._clock = clock
         self._owner = owner
+        self._steady = SteadyTime(view.tables)
 
     def now(self) -> int:
         """Return the log time: the wall clock, but no less than any earlier log time."""
@@ -365,6 +370,21 @@ class Term:
         if now > view.log_time:
             view.log_time = now
         return view.log_time
+
+    def steady_now(self) -> int:
+        """Return the steady time. Below level 7 it is the log time, as it is for a leader of an earlier release."""
+        log_ms = self.now()
+        return self._steady.read(self._clock.wall_ms(), log_ms) if self._may_shift else log_ms
+
+    def shift_ms(self) -> int:
+        """Return how far steady time is ahead of the wall clock. This does not advance the log time."""
+        if self._may_shift:
+            self._steady.read(self._clock.wall_ms(), self.view.log_time)
+        return self._steady.shift_ms
+
+    @property
+    def _may_shift(self) -> bool:
+        return self.view.tables.settings.feature_level >= LEVEL_7
 
     def reserve(self, size: int, count: int) -> OpenBatch:
         """Return a batch with capacity for `size` bytes and `count` records. Raises `Refused` or `Overloaded`."""
@@ -395,7 +415,13 @@ class Term:
         self._owner.wake()
 
     def _closing(self, batch: OpenBatch, capacity_bytes: int) -> None:
-        """Add the pending consumer offsets to a batch that is closing."""
+        """Add the steady time and the pending consumer offsets to a batch that is closing."""
+        if capacity_bytes >= _SHIFT_BYTES and self._may_shift:
+            self.steady_now()
+            if (row := self._steady.to_save()) is not None:
+                put = CLOCK_SHIFT.put(row)
+                self.add_ops(batch, [put], [encode_op(put)])
+                capacity_bytes -= _SHIFT_BYTES
         op, waiting = self.commits.take(capacity_bytes)
         if op:
             batch.add_op(op)

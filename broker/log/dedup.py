@@ -36,7 +36,7 @@ from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
 from trimq.errors import RecordError
 from trimq.message.ids import unique_id_time_ms
-from trimq.message.properties import MAX_BYTES, STAMPS, append, without
+from trimq.message.properties import MAX_BYTES, STAMPS, TIMER_SHIFT, append, without
 from trimq.message.properties import format as format_properties
 from trimq.message.properties import get as get_property
 from trimq.message.record import Buffer, Record, unpack_record
@@ -123,7 +123,9 @@ def _stable_properties(properties: bytes) -> set[bytes]:
     This makes a retry of a delayed or half message compare equal. A set is needed because Go's client writes properties
     in a different order each time, and Java 4.9 omits the last separator.
     """
-    return set(without(properties, b"REAL_QID", b"TIMER_OUT_MS", *STAMPS).split(b"\x02")) - {b""}
+    return set(
+        without(properties, b"REAL_QID", b"TIMER_OUT_MS", b"TIMER_ENQUEUE_MS", TIMER_SHIFT, *STAMPS).split(b"\x02")
+    ) - {b""}
 
 
 def same_id(raw: Buffer, topic: bytes, uniq_key: bytes) -> Record | None:

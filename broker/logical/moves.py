@@ -419,7 +419,7 @@ class Moves(Component):
                 if offset is not None or owner or hold is not None:
                     reset = self._admission.moved_to(consumers.name, key) is not None
                     leases = self._cursors.at(consumers.gid, key).export()
-                    in_flight = MovedInFlight.of(leases, self._admission.log_time()) if leases else None
+                    in_flight = MovedInFlight.of(leases, self._admission.steady_time()) if leases else None
                     if in_flight is not None and in_flight.op_bytes > capacity:
                         log.warning(
                             "too many in-flight messages to move with their queue, so they will be redelivered",
@@ -511,7 +511,7 @@ class Moves(Component):
             elif reader.offset is not None:
                 ops.append(OffsetsPut([(gid, info.tid, queue, reader.offset)]))
             if reader.inFlight is not None and self._admission.view.tables.settings.feature_level >= LEVEL_5:
-                leases = reader.inFlight.table(self._admission.log_time())
+                leases = reader.inFlight.table(self._admission.steady_time())
                 ops += self._cursors.at(gid, key_of(info.tid, queue)).restore_ops(leases)
             ops += self._hold_ops(reader.hold, (gid, key_of(info.tid, queue)))
             ops += self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)

@@ -18,7 +18,7 @@ from broker.metadata.charges import CHARGES
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
-from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes
+from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes, packed
 from broker.metadata.subscriptions import SUBSCRIPTIONS
 from trimq.message.names import RETRY_PREFIX
 from trimq.wire.body.history import SavepointRow
@@ -26,6 +26,7 @@ from trimq.wire.body.history import SavepointRow
 __all__ = [
     "ADOPTED_KEY_RULE",
     "CATALOG_STATE",
+    "CLOCK_SHIFT",
     "DELAY_OFFSETS",
     "EXPIRING_RETRIES",
     "EXPIRING_TOPICS",
@@ -48,6 +49,7 @@ __all__ = [
     "TRIMMED",
     "WRITABLE_UNTIL",
     "CatalogState",
+    "ClockShift",
     "CronSchedule",
     "owners_of",
 ]
@@ -172,6 +174,18 @@ KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,)
 REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
 """The term of the last forced recovery after which the consumers were sent back to their committed offsets."""
 
+
+class ClockShift(NamedTuple):
+    shift_ms: int
+    """How far steady time is ahead of the wall clock."""
+    log_ms: int
+    steady_ms: int
+    """The steady time, unless the log time has passed `log_ms` since."""
+
+
+CLOCK_SHIFT: Final = SingleRow("clock", "shift", packed(ClockShift))
+"""See `broker.log.steady_time`. Written from level 7 on."""
+
 # --- all of them
 
 KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types differ
@@ -197,7 +211,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     VERSIONS,
     WRITABLE_UNTIL,
 )
-SINGLE_ROWS: Final = (CATALOG_STATE, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC, REWOUND_FOR)
+SINGLE_ROWS: Final = (CATALOG_STATE, CLOCK_SHIFT, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC, REWOUND_FOR)
 
 _BY_NAME: Final = {kind.name: kind for kind in KINDS}
 _SINGLE_KEYS: Final = {(row.name, row.key) for row in SINGLE_ROWS}

@@ -35,6 +35,7 @@ from typing import Final
 
 import trio
 
+from broker.store.age_clock import AgeClock
 from broker.store.commit_log import COLD_BYTES, RECENT_BYTES, CommitLog, LogCondition, open_commit_log
 from broker.store.dispatch import EntryDispatcher, StateMachine
 from broker.store.entry import EntryKind
@@ -286,6 +287,7 @@ class MessageStore:
     ) -> None:
         self.fs = fs
         self.clock = clock
+        self.ages = AgeClock(clock.wall_ms, trio.current_time)
         self.config = config
         self.log = commit_log
         self.machine = machine
@@ -670,9 +672,13 @@ class MessageStore:
             self._grown = trio.Event()
             if self.log.formed and self.log.fault is None:
                 await self._try(self.retain, "retention failed")
+                await self._try(partial(self.ages.save, self.fs), "cannot save the time")
 
     async def retain(self, *, removable: int | None = None, any_hour: bool = False) -> int:
-        """Run retention once and return the number of segments removed. `any_hour` ignores `deleteWhen`."""
+        """Run retention once and return the number of segments removed.
+
+        `any_hour` is an operator's request: it ignores `deleteWhen`, and believes the wall clock.
+        """
         await self.forget_removed()  # finish what an earlier run could not
         infos = self.log.sealed_segments()
         if not infos:
@@ -691,6 +697,8 @@ class MessageStore:
         segments: list[SealedSegment] = []
         deleted, share = True, self.log.segment_bytes / total if total else 0.0
         rules, young_ms = self.config.retention, 0
+        if not any_hour:
+            rules = replace(rules, reserved_ms=rules.reserved_ms + self.ages.doubt_ms())
         if self.tier is not None:
             rules = replace(rules, disk_share_force=1.0)
         for number, info in enumerate(infos):
@@ -877,6 +885,7 @@ async def open_message_store(
         boot_id=config.boot_id,
     ) as commit_log:
         store = MessageStore(fs, clock, config, commit_log, machine)
+        await store.ages.load(fs)
         if commit_log.result is not LogCondition.DAMAGED or commit_log.formed:
             await store.recover()
         async with trio.open_nursery() as nursery:

@@ -163,7 +163,7 @@ class Compaction(Component):
         offsets = sorted(newest.values())
         # A reader that saw a value must also see its tombstone, so a tombstone outlives the value by one pass and by
         # half the retention time.
-        forget_before_ms = self._clock.wall_ms() - self._store.config.retention.reserved_ms
+        forget_before_ms = self._store.ages.now_ms() - self._store.config.retention.reserved_ms
         most = min(BLOCK_BYTES, self._store.log.segment_bytes // 8)
         held = bytearray()
         at = first = held_end = written = 0

@@ -32,14 +32,14 @@ def grace_period(admission: Admission, request: Command, topic: Topic | None, pe
     is_drain = request.language != LanguageCode.PYTHON or request.ext.get("grace") == "true"
     if not is_drain or topic is None or not topic.perm & 2 or perm & 2:
         return []
-    return [WRITABLE_UNTIL.put(topic.tid, admission.log_time() + GRACE_MS)]
+    return [WRITABLE_UNTIL.put(topic.tid, admission.steady_time() + GRACE_MS)]
 
 
 def is_read_only(admission: Admission, topic: Topic | None) -> bool:
     """Return whether a topic rejects new messages. Retry and dead-letter topics never do, or consumers would stall."""
     if topic is None or topic.perm & 2 or names.is_derived(topic.name):
         return False
-    return admission.log_time() >= (admission.view.tables.rows.get(WRITABLE_UNTIL, topic.tid) or 0)
+    return admission.steady_time() >= (admission.view.tables.rows.get(WRITABLE_UNTIL, topic.tid) or 0)
 
 
 def read_only(topic: str, config: BrokerConfig) -> Refused:

@@ -143,7 +143,7 @@ class TopicRetention(Component):
             await trio.lowlevel.checkpoint()
             key = key_of(info.tid, queue)
             firsts[key] = max(
-                await self._since(key, self._clock.wall_ms() - age_ms) if age_ms else 0,
+                await self._since(key, self._store.ages.now_ms() - age_ms) if age_ms else 0,
                 await self._store.queues.offset_by_size(key, size) if size else 0,
             )
         if self._admission.view.topic(info.name.encode()) == info:  # the limits have not changed in the meantime

@@ -128,6 +128,15 @@ async def test_schedules_that_exceed_the_rate_together_are_refused(cluster, root
     assert (await used(root))["schedules"] == 2
 
 
+@with_quotas(send_rate=1_000)
+async def test_a_schedule_is_charged_for_its_header_and_alike_at_any_time(cluster, root, shop):
+    for _ in range(6):
+        await shop.repeat("jobs", bytes(1_600), name="half", cron="0-29 * * * * *")
+        with pytest.raises(Denied, match="--send-rate"):
+            await shop.repeat("jobs", "x", name="tiny", cron="* * * * * *")
+        await trio.sleep(10)
+
+
 @pytest.mark.parametrize(("mode", "topic"), [("pop", "jobs"), ("subscribe", "jobs"), ("subscribe", "logical")])
 def test_the_messages_that_a_filter_skips_count_as_read(mode, topic):
     @with_quotas(read_rate=100_000)

@@ -76,6 +76,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         "on it"
     )
     usual = median(machine.ahead_ms for machine in machines) if machines else 0
+    unregistered: dict[str, list[str]] = {}
     for machine in machines:
         if diverged := int(machine.figures.get("divergedMessages", 0)):
             yield Finding(
@@ -85,11 +86,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
                 f"on that machine, run trimq admin diverged resend FILE -g {machine.group}, then delete the file",
             )
         if problems := machine.figures.get("registrationProblems"):
-            advice = (
-                "check that the broker can reach that name server, and see its log; for a large topic table, use "
-                "trimq's name servers of this version"
-            )
-            yield Finding(f"a name server may lack the routes of {machine.name}", problems, advice)
+            unregistered.setdefault(problems, []).append(machine.name)
         if failures := int(machine.figures.get("taskFailuresPerMinute", 0)):
             yield Finding(
                 f"a background task of {machine.name} is failing",
@@ -99,9 +96,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             )
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
-            seen = (
-                f"it was set {'ahead' if moved > 0 else 'back'} by {abs(moved) / 1000:,.0f} s since the broker started"
-            )
+            seen = f"it was set {'ahead' if moved > 0 else 'back'} by {abs(moved) / 1000:,.0f} s in the last 15 minutes"
             yield Finding(f"the clock of {machine.name} jumped", seen, set_clock)
         elif abs(machine.ahead_ms - usual) > CLOCK_MS:
             apart = machine.ahead_ms - usual
@@ -122,6 +117,12 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
                 "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot "
                 "store messages",
             )
+    for problems, names in unregistered.items():
+        advice = (
+            "check that the broker can reach that name server, and see its log; for a large topic table, use "
+            "trimq's name servers of this version"
+        )
+        yield Finding(f"a name server may lack the routes of {', '.join(names)}", problems, advice)
     checks = (_of_tier, _of_certificates, _of_quotas)
     yield from dict.fromkeys(finding for check in checks for machine in machines for finding in check(machine))
     if stranded := ", ".join(stranded_groups((machine.group, machine.figures) for machine in machines)):

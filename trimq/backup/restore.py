@@ -54,7 +54,7 @@ from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
 from trimq.message.imports import COPY_GROUP, properties_for
 from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX, retry_topic
-from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, annotated, append, get
+from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, TIMER_SHIFT, annotated, append, get
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.wire.reasons import Reason
 
@@ -119,6 +119,8 @@ def _postponed(message: trimq.Message, properties: bytes, record: Record) -> tup
     due = get(record.properties, b"TIMER_OUT_MS") or b""
     if not due.isdigit() or len(due) > 18:
         return message, properties
+    if (shift := get(record.properties, TIMER_SHIFT) or b"").isdigit() and len(shift) <= 18:
+        due = b"%d" % (int(due) - int(shift))
     # `delay` only marks the message as timed. The property has the time, which may not fit in a datetime.
     return replace(message, delay=timedelta()), append(properties, b"TIMER_DELIVER_MS", due)
 

@@ -57,6 +57,7 @@ __all__ = [
     "STAMPS",
     "TAGS",
     "TIMER_KEYS",
+    "TIMER_SHIFT",
     "TRACE_ON",
     "TRAN_MSG",
     "TTL",
@@ -139,6 +140,8 @@ RESERVED: Final[frozenset[str]] = frozenset(
 # fmt: on
 """The system property names, which applications must not use."""
 
+TIMER_SHIFT: Final = b"TIMER_SHIFT_MS"
+"""How far a waiting message's `TIMER_OUT_MS` is ahead of the wall clock, after a broker's clock was set back."""
 PLACE: Final = (b"REAL_TOPIC", b"REAL_QID")
 """The destination of a message that waits in a system topic. Removed on delivery."""
 STAMPS: Final = (b"MSG_REGION", b"TRACE_ON", b"CLUSTER")
@@ -149,7 +152,7 @@ ORIGIN: Final = (b"RETRY_TOPIC", b"DLQ_ORIGIN_TOPIC", b"DLQ_ORIGIN_MESSAGE_ID", 
 """The origin of a retry or a dead letter. Valid only in retry and dead-letter topics."""
 MARKS: Final = (
     *PLACE, *STAMPS, *ORIGIN, b"POP_CK", b"POP_CK_OFFSET", b"1ST_POP_TIME",
-    b"TIMER_OUT_MS", b"TIMER_ENQUEUE_MS", b"TIMER_DEQUEUE_MS", b"TIMER_ROLL_TIMES",
+    b"TIMER_OUT_MS", b"TIMER_ENQUEUE_MS", b"TIMER_DEQUEUE_MS", b"TIMER_ROLL_TIMES", TIMER_SHIFT,
 )  # fmt: skip
 """The properties that a broker adds to a message that it stores or delivers.
 

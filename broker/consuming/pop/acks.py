@@ -127,8 +127,9 @@ class AckProcessor(Component):
         until_ms = self._change(change, cursor, header, handle.pop_ms)
         if until_ms is None:
             raise _refusal(cursor, handle, header.offset)
+        invisible_ms = max(0, self._cursors.log_time_of(until_ms) - handle.pop_ms)
         ext = ChangeInvisibleResponse(
-            pop_time=handle.pop_ms, invisible_time=max(0, until_ms - handle.pop_ms), revive_qid=handle.revive_queue
+            pop_time=handle.pop_ms, invisible_time=invisible_ms, revive_qid=handle.revive_queue
         ).to_ext()
         frame = encode_response(request.opaque, later(request, reply).serialize, ResponseCode.SUCCESS, ext)
         self._cursors.write(change, [later(request, reply, frame)])
@@ -136,7 +137,7 @@ class AckProcessor(Component):
 
     def _change(self, change: Change, cursor: Cursor, header: ChangeInvisibleHeader, pop_ms: int) -> int | None:
         """Apply a change of the invisible time. Return the new deadline, or None if the handle is not valid for it."""
-        offset, until_ms = header.offset, self._cursors.log_time() + header.invisible_time
+        offset, until_ms = header.offset, self._cursors.steady_time() + header.invisible_time
         if header.event == STARTED:
             lease = cursor.start(change, pop_ms, offset)
             return None if lease is None else lease.until_ms

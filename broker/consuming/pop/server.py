@@ -132,7 +132,8 @@ class PopServer(Component):
         pop_ms = max(now, *(part.cursor.earliest_pop_ms(part.returned) for part in got.parts))
         state = LeaseState.FETCHED if wait.reports_starts else LeaseState.STARTED
         request = wait.attempt if wait.ordered else ""
-        lease = Lease(state, pop_ms, now + wait.invisible_ms, ordered=wait.ordered, request=request)
+        until_ms = self._cursors.steady_time() + wait.invisible_ms
+        lease = Lease(state, pop_ms, until_ms, ordered=wait.ordered, request=request)
         found, responses = [part for part in got.parts if part.offsets], []
         if found:
             frame = self._responses.found(wait, found, got.rest, pop_ms)

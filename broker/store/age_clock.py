@@ -1,0 +1,87 @@
+"""The time against which a store measures the age of its messages, before it deletes them.
+
+It is the wall clock, except that a leap forward is not believed for a day, because a deletion cannot be undone. A leap
+shows against the monotonic clock, or at a start against the time that the store last saved. A long outage looks the
+same as a leap, and so postpones deletions too.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from broker.store.fs import FileSystem, read_whole, write_whole
+
+__all__ = ["AgeClock"]
+
+log = logging.getLogger(__name__)
+
+PATH: Final = "clock"
+LEAP_MS: Final = 60_000
+SAVE_MS: Final = 30 * 60_000
+OUTAGE_MS: Final = 2 * SAVE_MS
+"""At a start, the wall clock is believed if it is no further past the saved time."""
+DOUBT_MS: Final = 24 * 3_600_000
+STEP_MS: Final = 1_000
+REPORT_MS: Final = 15 * 60_000
+"""How long `moved_ms` reports a step of the clock."""
+
+
+class AgeClock:
+    def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
+        self._wall_ms = wall_ms
+        self._monotonic_s = monotonic_s
+        self._read_ms, self._wall_was_ms = self._monotonic_ms(), wall_ms()
+        self._believed_ms = self._wall_was_ms
+        self._doubted_ms = 0
+        """For how long the wall clock has been in doubt."""
+        self._saved: tuple[int, int] | None = None
+        self._moved_ms = self._moved_at_ms = 0
+
+    def _monotonic_ms(self) -> int:
+        return round(self._monotonic_s() * 1000)
+
+    async def load(self, fs: FileSystem) -> None:
+        """Continue from the saved time. Without a readable one, believe the wall clock."""
+        with suppress(OSError, ValueError):
+            saved_ms, doubted_ms = map(int, (await read_whole(fs, PATH)).split())
+            self._saved = saved_ms, doubted_ms
+            if self._believed_ms - saved_ms > OUTAGE_MS:
+                self._believed_ms, self._doubted_ms = saved_ms, doubted_ms
+
+    async def save(self, fs: FileSystem) -> None:
+        """Store the time, if the stored one is old. Raises `OSError`."""
+        now_ms = self.now_ms()
+        if self._saved is None or abs(now_ms - self._saved[0]) >= SAVE_MS:
+            await write_whole(fs, PATH, [b"%d %d\n" % (now_ms, self._doubted_ms)])
+            self._saved = now_ms, self._doubted_ms
+
+    def now_ms(self) -> int:
+        wall_ms, read_ms = self._wall_ms(), self._monotonic_ms()
+        passed_ms = read_ms - self._read_ms
+        if abs(step_ms := wall_ms - self._wall_was_ms - passed_ms) >= STEP_MS:
+            self._moved_ms, self._moved_at_ms = self._moved_ms + step_ms, read_ms
+        elif read_ms - self._moved_at_ms > REPORT_MS:
+            self._moved_ms = 0
+        self._read_ms, self._wall_was_ms = read_ms, wall_ms
+        self._believed_ms += passed_ms
+        if wall_ms - self._believed_ms <= LEAP_MS or self._doubted_ms + passed_ms >= DOUBT_MS:
+            self._believed_ms, self._doubted_ms = wall_ms, 0
+        else:
+            if not self._doubted_ms:
+                leap = {"seconds": (wall_ms - self._believed_ms) // 1000}
+                log.warning("the clock has leapt ahead: for a day, retention does not count that time", extra=leap)
+            self._doubted_ms += max(1, passed_ms)
+        return self._believed_ms
+
+    def doubt_ms(self) -> int:
+        """Return how far the wall clock is ahead of `now_ms`."""
+        believed_ms = self.now_ms()
+        return self._wall_was_ms - believed_ms
+
+    def moved_ms(self) -> int:
+        """Return by how much the wall clock was set recently, which is 0 again once it has been set back."""
+        self.now_ms()
+        return self._moved_ms

@@ -1,0 +1,179 @@
+"""Clocks that are 30 days ahead for a while, on every node or on the leader alone."""
+
+from datetime import UTC, datetime, timedelta
+from math import inf
+
+import pytest
+import trio
+
+from tests.spec.deployment import Deployment, Setup, simulated_tools
+from trimq import Message, Outcome, Retry, Start
+from trimq.sim import run_simulation
+from trimq.sim.cluster import SimClock
+
+MONTH_MS = 30 * 86_400_000
+SETUP = Setup(nodes=3)
+
+
+class Clocks:
+    def __init__(self, sim, who, restart):
+        self.sim, self.restart = sim, restart
+        self.nodes = sim.nodes if who == "all" else [sim.leader("broker-a")]
+
+    async def set(self, jump_ms):
+        for node in self.sim.nodes if self.restart else ():
+            await node.kill()
+        for node in self.nodes:
+            node.clock.jump_ms = jump_ms
+        for node in self.sim.nodes if self.restart else ():
+            await node.start()
+        assert await self.sim.until(lambda: bool(self.sim.leader("broker-a")), 60)
+        await trio.sleep(2)
+
+    async def fail_over(self):
+        leader = self.sim.leader("broker-a")
+        await leader.kill()
+        assert await self.sim.until(lambda: bool(self.sim.leader("broker-a")), 60)
+        await leader.start()
+
+
+def with_clocks(scenario):
+    @pytest.mark.parametrize(("who", "restart"), [("all", True), ("all", False), ("leader", False)])
+    def test(who, restart):
+        async def main(sim):
+            await trio.sleep(1)
+            async with Deployment(sim, SETUP).connect() as mq:
+                await mq.admin.create_topic("jobs", queues=1)
+                await mq.admin.create_topic("other", queues=1)
+                await scenario(Clocks(sim, who, restart), mq)
+
+        with simulated_tools():
+            run_simulation(main, seed=1, settings=SETUP.settings(groups=1), limit_s=inf)
+
+    return test
+
+
+def now():
+    return datetime.fromtimestamp(SimClock().wall_ms() / 1000, UTC)
+
+
+async def pollute(clocks, mq):
+    await clocks.set(MONTH_MS)
+    await mq.send("other", "stamped in the future")
+    await clocks.set(0)
+
+
+async def arrivals(mq, seconds):
+    """Return the seconds from now at which each text arrives."""
+    found, begun = {}, trio.current_time()
+    with trio.move_on_after(seconds):
+        async with mq.pop("jobs", group="watch", start=Start.FIRST) as jobs:
+            async for job in jobs:
+                assert job.text not in found
+                found[job.text] = trio.current_time() - begun
+                await job.ack()
+    return found
+
+
+@with_clocks
+async def test_delays_keep_their_length_after_the_correction(clocks, mq):
+    await pollute(clocks, mq)
+    await mq.send("jobs", "duration", delay=timedelta(seconds=20))
+    await mq.send("jobs", "time", at=now() + timedelta(seconds=30))
+    await mq.send("jobs", "level", delay_level=3)
+    due = sorted(each.due - now() for each in await mq.admin.timers("jobs"))
+    assert [round(each.total_seconds()) for each in due] == [20, 30]
+    assert await arrivals(mq, 35) == pytest.approx({"level": 10.2, "duration": 20, "time": 30}, abs=0.3)
+
+
+@with_clocks
+async def test_waits_continue_through_failovers_while_the_log_time_stands_still(clocks, mq):
+    await pollute(clocks, mq)
+    for number in range(3):
+        await mq.send("jobs", f"early {number}", delay=timedelta(seconds=1))
+        await mq.send("jobs", f"late {number}", delay=timedelta(seconds=90))
+        await trio.sleep(20)
+        await clocks.fail_over()
+    found = await arrivals(mq, 100)
+    assert len(found) == 6
+    assert 20 < found["late 0"] < found["late 1"] < found["late 2"] < 72
+
+
+@with_clocks
+async def test_what_began_under_the_wrong_clock_ends_and_what_began_before_is_not_early(clocks, mq):
+    await mq.send("jobs", "next month", delay=timedelta(days=30, seconds=60))
+    await clocks.set(MONTH_MS)
+    await mq.send("jobs", "duration", delay=timedelta(seconds=30))
+    await mq.send("jobs", "level", delay_level=4)
+    await clocks.set(0)
+    assert set(await arrivals(mq, 120)) == {"duration", "level"}
+    (waiting,) = await mq.admin.timers("jobs")
+    assert abs(waiting.due - now() - timedelta(days=30)) < timedelta(minutes=2)
+
+
+@with_clocks
+async def test_leases_end_and_retries_arrive(clocks, mq):
+    await clocks.set(MONTH_MS)
+    await mq.send("jobs", "job")
+    attempts = {"pop": [], "subscribe": []}
+
+    async def consume(mode):
+        async def handle(job):
+            attempts[mode].append(job.attempt)
+            if job.attempt < 3:
+                raise Retry(after=timedelta(seconds=20))
+
+        async with getattr(mq, mode)("jobs", group=mode, start=Start.FIRST) as jobs:
+            await jobs.run(handle)
+
+    async with trio.open_nursery() as nursery:
+        for mode in attempts:
+            nursery.start_soon(consume, mode)
+        await trio.sleep(5)
+        await clocks.set(0)
+        await trio.sleep(20)
+        assert max(map(len, attempts.values())) <= 2
+        await trio.sleep(70)
+        nursery.cancel_scope.cancel()
+    assert attempts == {"pop": [1, 2, 3], "subscribe": [1, 2, 3]}
+
+
+@with_clocks
+async def test_a_schedule_returns_to_the_present(clocks, mq):
+    await mq.repeat("jobs", "tick", name="tick", cron="*/10 * * * * *")
+    await pollute(clocks, mq)
+    (before,) = await mq.admin.topic_queues("jobs")
+    await trio.sleep(60)
+    (after,) = await mq.admin.topic_queues("jobs")
+    assert after.messages - before.messages == 6
+
+
+@with_clocks
+async def test_an_undecided_transaction_is_checked(clocks, mq):
+    await pollute(clocks, mq)
+
+    async def check(message):
+        return Outcome.COMMIT
+
+    async with mq.producer("payments", check=check) as producer:
+        await producer.transaction(Message(topic="jobs", body=b"paid")).begin()
+        assert set(await arrivals(mq, 10)) == {"paid"}
+
+
+@with_clocks
+async def test_a_leap_deletes_nothing(clocks, mq):
+    await mq.admin.set_retention("jobs", age="1d")
+    await mq.admin.set_broker_config("diskMaxUsedSpaceRatio", "10")
+    for topic in "jobs", "other":
+        for _ in range(40):
+            await mq.send(topic, bytes(10_000))
+    await trio.sleep(30)
+    for node in clocks.sim.nodes:
+        await node.replicas()[0].store.snapshot()
+    await mq.send("other", "x")
+    hours = (4 - datetime.fromtimestamp(now().timestamp()).hour) % 24
+    await clocks.set(MONTH_MS + hours * 3_600_000)
+    await mq.send("other", "x")
+    await trio.sleep(100)
+    assert [(await mq.admin.topic_queues(topic))[0].messages for topic in ("jobs", "other")] == [40, 42]
+    assert [node.replicas()[0].store.log.first_index for node in clocks.sim.nodes] == [1, 1, 1]

@@ -1,0 +1,46 @@
+"""The time against which retention measures ages."""
+
+import pytest
+
+from broker.store.age_clock import DOUBT_MS, REPORT_MS, AgeClock
+from broker.store.fs_memory import MemoryFileSystem
+
+HOUR_MS = 3_600_000
+
+
+class Machine:
+    def __init__(self):
+        self.true_ms, self.error_ms, self.fs = 10**12, 0, MemoryFileSystem()
+
+    async def start(self):
+        clock = AgeClock(lambda: self.true_ms + self.error_ms, lambda: self.true_ms / 1000)
+        await clock.load(self.fs)
+        return clock
+
+
+@pytest.mark.trio
+async def test_a_leap_is_believed_after_a_day_of_running_however_often_the_broker_restarts():
+    machine = Machine()
+    await (await machine.start()).save(machine.fs)
+    machine.error_ms = 100 * HOUR_MS
+    for _ in range(DOUBT_MS // HOUR_MS):
+        clock = await machine.start()
+        assert clock.now_ms() == machine.true_ms
+        machine.true_ms += HOUR_MS
+        await clock.save(machine.fs)
+    assert (await machine.start()).doubt_ms() == 0
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("error_ms", [HOUR_MS, -HOUR_MS])
+async def test_a_step_is_reported_until_it_is_undone_or_old(error_ms):
+    machine = Machine()
+    clock = await machine.start()
+    machine.error_ms = error_ms
+    assert (clock.moved_ms(), clock.now_ms()) == (error_ms, machine.true_ms + min(0, error_ms))
+    machine.error_ms = 0
+    assert clock.moved_ms() == 0
+    machine.error_ms = 5_000
+    assert clock.moved_ms() == 5_000
+    machine.true_ms += REPORT_MS + 1
+    assert clock.moved_ms() == 0
