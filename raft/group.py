@@ -51,7 +51,7 @@ from raft.feeder import Feeders
 from raft.hard_state import HardStateFile
 from raft.introduction import Fenced, Introduction, hello_fields
 from raft.link import Address
-from raft.log_writer import DiskWatch, LogWriter
+from raft.log_writer import STALLED_S, DiskWatch, LogWriter
 from raft.node import RaftNode
 from raft.peers import PeerDirectory, RaftSettings
 from raft.storage import LogStorage, StorageDamaged
@@ -306,7 +306,10 @@ class RaftGroup:
     @property
     def fault(self) -> tuple[StorageFault | None, str]:
         """The current storage fault, if any, and its reason."""
-        return self._writer.fault, self._writer.reason
+        writer = self._writer
+        if writer.fault is None and (busy_s := writer.busy_for_s(trio.current_time())) > STALLED_S:
+            return StorageFault.STALLED, f"disk hangs: a write has not finished for {busy_s:,.0f} s"
+        return writer.fault, writer.reason
 
     # running
 

@@ -36,7 +36,7 @@ def login(user: str, secret: str = "") -> Mapping[str, str | None]:
     return {"TRIMQ_USER": user, "TRIMQ_SECRET": secret or f"secret-of-{user}"}
 
 
-class _World(World):
+class Processes(World):
     def env(self, host: str = "10.0.0.1", boot_id: str = "") -> Env:
         return replace(super().env(host, boot_id), pid=7)
 
@@ -94,10 +94,8 @@ class Site:
         await trio.sleep(1)
 
 
-@asynccontextmanager
-async def open_site(monkeypatch: pytest.MonkeyPatch, clock: MockClock, *, secured: bool = False) -> AsyncIterator[Site]:
-    """With `secured`, the admin `root` exists from the start, and brokers and commands log in as it."""
-    world = _World()
+def run_commands_in(world: World, monkeypatch: pytest.MonkeyPatch, clock: MockClock) -> None:
+    """Make the commands of `Site.run` use this world's network and clock."""
     network = world.at(OPERATOR)
 
     async def with_time_passing(command: Callable[[], Awaitable[object]]) -> object:
@@ -112,6 +110,13 @@ async def open_site(monkeypatch: pytest.MonkeyPatch, clock: MockClock, *, secure
     monkeypatch.setattr("trimq.client.client.AnyioNetwork", lambda: network)
     monkeypatch.setattr("trimq.client.client.SystemClock", LoopClock)
     monkeypatch.setattr("trimq.admin.doctor.SystemClock", LoopClock)
+
+
+@asynccontextmanager
+async def open_site(monkeypatch: pytest.MonkeyPatch, clock: MockClock, *, secured: bool = False) -> AsyncIterator[Site]:
+    """With `secured`, the admin `root` exists from the start, and brokers and commands log in as it."""
+    world = Processes()
+    run_commands_in(world, monkeypatch, clock)
     shared = {"namesrv": (NAMESRV,), "admin_allow": (f"{OPERATOR}/32",)}
     if secured:
         shared["first_account"] = shared["inner_account"] = Credentials("root", "secret-of-root")

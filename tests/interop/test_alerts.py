@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+import trio.testing
+
+from tests.cli.diagnosis import FAULTS, SCRAPE_S, diagnose
 
 pytestmark = pytest.mark.interop
 
@@ -30,4 +34,36 @@ def promtool() -> str:
 @pytest.mark.parametrize("command", ["check config prometheus.yml", "test rules alerts_test.yml"])
 def test_promtool_accepts(promtool: str, command: str) -> None:
     done = subprocess.run([promtool, *command.split()], cwd=ROOT / "deploy/monitoring", capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
+def test_the_alerts_name_the_cause_and_end_with_the_repair(promtool, fault, monkeypatch, tmp_path) -> None:
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    run = trio.run  # which the commands' harness replaces
+    scrapes, at_fault = run(diagnose, fault, monkeypatch, clock, tmp_path, clock=clock)
+
+    def values(name: str) -> str:
+        before = [{}, *scrapes]
+        return " ".join(
+            now.get(name, "stale" if name in last else "_") for last, now in zip(before, scrapes, strict=False)
+        )
+
+    def firing(scrape: int, alerts: set[str]) -> dict[str, object]:
+        return {
+            "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+            "eval_time": f"{scrape * SCRAPE_S}s",
+            "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in sorted(alerts)],
+        }
+
+    test = {
+        "interval": f"{SCRAPE_S}s",
+        "input_series": [{"series": name, "values": values(name)} for name in sorted(set().union(*scrapes))],
+        "promql_expr_test": [firing(at_fault, fault.alerts), firing(len(scrapes) - 1, set())],
+    }
+    rules = [str(ROOT / "deploy/monitoring/alerts.yml")]
+    (tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": rules, "evaluation_interval": f"{SCRAPE_S}s", "tests": [test]})
+    )
+    done = subprocess.run([promtool, "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -276,7 +276,8 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
                 else "see the advice for the replica group",
             )
         elif replica.detail:
-            yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, command)
+            advice = f"check its disk and its log, and watch it with {command}"
+            yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, advice)
         lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
         if lacks > LAG_BYTES:
             yield Finding(
@@ -307,7 +308,8 @@ def _for_silent(group: GroupReport, node: str) -> str:
         return "start it"
     flag = " --maintenance" if node in group.voters and len(group.voters) <= 3 else ""
     return (
-        f"start it. If its disk is lost, then run trimq machine replace {node}. If the machine is lost, run trimq "
+        f"start it; if its process is running, look for disk errors in its log. If its disk is lost, start it and run "
+        f"trimq machine replace {node}. If the machine is lost, run trimq "
         f"machine replace {node} --with HOST, or trimq broker remove-replica {group.name} {node}{flag}"
     )
 

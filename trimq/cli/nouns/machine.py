@@ -194,6 +194,8 @@ def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: 
         common = set.intersection(
             *({group.name for group in machine.groups} for machine in others or await change.machines.all())
         )
+        if not common:
+            raise BadRequest("no replica group is on all machines: use trimq broker add-replica for each one")
         await change.add(new, sorted(common))
 
     _change(namesrv, directory, wait_s, work)

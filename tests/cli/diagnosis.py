@@ -1,0 +1,340 @@
+"""Every fault that operators are told about, with its cause, its alerts, and a repair that follows the advice.
+
+`test_diagnosis.py` checks `doctor` and the console. `tests/interop/test_alerts.py` has Prometheus judge the scrapes.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import trio
+
+from broker.admin.http_status import make_pages
+from broker.stopped_stores import open_stopped
+from tests.broker.helpers.registration import NAMESRV, name_server
+from tests.broker.helpers.tiering import BODIES, KEYS
+from tests.broker.machines import open_cluster
+from tests.broker.support import SLOW_TIMERS, LoopClock
+from tests.cli.site import OPERATOR, Site, login, run_commands_in
+from tests.cli.test_doctor_cases import TieredMachines
+from tests.support.world import START_MS
+from trimq.client.client import open_client
+from trimq.console.dashboard import Dashboard
+from trimq.console.drills import Drills
+from trimq.errors import TrimqError
+from trimq.wire.signature import Credentials
+
+SCRAPE_S = 30
+ROOT = Credentials("root", "secret-of-root")
+RULES = (Path(__file__).parents[2] / "deploy/monitoring/alerts.yml").read_text()
+SCRAPED = re.compile(f"(?:{'|'.join(set(re.findall(r'(?:trimq|rocketmq)_[a-z_]+', RULES)))})\\{{")
+
+
+@dataclass
+class Patient:
+    site: Site
+    finding: dict[str, str] = field(default_factory=dict)
+    """The doctor's finding that names the cause."""
+
+    @property
+    def nodes(self):
+        return self.site.a.nodes
+
+    def disk(self, number):
+        return self.nodes[number].disks["broker-a"]
+
+    async def follow(self, command: str, more: str = "") -> None:
+        """Run the command that the finding advises."""
+        advised = re.search(f"trimq ({command})", f"{self.finding['seen']} {self.finding['next']}")
+        assert advised, self.finding
+        await self.site.succeed(f"{advised[1]} {more}")
+
+    def advises(self, words: str) -> None:
+        assert words in self.finding["next"], self.finding
+
+
+@dataclass
+class Fault:
+    name: str
+    """The row of the failure table in operations.md, if it has one."""
+    steps: Callable[[Patient], Awaitable[None]]
+    """A generator that injects the fault, yields, and repairs it."""
+    cause: str
+    """A pattern for one finding's problem and evidence, or "" if the cluster repairs itself at once."""
+    alerts: set[str]
+    settings: dict[str, object]
+    minutes: int
+    """How long the slowest alert takes to fire or to end."""
+
+
+FAULTS: list[Fault] = []
+DOWN = {"TrimqReplicaUnreachable", "TrimqNextFailureStopsWrites"}
+
+
+def fault(name, cause, alerts, minutes=3, **settings):
+    def add(steps):
+        FAULTS.append(Fault(name, steps, cause, alerts, settings, minutes))
+
+    return add
+
+
+@fault("a node crashes", "n0 of broker-a is not responding", DOWN)
+async def _(p):
+    await p.nodes[0].kill()
+    yield
+    p.advises("start it")
+    await p.nodes[0].start()
+
+
+@fault("a leader freezes, then resumes", "n0 of broker-a is not responding", DOWN)
+async def _(p):
+    p.site.world.network.partition("10.0.0.1", [OPERATOR, "10.0.0.2", "10.0.0.3", "10.0.7.1"])
+    p.site.world.frozen = "10.0.0.1"
+    yield
+    p.site.world.network.heal()
+    p.site.world.frozen = ""
+
+
+@fault(
+    "a disk is replaced", "n1 of broker-a has lost its store", {"TrimqReplicaUnhealthy", "TrimqNextFailureStopsWrites"}
+)
+async def _(p):
+    await p.nodes[1].kill()
+    p.nodes[1].wipe()
+    await p.nodes[1].start()
+    yield
+    await p.follow("machine replace n1")
+
+
+@fault("a majority is down", "no leader.*2 of 3 replicas not responding", {"TrimqReplicaUnreachable", "TrimqNoLeader"})
+async def _(p):
+    for node in p.nodes[:2]:
+        await node.kill()
+    yield
+    p.advises("start the others with their stores")
+    for node in p.nodes[:2]:
+        await node.start()
+
+
+@fault("a majority is lost", "no leader.*2 of 3 stores lost", {"TrimqReplicaUnhealthy", "TrimqNoLeader"})
+async def _(p):
+    for node in p.nodes[:2]:
+        await node.kill()
+        node.wipe()
+    for node in p.nodes[:2]:
+        await node.start()
+    yield
+    p.advises("stop all nodes and run trimq broker recover DIRECTORY on n2")
+    for node in p.nodes:
+        await node.stop()
+    async with open_stopped(p.site.a.config(2, 0), p.site.world.env("10.0.0.3", "1")) as survivor:  # as it does
+        await survivor.recover(random.Random(1))
+    for node in p.nodes:
+        await node.start()
+    await trio.sleep(10)
+    for node in p.nodes[:2]:
+        await p.site.succeed(f"broker add-replica broker-a {node.ip}:10911")
+        await p.site.succeed(f"broker promote-learner broker-a {node.name}")
+
+
+@fault("a disk is full", "the disk of n1 .* is nearly full", {"TrimqDiskFills"})
+async def _(p):
+    free, total = await p.disk(1).space()
+    p.disk(1).capacity = total - free
+    yield
+    p.advises("free disk space")
+    p.disk(1).capacity = total
+
+
+@fault("a disk hangs", "n0 of broker-a is unhealthy.*disk hangs", {"TrimqReplicaUnhealthy"})
+async def _(p):
+    p.disk(0).stall("sync", 240)
+    yield
+    p.advises("check its disk")
+    p.disk(0).heal()
+    await p.follow("broker show broker-a")
+    await trio.sleep(600)
+
+
+@fault("a write or fsync fails", "n1 of broker-a is not responding", DOWN)
+async def _(p):
+    p.disk(1).fail("sync")
+    yield
+    p.advises("look for disk errors in its log")
+    p.disk(1).heal()
+
+
+@fault("a record is corrupt", "", set())
+async def _(p):
+    segment = min(path for path in p.disk(1).paths() if path.startswith("commitlog/"))
+    at = p.disk(1).content(segment).index(b"first message")
+    await p.nodes[1].kill()
+    p.disk(1).flip(segment, at)
+    await p.nodes[1].start()
+    yield
+    assert p.disk(1).content(segment)[at:].startswith(b"first message")
+
+
+@fault(
+    "a replica returns with messages that its group has lost", "n0 .* unhealthy.*diverged", {"TrimqReplicaUnhealthy"}
+)
+async def _(p):
+    old, behind, damaged = p.nodes
+    await behind.kill()
+    for number in range(3):
+        await p.site.succeed(f"send T given-up-{number}")
+    await old.replica().store.snapshot()
+    await damaged.kill()
+    await old.kill()
+    segment = min(path for path in p.disk(2).paths() if path.startswith("commitlog/"))
+    p.disk(2).flip(segment, p.disk(2).content(segment).index(b"given-up-0"))
+    await behind.start()
+    await damaged.start()
+    await trio.sleep(15)
+    await p.site.succeed("admin group trust-log -g broker-a -r n2 --accept-loss")
+    await trio.sleep(15)
+    await old.start()
+    yield
+    await p.follow(r"admin group trust-log -g broker-a -r n0", "--accept-loss")
+    await trio.sleep(40)
+    (saved,) = json.loads((await p.site.run("doctor --json")).stdout)
+    (path,) = (each for each in p.disk(0).paths() if each.startswith("diverged/"))
+    await trio.Path("saved").write_bytes(p.disk(0).content(path))
+    p.finding = {**saved, "next": saved["next"].replace("FILE", "saved")}
+    await p.follow("admin diverged resend saved -g broker-a")
+    p.disk(0).remove(path)
+    assert "given-up-2" in await p.site.succeed("consume T --no-follow")
+
+
+@fault("a clock is wrong", "the clock of n1 .* jumped", {"TrimqClockWrong"})
+async def _(p):
+    p.site.world.clocks["10.0.0.2"].ahead_ms = 3_600_000
+    yield
+    p.advises("synchronize its clock")
+    p.site.world.clocks["10.0.0.2"].ahead_ms = 0
+
+
+@fault("the tier is down", "the tier of n0 .* is unavailable", {"TrimqTierUnavailable"}, **KEYS)
+async def _(p):
+    p.site.world.objects.fault = "away"
+    yield
+    p.advises("bring the tier back")
+    p.site.world.objects.fault = ""
+
+
+@fault("the tier is full", "the tier of n0 .* is full", {"TrimqTierRefusesWrites"}, minutes=6, **KEYS)
+async def _(p):
+    p.site.world.objects.fault = "full"
+    async with p.site.connect() as mq:
+        for body in BODIES:
+            await mq.send("T", body)
+    yield
+    p.advises("make room in the tier")
+    p.site.world.objects.fault = ""
+
+
+@fault("a registration fails", "a name server may lack the routes of n1", {"TrimqRegistrationFails"})
+async def _(p):
+    await p.nodes[1].stop()
+    p.site.a.changes["namesrv"] = (NAMESRV, "10.0.8.2:9876")
+    await p.nodes[1].start()
+    yield
+    p.advises("check that the broker can reach that name server")
+    await p.nodes[1].stop()
+    p.site.a.changes["namesrv"] = (NAMESRV,)
+    await p.nodes[1].start()
+
+
+@fault("a quota is reached", "account shop is being refused for its quota topics", {"TrimqQuotaRefusals"}, minutes=6)
+async def _(p):
+    await p.site.succeed("account create shop --namespace shop --secret secret-of-shop")
+    await p.site.succeed("account quota shop --topics 1")
+    assert (await p.site.run("topic create shop-a", login("shop"))).exit_code == 0
+    for _ in range(4):
+        assert (await p.site.run("topic create shop-b", login("shop"))).exit_code == 1
+        await trio.sleep(90)
+    yield "now"
+    await p.follow("account quota shop --topics 2")
+    assert (await p.site.run("topic create shop-b", login("shop"))).exit_code == 0
+
+
+async def _scrape(site: Site) -> dict[str, str]:
+    series = {}
+    for node in site.a.nodes:
+        up = node.broker is not None and bool(node.broker.replicas) and node.ip != getattr(site.world, "frozen", "")
+        series[f'up{{job="trimq",instance="{node.name}"}}'] = str(int(up))
+        page = (await make_pages(node.replica().parts)["/metrics"]({}))[2].decode() if up else ""
+        series |= dict(line.rsplit(" ", 1) for line in page.splitlines() if SCRAPED.match(line))
+    # promtool's time begins at 0.
+    return {name: str(float(value) - START_MS / 1000 * ("timestamp" in name)) for name, value in series.items()}
+
+
+async def diagnose(fault: Fault, monkeypatch, clock, folder: Path) -> tuple[list[dict[str, str]], int]:
+    """Inject and repair a fault under a light load. Return the scrapes, and which one precedes the repair."""
+    world, scrapes, shown, sent = TieredMachines(), [], {}, []
+    run_commands_in(world, monkeypatch, clock)
+    monkeypatch.chdir(folder)
+    settings = {"namesrv": (NAMESRV,), "first_account": ROOT, **SLOW_TIMERS, **fault.settings}
+
+    async def scrape() -> None:
+        while True:
+            scrapes.append(await _scrape(site))
+            await trio.sleep_until(len(scrapes) * SCRAPE_S)
+
+    async def send(text: str) -> None:
+        await mq.send("T", text)
+        sent.append(text)
+
+    async def wait(minutes: int) -> None:
+        for _ in range(2 * minutes + 1):
+            with suppress(TrimqError):
+                await send(f"at {trio.current_time():.0f}")
+            await trio.sleep(SCRAPE_S)
+
+    async def findings() -> list[dict[str, str]]:
+        result = await site.run("doctor --json")
+        found = json.loads(result.stdout)
+        assert result.exit_code == bool(found)
+        assert [each["what"] for each in shown["findings"]] == [each["what"] for each in found]
+        return found
+
+    async with (
+        name_server(world),
+        open_cluster(world=world, **settings) as cluster,
+        open_client(
+            NAMESRV, world.at("10.0.7.1"), LoopClock(), random.Random(1), client_id="c", credentials=ROOT
+        ) as mq,
+        trio.open_nursery() as nursery,
+    ):
+        site = Site(world, cluster, clock, trio.CancelScope(), login("root"))
+        nursery.start_soon(scrape)
+        await cluster.ready()
+        await trio.sleep(5)
+        await send("first message")
+        console = Dashboard(mq, Drills(nursery), nursery)
+        console.feeds.watch("health", {}, lambda reading: shown.update(json.loads(reading)["data"]))
+        await trio.sleep(SCRAPE_S)
+        assert await findings() == []
+
+        patient = Patient(site)
+        steps = fault.steps(patient)
+        if not await anext(steps):
+            await wait(fault.minutes)
+        found, at_fault = await findings(), len(scrapes) - 1
+        causes = [each for each in found if re.search(fault.cause, f"{each['what']}: {each['seen']}")]
+        assert bool(causes) == bool(fault.cause), found
+        patient.finding = causes[0] if causes else {}
+        await anext(steps, None)
+        await wait(fault.minutes)
+        assert await findings() == []
+        await send("last message")
+        stored = await site.succeed("consume T --no-follow")
+        assert [text for text in sent if f" {text}\n" not in stored] == []
+        nursery.cancel_scope.cancel()
+    return scrapes, at_fault

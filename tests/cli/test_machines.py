@@ -1,0 +1,98 @@
+"""`trimq machine` on two replica groups in memory. `tests.drills.machines` does the same with processes and TLS."""
+
+import json
+import shutil
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+
+from namesrv.config import NamesrvConfig
+from namesrv.server import serve_namesrv
+from tests.broker.machines import Node, node_ip, open_cluster
+from tests.broker.support import SLOW_TIMERS
+from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
+from trimq.deploy.directory import ClusterDirectory
+
+pytestmark = [pytest.mark.trio, pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")]
+SERVERS = tuple(f"{node_ip(number)}:9876" for number in range(3))
+
+
+@asynccontextmanager
+async def open_machines(monkeypatch, clock, folder):
+    world = Processes()
+    run_commands_in(world, monkeypatch, clock)
+    monkeypatch.chdir(folder)
+    async with trio.open_nursery() as nursery:
+        for number in range(5):
+            await nursery.start(partial(serve_namesrv, NamesrvConfig(), world.at(node_ip(number))))
+        async with open_cluster(2, world=world, namesrv=SERVERS, admin_allow=(OPERATOR,), **SLOW_TIMERS) as cluster:
+            site = Site(world, cluster, clock, trio.CancelScope(), {"NAMESRV_ADDR": ";".join(SERVERS)})
+            await cluster.ready(1)
+            await trio.sleep(5)
+            await site.succeed("init 10.0.0.1 10.0.0.2 10.0.0.3")
+            await site.succeed("send jobs one two three")
+            yield site
+            assert len((await site.succeed("consume jobs --no-follow")).splitlines()) == 3
+        nursery.cancel_scope.cancel()
+
+
+async def start_another(site):
+    number = len(site.a.nodes)
+    site.a.changes["nodes"] = number + 1
+    site.a.nodes.append(Node(site.a, number))
+    await site.a.nodes[-1].start()
+
+
+async def voters(site):
+    rows = json.loads(await site.succeed("machine list --json"))
+    assert all(len(row["roles"]) == 2 and set(row["roles"].values()) <= {"leader", "follower"} for row in rows)
+    return [row["node"] for row in rows]
+
+
+async def refusal(site, line):
+    result = await site.run(line)
+    assert result.exit_code == 1, result.output
+    return " ".join(result.output.split())
+
+
+async def test_machines_are_added_after_an_interruption_and_removed(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        assert "run the command again" in await refusal(site, "machine add 10.0.0.4 10.0.0.5 --wait 3")
+        assert ClusterDirectory(Path("trimq-cluster")).node_of("10.0.0.5") == "n4"
+        await start_another(site)
+        await start_another(site)
+        await site.succeed("machine add 10.0.0.4 10.0.0.5")
+        assert await voters(site) == ["n0", "n1", "n2", "n3", "n4"]
+        assert "10.0.0.5:10939" in await trio.Path("trimq-cluster/prometheus/prometheus.yml").read_text()
+
+        assert "one failure would stop" in await refusal(site, "machine remove n0 n1 n2 --yes")
+        await site.succeed("machine remove n1 10.0.0.1 --yes")
+        assert await voters(site) == ["n2", "n3", "n4"]
+        assert ClusterDirectory(Path("trimq-cluster")).hosts == ["10.0.0.3", "10.0.0.4", "10.0.0.5"]
+
+
+async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.a.nodes[0].kill()
+        await trio.sleep(10)
+        await start_another(site)
+        await site.succeed("machine replace n0 --with 10.0.0.4")
+        assert await voters(site) == ["n1", "n2", "n3"]
+
+
+async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("machine maintenance n0")
+        await trio.sleep(90)  # n0 is the preferred leader
+        assert site.a.leader().name != "n0"
+        assert "n0 is in maintenance" in await refusal(site, "machine maintenance n1")
+        await site.a.nodes[0].stop()
+        assert "n0 is not responding" in await refusal(site, "machine maintenance n0 --end --wait 10")
+        await site.a.nodes[0].start()
+        await site.succeed("machine maintenance n0 --end")
+        await site.a.nodes[2].kill()
+        await trio.sleep(10)
+        assert "no healthy majority" in await refusal(site, "machine maintenance n0")
