@@ -312,6 +312,9 @@ _MESSAGE_BYTES_MAX = 4 << 20
 """A log entry fits one message of this size plus its properties. Clients also reject larger messages."""
 _MIB = 1 << 20
 _GIB = 1 << 30
+_AMAZON_ENDPOINT = re.compile(
+    r"https?://[^/]*?[.-]([a-z]{2}(?:-[a-z]+)+-\d+)(?:\.vpce)?\.amazonaws\.com(?:\.cn)?[:/]", re.IGNORECASE
+)
 
 
 def _key(name: str, parser: Parser, default: Any, *older: str) -> Any:
@@ -394,7 +397,8 @@ class BrokerConfig:
     tier: str = _key("tierLocation", tier_parser(), "")
     tier_local_bytes: int = _key("tierLocalBytes", values.integer(0, 1 << 50, unit="bytes"), 16 * _GIB)
     tier_account: Credentials | None = _key("tierCredentials", account("accessKey", "secretKey"), None)
-    tier_region: str = _key("tierRegion", values.text(r"[\w-]{1,63}", "a region name"), "us-east-1")
+    tier_region: str = _key("tierRegion", values.text(r"[\w-]{1,63}", "a region name"), "")
+    """If empty, see `bucket_region`."""
     tier_addressing: str = _key("tierAddressing", values.text("auto|path|virtual", "auto, path or virtual"), "auto")
 
     # --- topics and consumer groups
@@ -600,6 +604,17 @@ class BrokerConfig:
         return self.acl or self.authentication or self.authorization
 
     @property
+    def endpoint_region(self) -> str:
+        """The region in the host name of an Amazon endpoint in tierLocation, or ""."""
+        found = _AMAZON_ENDPOINT.match(self.tier)
+        return found[1].lower() if found else ""
+
+    @property
+    def bucket_region(self) -> str:
+        """The region for which requests to the tier's bucket are addressed and signed."""
+        return self.tier_region or self.endpoint_region or "us-east-1"
+
+    @property
     def retention(self) -> RetentionConfig:
         """The retention policy of the log."""
         return RetentionConfig(
@@ -764,6 +779,10 @@ def parse_settings(settings: Mapping[str, str], *, defaults: Mapping[str, str] |
             f"maxMessageSize = {wanted_bytes}: capped at {_MESSAGE_BYTES_MAX} bytes; larger messages are rejected"
         )
     config = replace(BrokerConfig(), **found).check()
+    if config.endpoint_region not in ("", config.bucket_region):
+        notices.append(
+            f"no effect: the region {config.endpoint_region} in tierLocation (tierRegion is {config.tier_region})"
+        )
     provided = Protection(
         tls=config.tls,
         tls_disabled=config.tls_mode is TlsMode.DISABLED,

@@ -43,7 +43,7 @@ def object_store(config: BrokerConfig) -> ObjectStore:
     """Return the configured object store, without contacting it. Raises `StoreRefused`."""
     if config.tier_account is None:
         return Folder(Path(config.tier))
-    return Bucket(config.tier, config.tier_account, config.tier_region, config.tier_addressing)
+    return Bucket(config.tier, config.tier_account, config.bucket_region, config.tier_addressing)
 
 
 class _Source:

@@ -157,6 +157,7 @@ class BrokerAdmin(Component):
             if isinstance(seconds := getattr(config, each.name), float):  # these settings are in milliseconds
                 shown[each.metadata["key"]] = str(round(seconds * 1000))
         shown["tls.server.keyPassword"] = ""
+        shown["tierRegion"] = config.bucket_region
         shown["messageDelayLevel"] = " ".join(_level(delay) for delay in config.delay_levels_ms)
         lines = [f"{key}={value}" for key, value in (shown | self._in_effect()).items()]
         version = data_version(self._parts.state, self._parts.replicator)

@@ -136,3 +136,26 @@ async def test_a_denied_request_is_not_retried(s3):
     with pytest.raises(OSError, match="too fast"):
         await put(local(s3), b"segment")
     assert len(s3.requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("host", "region"),
+    [
+        ("s3.eu-central-1.amazonaws.com", "eu-central-1"),
+        ("s3.dualstack.ap-southeast-2.amazonaws.com", "ap-southeast-2"),
+        ("s3-fips.us-gov-west-1.amazonaws.com", "us-gov-west-1"),
+        ("s3.cn-north-1.amazonaws.com.cn", "cn-north-1"),
+        ("bucket.vpce-1a2b-3c.s3.eu-west-1.vpce.amazonaws.com", "eu-west-1"),
+        ("s3.amazonaws.com", "us-east-1"),
+        ("s3.eu-west-1.example.com", "us-east-1"),
+    ],
+)
+async def test_the_region_defaults_to_that_of_an_amazon_endpoint(host, region):
+    assert bucket(f"https://{host}/logs")._client._get_region("logs") == region  # sends nothing
+
+
+async def test_a_region_that_overrides_the_endpoints_is_announced():
+    location, login = "https://s3.eu-west-1.amazonaws.com/logs", '{"accessKey":"a","secretKey":"a long secret"}'
+    loaded = parse_settings({"tierLocation": location, "tierCredentials": login, "tierRegion": "us-west-2"})
+    assert loaded.config.bucket_region == "us-west-2"
+    assert loaded.notices == ("no effect: the region eu-west-1 in tierLocation (tierRegion is us-west-2)",)

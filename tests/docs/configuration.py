@@ -111,7 +111,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "tierLocation": "the directory or bucket for [tiered storage](tiering.md); empty disables it",
         "tierLocalBytes": "with a tier: the size of the log and indexes kept on local disk",
         "tierCredentials": "the credentials for the bucket",
-        "tierRegion": "the region used to sign requests to the bucket",
+        "tierRegion": "the bucket's region. By default the one in an Amazon endpoint's name, or else `us-east-1`",
         "tierAddressing": "`virtual` puts the bucket in the host name, and `path` in the path. `auto` is virtual for Amazon S3, Alibaba OSS and Tencent COS",
     },
     "Topics and consumer groups": {
