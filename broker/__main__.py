@@ -32,7 +32,7 @@ from broker.store.dispatch import COMPILED
 from broker.store.fs import open_file_system
 from trimq.errors import first_cause
 from trimq.logs import setup
-from trimq.platform import boot_id
+from trimq.platform import boot_id, resident_bytes
 from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
 from trimq.typed_values import address_list
 from trimq.version import full_version
@@ -122,6 +122,7 @@ def system_env(seed: str | None = None, replicas: int = 1) -> Env:
         pid=os.getpid(),
         version=full_version(),
         boot_id=boot_id(),
+        resident_bytes=resident_bytes,
         memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
     )
 

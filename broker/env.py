@@ -41,6 +41,8 @@ class Env:
     """Changes when the machine reboots, after which unsynced writes may be lost. Empty if unknown."""
     memory_bytes: int = 4 << 30
     """The machine's memory. A consumer's lag counts as large when it exceeds a share of this."""
+    resident_bytes: Callable[[], int | None] = lambda: None
+    """Returns the memory that the process occupies, or None if that is unknown."""
     pid: int = 0
     """The process id reported to operators, or 0 if not applicable."""
     version: str = VERSION

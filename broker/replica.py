@@ -186,7 +186,19 @@ async def open_replica(
                     config, state, replicator, client, address, ha_address, _name_server_fetcher(config, env)
                 )
                 wired = Wiring(
-                    config, env, fs, state, store, admission, replicator, registration, address, client, hosting, tls
+                    config,
+                    env,
+                    fs,
+                    state,
+                    store,
+                    admission,
+                    replicator,
+                    registration,
+                    address,
+                    client,
+                    hosting,
+                    tls,
+                    lambda: server.statistics().connections,
                 ).build(grpc)
                 await nursery.start(admission.run)
                 await nursery.start(replicator.run)

@@ -164,6 +164,8 @@ class Wiring:
     """Adds replica groups to this process at run time. None if the process does not support that."""
     tls: ServerTls | None = None
     """The TLS settings that the client port uses."""
+    connections: Callable[[], int] = int
+    """Returns the number of open client connections."""
 
     def __post_init__(self) -> None:
         """Create the parts that many features use."""
@@ -582,6 +584,8 @@ class Wiring:
             logical_topics=self.queues.count_logical,
             registration_problems=self.registration.problems,
             tls=self.tls,
+            connections=self.connections,
+            resident_bytes=self.env.resident_bytes,
             clients=self.clients,
             holds=consuming.holds,
             members=consuming.members,

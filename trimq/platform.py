@@ -6,6 +6,7 @@ Each is selected by whether the standard library has it, so tests can reach the 
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import sys
 from collections.abc import Sequence
@@ -27,6 +28,7 @@ __all__ = [
     "open_counter",
     "open_private",
     "raise_open_files_limit",
+    "resident_bytes",
     "return_free_pages",
     "return_large_blocks",
     "runs_with",
@@ -47,6 +49,13 @@ else:
 
     def write_parts(fd: int, parts: Sequence[bytes | memoryview], /) -> int:  # type: ignore[misc, unused-ignore]
         return os.write(fd, b"".join(parts))
+
+
+def resident_bytes() -> int | None:
+    """Return the memory that this process occupies, or None if the system has no `/proc`."""
+    with suppress(OSError):
+        return int((PROC / "self/statm").read_text().split()[1]) * mmap.PAGESIZE
+    return None
 
 
 def return_large_blocks(size: int) -> None:

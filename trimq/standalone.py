@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, TypeVarTuple
 import trio
 
 from trimq.message.names import DEFAULT_TOPIC
-from trimq.platform import boot_id
+from trimq.platform import boot_id, resident_bytes
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.servers import BUILTINS
@@ -152,6 +152,7 @@ async def open_servers(directory: Path | None, port: int, config: BrokerConfig) 
     env = Env(
         clock=SystemClock(),
         network=network,
+        resident_bytes=resident_bytes,
         open_fs=open_file_system if directory is not None else _in_memory,
         seed=f"{random.SystemRandom().getrandbits(128):032x}",
         pid=os.getpid(),

@@ -18,6 +18,7 @@ from pathlib import Path
 import trio
 
 from broker.accounts import ACTIONS, Account, Policy, Secret, merged
+from broker.admin.audit_words import in_words
 from broker.auth.plain_acl import read_plain_files, updated_policies
 from broker.auth.rights import ACCOUNT_CODES, LOGIN, is_administrative
 from broker.cluster.catalog.shared_accounts import require_admin_remains, rule_fields, version_op
@@ -286,7 +287,7 @@ class AccountAdmin(Component):
         """Return up to 1,000 audit records, newest first, filtered by `account` and `sinceMs`."""
         who, since = request.ext.get("account", ""), int(request.ext.get("sinceMs") or 0)
         found = [
-            AuditLine(atMs=each.at_ms, account=each.account, address=each.address, what=each.what)
+            AuditLine(atMs=each.at_ms, account=each.account, address=each.address, what=in_words(each.what))
             for each in reversed(self._state.accounts.trail)
             if each.at_ms >= since and who in ("", each.account)
         ]
@@ -309,6 +310,9 @@ class AccountAdmin(Component):
             who = self._access.account_of(request.command)
             if who is not None and self._replicator.admitting:
                 named = [f" {request.ext[key]}" for key in _NAMED if request.ext.get(key)]
+                for need in audited.right[:1]:
+                    if callable(need.names):  # the subjects are in the body
+                        named.append(f" {' '.join(need.names(request.command))[:SETTINGS_MAX]}")
                 # none of the changeable settings is a secret
                 if request.command.code == RequestCode.UPDATE_BROKER_CONFIG:
                     named.append(f" {' '.join(decode(request.command.body).split())[:SETTINGS_MAX]}")

@@ -121,6 +121,8 @@ class Parts:
     registration_problems: Callable[[], Mapping[str, str]]
     tls: ServerTls | None
     """The TLS settings that the client port uses."""
+    connections: Callable[[], int]
+    resident_bytes: Callable[[], int | None]
     pid: int
     started_ms: int
     """The start time on the monotonic clock."""
@@ -284,6 +286,7 @@ class BrokerAdmin(Component):
             "remainHowManyDataToFlush": "0 B",
             "remainTransientStoreBufferNumbs": str(NO_POOL),
             "startAcceptSendRequestTimeStamp": "0",
+            "connections": str(parts.connections()),
             "heldPulls": str(len(parts.holds)),
             "role": status.role.value,
             "term": str(status.term),
@@ -297,6 +300,8 @@ class BrokerAdmin(Component):
             figures["tierWriteError"] = min(tier.write_errors.values(), default="")
             figures["tierDamagedObjects"] = str(len(damaged))
             figures["tierDamage"] = " ".join(min(damaged.items(), default=()))
+        if (resident := parts.resident_bytes()) is not None:
+            figures["residentBytes"] = str(resident)
         if disk_s is not None:
             figures["diskWriteMs"] = f"{disk_s * 1000:g}"
         for name in ("send", "pull", "ack", "query"):

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -30,6 +31,7 @@ from broker.metadata.topics import MESSAGE_TYPE, Topic
 from broker.peers import Peers
 from broker.server.request import Refused, Request, require_local
 from broker.server.routes import Needs, route
+from broker.store.errors import StoreError
 from broker.topics.mapping_forms import client_offsets, mapping_detail, mapping_infos
 from broker.topics.owners import Owners, succeeded
 from broker.topics.read_only import grace_period
@@ -86,6 +88,8 @@ QUEUES_MAX = 65_536
 """The maximum number of queues in a topic. A queue key has 16 bits for the queue number."""
 TOTALS_BYTES = 48
 """The maximum size of one topic in a LIST_TOPIC_TOTALS response, excluding its name."""
+SIZES_S = 1.0
+"""The time that one request may spend on summing the sizes of topics."""
 PERM_INHERIT = 1
 """The permission bit of the template topic, from which auto-created topics inherit their permission."""
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
@@ -392,18 +396,37 @@ class TopicAdmin(Component):
 
     @route(RequestCode.LIST_TOPIC_TOTALS, right=INSPECT)
     async def totals(self, request: Request) -> bytes:
-        """Return each topic's offsets, summed over its local queues, without reading from disk."""
+        """Return each topic's offsets, summed over its local queues, without reading from disk.
+
+        With `sizes`, return instead the bytes of the topics that it names, which are summed from the index.
+        """
         await self._replicator.barrier()
+        if "sizes" in request.ext:
+            return request.success(body=TopicTotals(sizes=await self._sizes(request.ext["sizes"].split(","))).to_json())
         page, totals, by_name = Page(request.ext), dict[str, tuple[int, int]](), attrgetter("name")
         queues = self._store.queues
         for count, info in enumerate(page.select(self._state.topics.after(page.after), by_name), 1):
-            keys = [key_of(info.tid, queue) for queue in range(max(info.read_queues, info.write_queues))]
+            keys = _queue_keys(info)
             if end := sum(map(queues.next_offset, keys)):
                 totals[info.name] = sum(map(queues.first_offset, keys)), end
             page.size += len(info.name) + TOTALS_BYTES
             if not count % 256:
                 await trio.lowlevel.checkpoint()
         return request.success(page.ext, body=TopicTotals(totals=totals).to_json())
+
+    async def _sizes(self, topics: Iterable[str]) -> dict[str, int]:
+        """Omit a topic whose index cannot be read in time. The store caches its sums, so a repeat gets further."""
+        queues, sizes = self._store.queues, dict[str, int]()
+        with trio.move_on_after(SIZES_S):
+            for name in topics:
+                info = self._state.topics.get(name.encode())
+                keys = _queue_keys(info) if info is not None else []
+                with suppress(LookupError, StoreError, OSError):
+                    sizes[name] = sum(
+                        [await queues.size(key, queues.first_offset(key), queues.next_offset(key)) for key in keys]
+                    )
+                await trio.lowlevel.checkpoint()
+        return sizes
 
     @route(RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, right=SEE_TOPIC)
     async def consumed_by(self, request: Request) -> bytes:
@@ -488,3 +511,7 @@ def _check_attribute(name: str, value: str) -> None:
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"{name}={value} is not supported: {name} can be {', '.join(allowed)}"
         )
+
+
+def _queue_keys(info: Topic) -> list[int]:
+    return [key_of(info.tid, queue) for queue in range(max(info.read_queues, info.write_queues))]

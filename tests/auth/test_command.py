@@ -110,7 +110,7 @@ def test_accounts_one_by_one(address: str, run: Run, monkeypatch: pytest.MonkeyP
     assert "deleted shop" in run("audit", "--account", "root")
     change = ["admin", "updateBrokerConfig", "-k", "fileReservedTime", "-v", "48", "-n", address]
     assert CliRunner().invoke(main, change).exit_code == 0
-    assert "UPDATE_BROKER_CONFIG fileReservedTime=48" in run("audit")
+    assert "changed settings fileReservedTime=48" in run("audit")
 
 
 PLAIN_ACL = """\

@@ -102,7 +102,7 @@ async def test_an_account_manages_its_own_topics_and_groups(autojump_clock):
             assert (await jobs.request(Code.DELETE_TOPIC_IN_BROKER, {"topic": topic})).code == code
         assert (await jobs.request(Code.DELETE_SUBSCRIPTIONGROUP, {"groupName": "jobs-g"})).code == 0
         assert (replica.state.topics.get(b"jobs-a"), replica.state.groups.get("jobs-g")) == (None, None)
-        assert b"DELETE_TOPIC_IN_BROKER jobs-a" in (await admin.request(Code.LIST_AUDIT, {"account": "jobs"})).body
+        assert b"deleted topic jobs-a" in (await admin.request(Code.LIST_AUDIT, {"account": "jobs"})).body
 
 
 @pytest.mark.trio

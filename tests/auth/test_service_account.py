@@ -55,5 +55,6 @@ async def test_the_account_of_an_app_runs_it_and_has_no_other_rights(cluster, ro
             await root.send("orders", json.dumps({"item": "lamp", "count": count}))
         await trio.sleep(5)
     assert await root.admin.retry_policy("billing") == trimq.RetryPolicy(max_attempts=3, delays=[1, 10])
+    assert [each.what for each in await root.admin.audit("billing")] == ["created or changed consumer group billing"]
     for topic in ("bills", "%DLQ%billing"):
         assert sum(queue.messages for queue in await root.admin.topic_queues(topic)) == 1

@@ -436,6 +436,7 @@ def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callab
         "delete_cut": partial(admin.delete_cut, "c"),
         "cuts": admin.cuts,
         "create_topic": partial(admin.create_topic, "N"),
+        "topic_sizes": partial(admin.topic_sizes, ["T"]),
         "retry_policy": partial(admin.retry_policy, "g"),
         "set_retry_policy": partial(admin.set_retry_policy, "g", trimq.RetryPolicy(max_attempts=3)),
         **{name: getattr(admin, name) for name in WITHOUT_ARGUMENTS.split()},

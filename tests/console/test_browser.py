@@ -194,6 +194,7 @@ def test_tables_sort_and_page_and_charts_follow_the_traffic(at_shop):
     user.go("groups/archive")
     user.press("5 min")
     user.run("await until(() => document.querySelector('.chart path.lag:not(.area)').getAttribute('d').includes('L'))")
+    user.run("await until(() => document.querySelector('.chart path.lag').getAttribute('d').startsWith('M0.00'))")
     user.sees("▲")
     assert "archive has no consumers" in user.text("header .state")
 

@@ -1,4 +1,4 @@
-"""The console's health follows the doctor, and its settings are those in effect."""
+"""The console's health follows the doctor, and its settings and figures are those in effect."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ROOT = Credentials("root", "a long secret")
 
 class Processes(World):
     def env(self, host: str = "10.0.0.1", boot_id: str = "") -> Env:
-        return replace(super().env(host, boot_id), pid=7)
+        return replace(super().env(host, boot_id), pid=7, resident_bytes=lambda: 5 << 20)
 
 
 @asynccontextmanager
@@ -83,3 +83,19 @@ async def test_settings_are_those_in_effect_on_a_secured_raft_group(autojump_clo
         assert len(set(shown["brokerId"])) == 3
         same = {"aclEnable": "true", "authorizationEnabled": "true", "flushDiskType": "SYNC_FLUSH"}
         assert {key: set(shown[key]) for key in same} == {key: {value} for key, value in same.items()}
+
+
+async def test_topics_have_sizes_and_replicas_their_memory_and_connections(autojump_clock: object) -> None:
+    async with console() as (_, dashboard):
+        for name in ("big", "empty"):
+            await dashboard.actions["create_topic"]({"name": name, "queues": "2"})
+        for _ in range(5):
+            await dashboard.actions["send"]({"topic": "big", "body": "x" * 2000})
+        shown = watch(dashboard, "topics", "pulse")
+        await trio.sleep(4)
+        sizes = {row["name"]: row["bytes"] for row in shown["topics"]["rows"]}
+        assert sizes["empty"] == 0
+        assert 10_000 < sizes["big"] < 12_000
+        assert (await dashboard.kinds["topic"].read({"name": "big"}))["bytes"] == sizes["big"]
+        replicas = shown["pulse"]["groups"][0]["replicas"]
+        assert [(each["memory"], each["connections"] > 0) for each in replicas] == [(5 << 20, True)] * 3

@@ -318,6 +318,22 @@ class TopicAdmin(AdminBase):
                 totals[name] = TopicTotal(known.messages + end - first, known.received + end)
         return totals
 
+    async def topic_sizes(self, names: Sequence[str]) -> dict[str, int]:
+        """Return the bytes of the messages that these topics hold, counting one replica.
+
+        A topic is absent if a replica group could not tell its size within a second, or is too old to tell.
+        """
+
+        async def read(target: str) -> Mapping[str, int]:
+            ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+            ext = {"sizes": ",".join(names)}
+            response = await self.session.request(target, RequestCode.LIST_TOPIC_TOTALS, ext, ok=ok)
+            return TopicTotals.from_json(response.body).sizes if response.code == ResponseCode.SUCCESS else {}
+
+        parts = list((await self.session.read_each(read)).values()) if names else []
+        known = [name for name in names if parts and all(name in part for part in parts)]
+        return {name: sum(part[name] for part in parts) for name in known}
+
     async def topic_info(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> TopicInfo:
         """Return a topic's settings. Raises `NoRoute` if it does not exist."""
         holders = await self._holders(name, cluster, broker, required=False)

@@ -105,6 +105,13 @@ class Admin:
         """Return the message totals of every topic. Topics that have never had a message may be absent."""
         return self._portal.call(self._inner.topic_totals, timeout)
 
+    def topic_sizes(self, names: Sequence[str], *, timeout: float | None = None) -> dict[str, int]:
+        """Return the bytes of the messages that these topics hold, counting one replica.
+
+        A topic is absent if a replica group could not tell its size within a second, or is too old to tell.
+        """
+        return self._portal.call(partial(self._inner.topic_sizes, names), timeout)
+
     def topic_info(
         self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
     ) -> TopicInfo:

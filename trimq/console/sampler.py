@@ -276,6 +276,11 @@ def _replica(replica: SampledReplica, end: int | None, now: float) -> dict[str, 
         "detail": status.detail if status is not None else replica.error,
         "gone": None if replica.alive or responded_at < 0 else _ms(now - responded_at),
         "disk": _ratio(replica.figures.get("commitLogDiskRatio", "")) if replica.alive else None,
+        "pid": status.pid if status is not None else None,
+        **{
+            field: _number(figures, name) if replica.alive and name in figures else None
+            for field, name in (("memory", "residentBytes"), ("connections", "connections"))
+        },
         "in": replica.rates[0],
         "out": replica.rates[1],
         "host": replica.address.rpartition(":")[0],

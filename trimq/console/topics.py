@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from operator import itemgetter
 from typing import Any
 
@@ -11,7 +12,7 @@ from trimq.admin.session import in_parallel, optional
 from trimq.admin.topics import TopicInfo
 from trimq.console.arguments import Arguments, Row, integer, matching, needed, paged, queue_text
 from trimq.console.traffic import Traffic, total
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, Denied
 
 __all__ = ["TopicPages"]
 
@@ -49,7 +50,15 @@ class TopicPages:
             if (arguments.get("system") or not info.kind) and matches(name)
         ]
         totals = {name: total(rows, name) for name in ("messages", "produced", "consumed", "lag", "queues")}
-        return {**paged(rows, arguments, "-messages", _SORT_KEYS), "totals": totals}
+        page = paged(rows, arguments, "-messages", _SORT_KEYS)
+        sizes = await self._sizes([row["name"] for row in page["rows"]])
+        return {**page, "rows": [{**row, "bytes": sizes.get(row["name"])} for row in page["rows"]], "totals": totals}
+
+    async def _sizes(self, names: list[str]) -> dict[str, int]:
+        """Sizes are read from the brokers' indexes, so ask only for the topics that are shown."""
+        with optional("sizes"), suppress(Denied):  # the account may not monitor the cluster
+            return await self._admin.topic_sizes(names)
+        return {}
 
     async def topic(self, arguments: Arguments) -> Row:
         admin, name = self._admin, needed(arguments, "name")
@@ -78,6 +87,7 @@ class TopicPages:
             ],
             "settings": {"write": _queues_each(info), "perm": info.perm, "type": info.type},
             "retention": _retention(info),
+            "bytes": (await self._sizes([name])).get(name),
             "kept": kept and 1000 * kept,
             "schedules": schedules,
             "readers": await in_parallel(await admin.topic_readers(name), subscription),

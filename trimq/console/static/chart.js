@@ -5,6 +5,7 @@ import { changed, frame, placeholder, section } from './parts.js';
 import { brief, minute, number, rate, span, t, time } from './words.js';
 
 const RANGES = { '5m': 300_000, '15m': 900_000, '1h': 3_600_000, '6h': 21_600_000, '24h': 86_400_000 };
+const SHORTEST_MS = 30_000;
 const rangeOf = (at) => (Object.hasOwn(RANGES, at.all.range) ? at.all.range : '15m');
 export const historyFeed = (at, kind) => ['history', { kind, name: at.name, seconds: RANGES[rangeOf(at)] / 1000 }];
 
@@ -35,7 +36,7 @@ function chart(title, lines, points, [start, end], show, current) {
       h('path.grid', { d: `M0 0H100M0 50H100M0 100H100${near ? `M${x(near)} 0V100` : ''}` }),
       h('path.area', { class: lines[0].style, d: runs.map((run) => `${stroke(run, lines[0].column)}V100H${x(run[0])}Z`).join('') }),
       lines.map((each) => h('path', { class: each.style, d: runs.map((run) => stroke(run, each.column)).join('') }))),
-    h('div.scale', {}, [start, (start + end) / 2, end].map((each) => h('span', {}, minute(each)))));
+    h('div.scale', {}, [start, (start + end) / 2, end].map((each) => h('span', {}, end - start < RANGES['5m'] ? time(each) : minute(each)))));
 }
 
 // `current` is {produced, consumed, lag} as the rest of the page shows them.
@@ -45,8 +46,10 @@ export function charts(at, history, current) {
     Object.entries(RANGES).map(([name, ms]) => h('a', { href: changed(at, { range: name }), 'aria-current': name === range ? 'true' : null }, span(ms))));
   if (history?.full) return section(t('Rates and lag'), null, placeholder(t('Not recorded: the console keeps the history of {n} active topics and groups.', { n: number(history.full) })));
   const end = Date.now();
-  const period = [end - RANGES[range], end];
   const points = (history?.points ?? []).map((point) => point && [history.received - point[0], ...point.slice(1)]);
+  // The axis begins where the data does, until that fills the range.
+  const first = points.find(Boolean)?.[0] ?? end;
+  const period = [Math.max(end - RANGES[range], Math.min(first, end - SHORTEST_MS)), end];
   const now = [end, current.produced, current.consumed, current.lag];
   const young = history && history.recorded < RANGES[range];
   return section([t('Rates and lag'), young ? h('small', {}, ' ', history.recorded ? t('recorded for {span}', { span: span(history.recorded) }) : t('no data yet')) : null], picker,

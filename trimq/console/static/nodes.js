@@ -8,6 +8,8 @@ import { number, rate, size, span, t } from './words.js';
 
 const distinct = (replicas, field) => [...new Set(replicas.map((each) => each[field]).filter(Boolean))].join(', ');
 
+const total = (rows, field) => (rows.length && rows.every((each) => each[field] !== null) ? sum(rows, (each) => each[field]) : null);
+
 function nodes(data) {
   const replicas = data.groups.flatMap((group) => group.replicas.map((each) => ({ ...each, group: group.name })));
   return [...new Set(replicas.map((each) => each.name))].sort().map((name) => {
@@ -21,6 +23,8 @@ function nodes(data) {
       leaders: up.filter((each) => each.role === 'leader').length,
       since: Math.max(0, ...up.map((each) => each.since)),
       disk: disks.length ? Math.max(...disks) : null,
+      memory: total([...new Map(up.map((each) => [each.pid, each])).values()], 'memory'), // replicas may share a process
+      connections: total(up, 'connections'),
       ...Object.fromEntries(['host', 'version', 'commit'].map((field) => [field, distinct(own, field)])),
     };
   });
@@ -47,6 +51,8 @@ function list(all) {
           [t('Replicas'), (each) => number(each.replicas.length), { right: true, wide: 1, by: (each) => each.replicas.length, total: number(sum(all, (each) => each.replicas.length)) }],
           [t('Leaders'), (each) => number(each.leaders), { right: true, by: 'leaders', total: number(sum(all, (each) => each.leaders)) }],
           [t('Disk'), (each) => diskUsage(each.disk), { right: true, by: 'disk' }],
+          [t('Memory'), (each) => optional(each.memory, size), { right: true, wide: 1, by: 'memory' }],
+          [t('Connections'), (each) => optional(each.connections), { right: true, wide: 1, by: 'connections' }],
           [t('Uptime'), uptime, { right: true, wide: 1, by: (each) => -each.since }],
         ], all, { key: (each) => each.name, sorted: 0 })
       : nothing(t('No broker is registered')),
@@ -58,7 +64,7 @@ function one(node, data) {
   return [
     heading(link(address('nodes'), t('Nodes')), node.name, linkButton(address('settings', '', { node: node.name }), t('Configuration')), linkButton(address('settings', 'figures', { node: node.name }), t('Statistics'))),
     replicas.filter((each) => each.detail).map((each) => note('warn', h('b', {}, each.group), ' ', each.detail)),
-    facts([t('State'), state(node)], [t('Host'), node.host], [t('Version'), node.version || none()], [t('Commit'), node.commit || none()], [t('Uptime'), uptime(node)], [t('Disk'), diskUsage(node.disk)]),
+    facts([t('State'), state(node)], [t('Host'), node.host], [t('Version'), node.version || none()], [t('Commit'), node.commit || none()], [t('Uptime'), uptime(node)], [t('Disk'), diskUsage(node.disk)], [t('Memory'), optional(node.memory, size)], [t('Connections'), optional(node.connections)]),
     section(t('Replicas'), null, table(t('Replicas'), [
       [t('Replica group'), (each) => each.group, { class: 'name' }],
       [t('Role'), (each) => [role(each), each.learner && each.role === 'follower' ? chip(null, t('learner')) : null]],

@@ -26,7 +26,7 @@ export const none = () => h('span.soft', {}, '–');
 export const optional = (value, show = number) => (value === null || value === undefined ? none() : show(value));
 export const perSecond = (value) => optional(value, rate);
 export const unknown = () => h('span.warn', {}, t('unknown'));
-export const atLeast = (value) => (!frame.partial ? number(value) : value ? `≥ ${number(value)}` : unknown());
+export const atLeast = (value, show = number) => (!frame.partial ? show(value) : value ? `≥ ${show(value)}` : unknown());
 export const sum = (rows, of) => rows.reduce((total, each) => total + of(each), 0);
 export const largest = (rows, of) => rows.reduce((most, each) => Math.max(most, of(each)), 0);
 

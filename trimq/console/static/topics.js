@@ -8,7 +8,7 @@ import { act } from './live.js';
 import { address, ago, atLeast, button, chip, consumeLine, facts, field, filter, go, groupLink, heading, input, largest, link, linkButton, measure, none, nothing, perSecond, notify, section, select, shell, someLinks, sum, topicLink } from './parts.js';
 import { NAME_PATTERN, sendDialog } from './send.js';
 import { table } from './table.js';
-import { count, number, span, t } from './words.js';
+import { count, number, size, span, t } from './words.js';
 
 const TYPES = ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY', 'LITE'];
 const permission = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
@@ -74,6 +74,8 @@ function retentionText({ age, size, compacted }, otherwise) {
   return [age ? age.replace(/^\d+$/, '$&h') : otherwise, size ? t('{size} per queue', { size }) : null].filter(Boolean).join(', ');
 }
 
+const bytes = (topic) => (topic.bytes === null ? none() : atLeast(topic.bytes, size));
+
 function list(data, at) {
   const { rows, totals } = data;
   return [
@@ -83,6 +85,7 @@ function list(data, at) {
       ? table(t('Topics'), [
           [t('Topic'), (each) => [topicLink(each.name), ' ', each.perm === 6 ? null : chip('warn', permission(each.perm))], { class: 'name', by: 'name' }],
           [t('Messages'), (each) => atLeast(each.messages), { right: true, by: 'messages', total: atLeast(totals.messages) }],
+          [t('Size'), bytes, { right: true, wide: 1 }],
           [t('Produced/s'), (each) => perSecond(each.produced), { right: true, by: 'produced', total: perSecond(totals.produced) }],
           [t('Consumed/s'), (each) => perSecond(each.consumed), { right: true, wide: 2, by: 'consumed', total: perSecond(totals.consumed) }],
           [t('Lag'), (each) => atLeast(each.lag), { right: true, by: 'lag', total: atLeast(totals.lag) }],
@@ -110,6 +113,7 @@ function one(data, at, { history }) {
       button(t('Send a message'), () => sendDialog(name), { class: 'main' })),
     facts(
       [t('Messages'), atLeast(messages)],
+      [t('Size'), bytes(data)],
       [t('Last message'), ago(largest(queues, (each) => each.last))],
       [t('Retention'), retentionText(data.retention, data.kept ? span(data.kept) : t('default'))],
       [t('Permission'), permission(was.perm)],

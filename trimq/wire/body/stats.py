@@ -92,6 +92,8 @@ class TopicTotals(Body, frozen=True, kw_only=True):
 
     totals: dict[str, tuple[I64, I64]] = {}
     """By topic, the sums of its queues' first offsets and end offsets. Topics that never had a message are omitted."""
+    sizes: dict[str, I64] = {}
+    """If requested, the bytes of the messages that topics hold."""
 
 
 class OffsetWrapper(Body, frozen=True, kw_only=True):
