@@ -56,5 +56,8 @@ async def test_the_account_of_an_app_runs_it_and_has_no_other_rights(cluster, ro
         await trio.sleep(5)
     assert await root.admin.retry_policy("billing") == trimq.RetryPolicy(max_attempts=3, delays=[1, 10])
     assert [each.what for each in await root.admin.audit("billing")] == ["created or changed consumer group billing"]
+    app.on("orders-*-eu", group="europe")(sys.modules["manual_billing"].bill)
+    assert not (await cluster.command("account", "create", "wide", "--app", "manual_billing:app")).ok
+    assert await root.admin.account("wide") is None
     for topic in ("bills", "%DLQ%billing"):
         assert sum(queue.messages for queue in await root.admin.topic_queues(topic)) == 1

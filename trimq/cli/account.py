@@ -177,6 +177,9 @@ async def _warn_of_stranded_queues(admin: Admin) -> None:
 
 def _rights(app: str | None, **named: Any) -> Rights:  # Any: the arguments of `rights_of`
     declared = rights_of(look=False, **load_app(app)._needed_rights()) if app is not None else []
+    for resource, _ in declared:
+        if "*" in resource[:-1]:  # the nearest right could cover every topic, so leave that choice to the admin
+            fail(f"no right is as narrow as {resource}: instead of --app, use --read with the names or a PREFIX*", 2)
     return list(dict.fromkeys([*declared, *rights_of(**named)]))
 
 
