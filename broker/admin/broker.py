@@ -125,7 +125,6 @@ class Parts:
     resident_bytes: Callable[[], int | None]
     pid: int
     started_ms: int
-    """The start time on the monotonic clock."""
     version: str
 
     def expiries(self) -> dict[str, Expiry]:

@@ -11,12 +11,14 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 from pathlib import Path
 
 import trio
 
 from broker.admin.http_status import make_pages
 from broker.stopped_stores import open_stopped
+from tests.auth.helpers.quotas import RIGHTS
 from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.helpers.tiering import BODIES, KEYS
 from tests.broker.machines import open_cluster
@@ -39,6 +41,8 @@ SCRAPED = re.compile(f"(?:{'|'.join(set(re.findall(r'(?:trimq|rocketmq)_[a-z_]+'
 @dataclass
 class Patient:
     site: Site
+    patience_s: int
+    """How long the fault lasts."""
     finding: dict[str, str] = field(default_factory=dict)
     """The doctor's finding that names the cause."""
 
@@ -70,7 +74,7 @@ class Fault:
     alerts: set[str]
     settings: dict[str, object]
     minutes: int
-    """How long the slowest alert takes to fire or to end."""
+    """How long the slowest alert takes to fire."""
 
 
 FAULTS: list[Fault] = []
@@ -154,12 +158,10 @@ async def _(p):
 
 @fault("a disk hangs", "n0 of broker-a is unhealthy.*disk hangs", {"TrimqReplicaUnhealthy"})
 async def _(p):
-    p.disk(0).stall("sync", 240)
+    p.disk(0).stall("sync", p.patience_s + 60, times=1)
     yield
     p.advises("check its disk")
-    p.disk(0).heal()
     await p.follow("broker show broker-a")
-    await trio.sleep(600)
 
 
 @fault("a write or fsync fails", "n1 of broker-a is not responding", DOWN)
@@ -185,19 +187,20 @@ async def _(p):
     "a replica returns with messages that its group has lost", "n0 .* unhealthy.*diverged", {"TrimqReplicaUnhealthy"}
 )
 async def _(p):
-    old, behind, damaged = p.nodes
+    old, behind, restored = p.nodes
     await behind.kill()
+    copy = {path: p.disk(2).content(path) for path in p.disk(2).paths()}
     for number in range(3):
         await p.site.succeed(f"send T given-up-{number}")
     await old.replica().store.snapshot()
-    await damaged.kill()
+    await restored.kill()
     await old.kill()
-    segment = min(path for path in p.disk(2).paths() if path.startswith("commitlog/"))
-    p.disk(2).flip(segment, p.disk(2).content(segment).index(b"given-up-0"))
+    for path in p.disk(2).paths():
+        p.disk(2).remove(path)
+    for path, content in copy.items():  # while the others are down, so nobody can tell that it is stale
+        p.disk(2).replace(path, content)
     await behind.start()
-    await damaged.start()
-    await trio.sleep(15)
-    await p.site.succeed("admin group trust-log -g broker-a -r n2 --accept-loss")
+    await restored.start()
     await trio.sleep(15)
     await old.start()
     yield
@@ -251,15 +254,16 @@ async def _(p):
     await p.nodes[1].start()
 
 
-@fault("a quota is reached", "account shop is being refused for its quota topics", {"TrimqQuotaRefusals"}, minutes=6)
+@fault("a quota is reached", "account shop is being refused for its quota topics", {"TrimqQuotaRefusals"})
 async def _(p):
-    await p.site.succeed("account create shop --namespace shop --secret secret-of-shop")
+    async with p.site.connect() as mq:
+        await mq.admin.create_account("shop", secret="secret-of-shop", rights=RIGHTS)
     await p.site.succeed("account quota shop --topics 1")
     assert (await p.site.run("topic create shop-a", login("shop"))).exit_code == 0
-    for _ in range(4):
+    for _ in range(2):
         assert (await p.site.run("topic create shop-b", login("shop"))).exit_code == 1
-        await trio.sleep(90)
-    yield "now"
+        await trio.sleep(SCRAPE_S)
+    yield
     await p.follow("account quota shop --topics 2")
     assert (await p.site.run("topic create shop-b", login("shop"))).exit_code == 0
 
@@ -275,9 +279,13 @@ async def _scrape(site: Site) -> dict[str, str]:
     return {name: str(float(value) - START_MS / 1000 * ("timestamp" in name)) for name, value in series.items()}
 
 
-async def diagnose(fault: Fault, monkeypatch, clock, folder: Path) -> tuple[list[dict[str, str]], int]:
-    """Inject and repair a fault under a light load. Return the scrapes, and which one precedes the repair."""
-    world, scrapes, shown, sent = TieredMachines(), [], {}, []
+async def diagnose(fault: Fault, monkeypatch, clock, folder: Path, *, alerts: bool) -> tuple[list[dict[str, str]], int]:
+    """Inject and repair a fault under a light load. Return the scrapes, and which one precedes the repair.
+
+    With `alerts`, it waits long enough for them to fire and to end.
+    """
+    world, scrapes, sent = TieredMachines(), [], []
+    patience_s = 60 * fault.minutes + SCRAPE_S if alerts else 2 * SCRAPE_S
     run_commands_in(world, monkeypatch, clock)
     monkeypatch.chdir(folder)
     settings = {"namesrv": (NAMESRV,), "first_account": ROOT, **SLOW_TIMERS, **fault.settings}
@@ -291,8 +299,8 @@ async def diagnose(fault: Fault, monkeypatch, clock, folder: Path) -> tuple[list
         await mq.send("T", text)
         sent.append(text)
 
-    async def wait(minutes: int) -> None:
-        for _ in range(2 * minutes + 1):
+    async def wait(seconds: int) -> None:
+        for _ in range(seconds // SCRAPE_S):
             with suppress(TrimqError):
                 await send(f"at {trio.current_time():.0f}")
             await trio.sleep(SCRAPE_S)
@@ -301,7 +309,12 @@ async def diagnose(fault: Fault, monkeypatch, clock, folder: Path) -> tuple[list
         result = await site.run("doctor --json")
         found = json.loads(result.stdout)
         assert result.exit_code == bool(found)
-        assert [each["what"] for each in shown["findings"]] == [each["what"] for each in found]
+        readings, received = trio.open_memory_channel(inf)
+        async with trio.open_nursery() as tasks:
+            Dashboard(mq, Drills(tasks), tasks).feeds.watch("health", {}, readings.send_nowait)
+            shown = json.loads(await received.receive())["data"]["findings"]
+            tasks.cancel_scope.cancel()
+        assert [each["what"] for each in shown] == [each["what"] for each in found]
         return found
 
     async with (
@@ -313,25 +326,28 @@ async def diagnose(fault: Fault, monkeypatch, clock, folder: Path) -> tuple[list
         trio.open_nursery() as nursery,
     ):
         site = Site(world, cluster, clock, trio.CancelScope(), login("root"))
-        nursery.start_soon(scrape)
+        if alerts:
+            nursery.start_soon(scrape)
         await cluster.ready()
         await trio.sleep(5)
         await send("first message")
-        console = Dashboard(mq, Drills(nursery), nursery)
-        console.feeds.watch("health", {}, lambda reading: shown.update(json.loads(reading)["data"]))
-        await trio.sleep(SCRAPE_S)
+        await trio.sleep(1)
         assert await findings() == []
 
-        patient = Patient(site)
+        patient = Patient(site, patience_s)
         steps = fault.steps(patient)
-        if not await anext(steps):
-            await wait(fault.minutes)
+        await anext(steps)
+        await wait(patience_s)
         found, at_fault = await findings(), len(scrapes) - 1
         causes = [each for each in found if re.search(fault.cause, f"{each['what']}: {each['seen']}")]
         assert bool(causes) == bool(fault.cause), found
         patient.finding = causes[0] if causes else {}
         await anext(steps, None)
-        await wait(fault.minutes)
+        for _ in range(12):
+            await wait(SCRAPE_S)
+            if not (await site.run("doctor")).exit_code:
+                break
+        await wait(2 * SCRAPE_S * alerts)
         assert await findings() == []
         await send("last message")
         stored = await site.succeed("consume T --no-follow")

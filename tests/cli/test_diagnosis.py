@@ -18,4 +18,4 @@ def test_every_row_of_the_failure_table_is_covered():
 @pytest.mark.trio
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 async def test_the_cause_is_named_and_the_advice_repairs_it(fault, monkeypatch, autojump_clock, tmp_path):
-    await diagnose(fault, monkeypatch, autojump_clock, tmp_path)
+    await diagnose(fault, monkeypatch, autojump_clock, tmp_path, alerts=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -40,8 +41,7 @@ def test_promtool_accepts(promtool: str, command: str) -> None:
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_the_alerts_name_the_cause_and_end_with_the_repair(promtool, fault, monkeypatch, tmp_path) -> None:
     clock = trio.testing.MockClock(autojump_threshold=0)
-    run = trio.run  # which the commands' harness replaces
-    scrapes, at_fault = run(diagnose, fault, monkeypatch, clock, tmp_path, clock=clock)
+    scrapes, at_fault = trio.run(partial(diagnose, fault, monkeypatch, clock, tmp_path, alerts=True), clock=clock)
 
     def values(name: str) -> str:
         before = [{}, *scrapes]

@@ -337,6 +337,7 @@ async def test_a_pinned_segment_is_spared(autojump_clock: trio.testing.MockClock
             if i in (30, 35):
                 await writer.store.snapshot()
         clock.now_ms += 3_600_000
+        autojump_clock.jump(3_600)
         async with open_export(writer.store):
             await trio.sleep(30)
             assert writer.store.log.first_index == 1
