@@ -13,6 +13,7 @@ from broker.config import BrokerConfig
 from broker.consuming import clients, long_poll
 from broker.consuming.consumers import LOCKS_MAX
 from broker.consuming.lite.members import PER_CONNECTION_MAX
+from broker.consuming.lite.requests import NAMES_MAX
 from broker.consuming.pop import waits
 from broker.consuming.pop.acks import ACKS_MAX
 from broker.filter import sql
@@ -110,6 +111,7 @@ EXPECTED: dict[str, Sequence[str]] = {
     "names in a heartbeat": (f"{heartbeat.NAME_MAX} ", f"{heartbeat.CLIENT_ID_MAX:,}"),
     "tag filter": (f"{tags.EXPRESSION_MAX:,}", size(heartbeat.TAG_TEXT_MAX)),
     "topics of one consumer in one group": (f"{clients.SUBSCRIPTIONS_MAX:,}",),
+    "lite topics in one change of subscriptions": (f"{NAMES_MAX:,}",),
     "lite subscriptions of one connection or gRPC client": (f"{PER_CONNECTION_MAX:,}",),
     "waiting pulls (long polling)": (f"{CONFIG.held_pulls_max:,}",),
     "waiting pulls on one connection": (f"{long_poll.PER_LINK_MAX:,}",),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
+from itertools import filterfalse
 from typing import Final
 
 from trimq.errors import BadName
@@ -20,6 +22,7 @@ __all__ = [
     "SUBSCRIPTION_MODEL",
     "WILDCARD",
     "check_lite_topic",
+    "check_subscribed",
 ]
 
 NAME_MAX: Final = 64
@@ -47,3 +50,10 @@ def check_lite_topic(name: object) -> str:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise BadName(f"invalid lite topic {name!r:.80}: use 1 to {NAME_MAX} letters, digits, hyphens and underscores")
     return name
+
+
+def check_subscribed(names: Iterable[str]) -> None:
+    """Validate the names of a subscription, which may be many and include `ALL_LITE_TOPICS`. Raises `BadName`."""
+    for name in filterfalse(_NAME.fullmatch, dict.fromkeys(names)):
+        if name != ALL_LITE_TOPICS:
+            check_lite_topic(name)

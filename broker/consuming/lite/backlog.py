@@ -21,6 +21,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import trio
+
 from broker.consuming.cursor import Change, Cursors
 from broker.consuming.lite.unreadable import Unreadable, name_hash
 from broker.log.requests import Refused
@@ -340,6 +342,8 @@ class LiteBacklog:
             return False
         if self._scans.get(key) is scan and self._queues.find(key) is not None and self._unread(queue) == unread:
             self._enter(queue, scan, messages, unread, following)
+        if len(messages) >= SCAN_COUNT // 8:  # reading from the cache lets no other task run
+            await trio.lowlevel.checkpoint()
         return True
 
     def _enter(self, queue: Queue, scan: _Scan, messages: Sequence[NamedMessage], unread: int, following: int) -> None:
@@ -388,7 +392,7 @@ class LiteBacklog:
     def restart_at(self, queue: Queue, name: str, offsets: Sequence[int], last_ms: int) -> None:
         """Replace a lite topic's unfinished messages with `offsets`, up to the position that the scan has reached."""
         key, scan = queue.key, self._scans.get(queue.key)
-        if scan is None:
+        if scan is None or not (offsets or name in scan.subqueues):
             return
         wanted = offsets[: bisect_left(offsets, scan.position)]
         subqueue = scan.subqueues.setdefault(name, Subqueue(name, key, array("q"), last_ms))

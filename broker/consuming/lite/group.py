@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from itertools import product
+from typing import Final, NamedTuple
 
 import trio
 
@@ -27,9 +29,10 @@ from broker.index import Index
 from broker.log.admission import Admission
 from broker.log.requests import Refused
 from broker.metadata.groups import GroupInfo
-from broker.metadata.lite import LiteSettings, bound_topic
+from broker.metadata.lite import bound_topic
 from broker.replication.base import Overloaded
 from broker.replication.replicator import RaftReplicator
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.topics.queue import Queue
 from broker.topics.resolver import Queues
@@ -37,7 +40,7 @@ from trimq.env import Clock
 from trimq.logs import ThrottledLog
 from trimq.message.lite import QUOTA
 from trimq.message.names import retry_topic
-from trimq.wire.body.lite import EARLIEST, LATEST, LiteSubscription, OffsetOption
+from trimq.wire.body.lite import CURRENT, EARLIEST, LATEST, LiteSubscription, OffsetOption
 from trimq.wire.codes import ResponseCode
 
 __all__ = ["LiteGroup", "LiteTerm"]
@@ -46,6 +49,22 @@ log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 0.2
 """The pause after a failed read or write."""
+SLICE: Final = 512
+"""The number of lite topics that a change handles in one pass of the loop."""
+FEW: Final = 16
+"""A change of up to this many lite topics does not take turns with the long work of other groups."""
+SEEK_COST_MAX: Final = 4_096
+"""Ends a slice of a seek. Each queue to look in and each message costs 1, and each write `WRITE_COST`."""
+WRITE_COST: Final = 32
+
+
+class _Target(NamedTuple):
+    """Where a seek leads in one queue."""
+
+    queue: Queue
+    stored: Mapping[str, Subqueue]
+    first: int
+    """The lowest offset to deliver."""
 
 
 @dataclass(slots=True)
@@ -115,6 +134,8 @@ class LiteGroup:
         self._topics = self.backlog.topic, retry_topic(group.name)
         self._lock = trio.Lock()
         """Held while the backlog is scanned or changed across an `await`."""
+        self._changing = trio.Lock()
+        """Held for a whole change of subscriptions. It is taken before `_lock`, and that before `bulk_work`."""
         self._is_sweep_due = True
         self._log = ThrottledLog(log)
 
@@ -153,6 +174,7 @@ class LiteGroup:
                 self.loaded.set()
                 await self._scan_forever()
             finally:
+                self._scope.cancel()
                 self.loaded.set()
                 for topic in self._topics:
                     self._term.up_to_date.discard(topic, self)
@@ -237,73 +259,108 @@ class LiteGroup:
     async def change(self, change: LiteSubscription, peer: str) -> int:
         """Change a client's subscriptions. Return the time of a takeover, or 0.
 
-        A seek comes first, so that nothing is delivered from the old position.
+        Changes take turns, and a large one is written in slices. If it fails, its earlier slices stand.
         """
         settings, names = self.backlog.settings, set(change.liteTopicSet)
-        member, taken_ms = self.members.seen(change.clientId), 0
-        if change.action == "COMPLETE_REMOVE":
-            self.members.remove(member)
-        elif change.action == "PARTIAL_REMOVE":
-            left = names & member.names
-            self._unsubscribe(member, left)
-            if settings.rewind_on_unsubscribe:
-                await self._seek(left, EARLIEST)
-        elif change.action == "COMPLETE_ADD":
-            self._check_quota(member, peer, len(names), settings)
-            lost = [name for name in names - member.names if settings.exclusive and self.members.of(name)]
-            member.evicted.update(dict.fromkeys(sorted(lost)))
-            self._unsubscribe(member, member.names - names)
-            self._subscribe(member, names - member.names - member.evicted.keys())
-        else:
-            self._check_quota(member, peer, len(member.names) + len(names - member.names), settings)
-            taken_ms = await self._add(change, names - member.names, settings)
+        member, taken_ms, left = self.members.seen(change.clientId), 0, list[str]()
+        if change.action == "PARTIAL_ADD":
+            self._check_quota(member, peer, len(member.names) + len(names - member.names))
+            option, sought = self._seek_of(change, names)
+            if sought:
+                await self._prepare_seek(option)
+        async with self._changing:
+            self._check_served()
+            member = self.members.seen(change.clientId)
+            if change.action == "COMPLETE_REMOVE":
+                await self._in_slices(sorted(member.names), partial(self._unsubscribe, change.clientId))
+                self.members.remove(self.members.seen(change.clientId))
+            elif change.action == "PARTIAL_REMOVE":
+                left = sorted(names & member.names)
+                await self._in_slices(left, partial(self._unsubscribe, change.clientId))
+            elif change.action == "COMPLETE_ADD":
+                self._check_quota(member, peer, len(names))
+                new = names - member.names - member.evicted.keys()
+                await self._in_slices(sorted(member.names - names), partial(self._unsubscribe, change.clientId))
+                await self._in_slices(sorted(new), partial(self._restore, change.clientId))
+            else:
+                self._check_quota(member, peer, len(member.names) + len(names - member.names))
+                taken_ms = await self._add(change, sorted(names))
+        if left and settings.rewind_on_unsubscribe:
+            await self._prepare_seek(EARLIEST)
+            await self._seek(left, EARLIEST, set(left), lambda _: None)
         self.wake_pops()
         return taken_ms
 
-    async def _add(self, change: LiteSubscription, new: set[str], settings: LiteSettings) -> int:
+    def _check_served(self) -> None:
+        """Raise `Refused` if the group was deleted, or the term has ended, while a request waited."""
+        if self._scope.cancel_called or self.backlog.gid not in self._admission.view.tables.groups.by_id:
+            raise Refused(ResponseCode.SYSTEM_BUSY, "the leader or the consumer group has just changed: try again")
+
+    @asynccontextmanager
+    async def _slice(self, total: int) -> AsyncIterator[None]:
+        """Run one slice of a change of `total` names. It is applied before the next, so followers get them singly."""
+        async with self._term.bulk_work if total > FEW else nullcontext():
+            self._check_served()
+            yield
+            self.wake_pops()
+            if total > FEW:
+                await self._admission.settle()
+
+    async def _in_slices(self, names: Sequence[str], write: Callable[[Sequence[str]], None]) -> None:
+        for at in range(0, len(names), SLICE):
+            async with self._slice(len(names)):
+                write(names[at : at + SLICE])
+
+    async def _add(self, change: LiteSubscription, names: list[str]) -> int:
         """Add subscriptions. In an exclusive group that is a takeover, and of two takeovers the later one stands."""
-        names = set(change.liteTopicSet)
-        if settings.exclusive and change.takenMs:
-            names = {name for name in names if self.members.taken_ms(name) < change.takenMs}
-        if change.offsetOption:
-            await self._seek(names, change.offsetOption)
-        elif settings.exclusive and settings.rewind_on_takeover:
-            await self._seek([name for name in names & new if self.members.of(name)], EARLIEST)
-        member, taken_ms = self.members.seen(change.clientId), 0
-        if settings.exclusive:
-            earlier_ms = max(map(self.members.taken_ms, names), default=0)
-            taken_ms = change.takenMs or max(self._admission.log_time(), earlier_ms + 1)
-        for name in sorted(names) if settings.exclusive else ():
-            for other in self.members.of(name):
-                if other is not member:
-                    self._unsubscribe(other, [name])
-                    other.evicted[name] = None
-        self._subscribe(member, names, taken_ms)
+        taken_ms = 0
+        if self.backlog.settings.exclusive:
+            earlier = {name: self.members.taken_ms(name) async for name in Sliced(names)}
+            taken_ms = change.takenMs or max(self._admission.log_time(), max(earlier.values(), default=0) + 1)
+            names = [name for name, earlier_ms in earlier.items() if earlier_ms < taken_ms]
+        subscribe = partial(self._subscribe, change.clientId, taken_ms=taken_ms)
+        option, sought = self._seek_of(change, set(names))
+        await (self._seek(names, option, sought, subscribe) if sought else self._in_slices(names, subscribe))
         return taken_ms
 
-    def _check_quota(self, member: Member, peer: str, count: int, settings: LiteSettings) -> None:
-        if count > settings.quota:
+    def _seek_of(self, change: LiteSubscription, names: set[str]) -> tuple[OffsetOption, set[str]]:
+        """Return where an addition of these lite topics moves the group, and in which of them."""
+        settings = self.backlog.settings
+        if change.offsetOption:
+            return change.offsetOption, set() if change.offsetOption == CURRENT else names
+        if settings.exclusive and settings.rewind_on_takeover:
+            return EARLIEST, self.members.subscribed(names) - self.members.seen(change.clientId).names
+        return CURRENT, set()
+
+    def _check_quota(self, member: Member, peer: str, count: int) -> None:
+        if count > (quota := self.backlog.settings.quota):
             raise Refused(
                 ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
-                f"a client may subscribe to at most {settings.quota} lite topics: unsubscribe from some, or raise "
+                f"a client may subscribe to at most {quota} lite topics: unsubscribe from some, or raise "
                 f"the group's {QUOTA}",
             )
         self.members.count_for(member, peer, count)
 
-    def _subscribe(self, member: Member, names: Collection[str], taken_ms: int = 0) -> None:
-        try:
-            self.members.change(member, names, subscribed=True, taken_ms=taken_ms)
-        finally:
-            self._sync_ready(member, names)
+    def _restore(self, client_id: str, names: Sequence[str]) -> None:
+        """Subscribe to the names of a complete set, which takes none over."""
+        lost = self.members.subscribed(names) if self.backlog.settings.exclusive else set()
+        self.members.seen(client_id).evicted.update(dict.fromkeys(sorted(lost)))
+        self._subscribe(client_id, [name for name in names if name not in lost])
 
-    def _unsubscribe(self, member: Member, names: Collection[str]) -> None:
-        try:
-            self.members.change(member, names, subscribed=False)
-        finally:
-            self._sync_ready(member, names)
+    def _subscribe(self, client_id: str, names: Sequence[str], taken_ms: int = 0) -> None:
+        member = self.members.seen(client_id)
+        for other, lost in self.members.change(member, names, subscribed=True, taken_ms=taken_ms).items():
+            other.evicted.update(dict.fromkeys(lost))
+            self._sync_ready(other, lost)
+        self._sync_ready(member, names)
 
-    def _sync_ready(self, member: Member, names: Collection[str]) -> None:
-        for name in sorted(names):
+    def _unsubscribe(self, client_id: str, names: Sequence[str]) -> None:
+        member = self.members.seen(client_id)
+        self.members.change(member, names, subscribed=False)
+        self._sync_ready(member, names)
+
+    def _sync_ready(self, member: Member, names: Iterable[str]) -> None:
+        for name in names:
             for subqueue in self.backlog.subqueues(name):
                 if name in member.names and subqueue in self.backlog.ready:
                     member.ready[subqueue] = None
@@ -332,34 +389,69 @@ class LiteGroup:
         if self.backlog.failure is not None:
             raise self._cannot_read(self.backlog.failure)
 
-    async def _seek(self, names: Collection[str], option: OffsetOption) -> None:
-        if not names or (option.type == "POLICY" and option not in (EARLIEST, LATEST)):
-            return
-        parent = [queue for queue in self.backlog.queues() if not queue.topic.holds_copies]
-        # the slow part runs outside the lock, so that new messages are still scanned
-        try:
-            for queue in parent if option != LATEST else ():
-                await self._directory.subqueues(queue, self._clock.wall_ms())
-        except (OSError, StoreError) as error:
-            raise self._cannot_read(error) from error
+    def _parent_queues(self) -> list[Queue]:
+        return [queue for queue in self.backlog.queues() if not queue.topic.holds_copies]
+
+    async def _prepare_seek(self, option: OffsetOption) -> None:
+        """Do the slow part of a seek, so that other changes need not wait for it."""
+        await self._targets(option)
         async with self._lock:
             await self._scan_all()
-            if any(map(self.backlog.unreadable.is_incomplete, names)):
-                raise self._cannot_read()
-            for name in sorted(names):
-                for queue in parent:
-                    await self._seek_in(queue, name, option)
 
-    async def _seek_in(self, queue: Queue, name: str, option: OffsetOption) -> None:
-        stored = None if option == LATEST else await self._directory.find(queue, name, self._clock.wall_ms())
-        if stored is None:
-            if option == LATEST:
-                self.backlog.restart_at(queue, name, (), 0)
-            return
-        if option.type == "TAIL_N":
-            start = max(0, len(stored.offsets) - option.value)
-        elif option.type == "TIMESTAMP":
-            start = bisect_left(stored.offsets, await queue.offset_at(option.value))
-        else:
-            start = bisect_left(stored.offsets, option.value if option.type == "OFFSET" else 0)
-        self.backlog.restart_at(queue, name, stored.offsets[start:], stored.last_ms)
+    async def _targets(self, option: OffsetOption) -> list[_Target]:
+        targets = []
+        try:
+            for queue in self._parent_queues():
+                stored = {} if option == LATEST else await self._directory.subqueues(queue, self._clock.wall_ms())
+                if option.type == "TIMESTAMP":
+                    first = await queue.offset_at(option.value)
+                else:
+                    first = option.value if option.type == "OFFSET" else 0
+                targets.append(_Target(queue, stored, max(first, queue.bounds()[0])))
+        except (OSError, StoreError) as error:
+            raise self._cannot_read(error) from error
+        return targets
+
+    async def _seek(
+        self, names: Sequence[str], option: OffsetOption, sought: set[str], then: Callable[[Sequence[str]], None]
+    ) -> None:
+        """Move the group in those of `names` that are `sought`, and call `then` with each slice of `names`.
+
+        No pop is served in between, so a new subscriber gets nothing from the old position, and one that is replaced
+        gets nothing from the new one.
+        """
+        at = 0
+        while at < len(names):
+            async with self._lock:
+                await self._scan_all()
+                targets = await self._targets(option)
+                async with self._slice(len(names)):
+                    part = self._affordable(names[at : at + SLICE], sought, targets)
+                    moved = [name for name in part if name in sought]
+                    if any(map(self.backlog.unreadable.is_incomplete, moved)):
+                        raise self._cannot_read()
+                    for name, target in product(moved, targets):
+                        self._seek_in(target, name, option)
+                    then(part)
+            at += len(part)
+
+    def _affordable(self, names: Sequence[str], sought: set[str], targets: Sequence[_Target]) -> Sequence[str]:
+        """Return as many of the first names as one slice can move, and at least one."""
+        cost = 0
+        for count, name in enumerate(names, 1):
+            if name in sought:
+                stored = [target.stored[name] for target in targets if name in target.stored]
+                cost += len(targets) + sum(WRITE_COST + len(each.offsets) for each in stored)
+                cost += sum(WRITE_COST + len(each.offsets) for each in self.backlog.subqueues(name))
+            if cost >= SEEK_COST_MAX:
+                return names[:count]
+        return names
+
+    def _seek_in(self, target: _Target, name: str, option: OffsetOption) -> None:
+        if option == LATEST:
+            self.backlog.restart_at(target.queue, name, (), 0)
+        elif (stored := target.stored.get(name)) is not None:
+            start = bisect_left(stored.offsets, target.first)
+            if option.type == "TAIL_N":
+                start = max(start, len(stored.offsets) - option.value)
+            self.backlog.restart_at(target.queue, name, stored.offsets[start:], stored.last_ms)

@@ -8,7 +8,7 @@ clients that a leader inherits is logged (`broker.consuming.silence`).
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import nsmallest
 from typing import Final
@@ -19,6 +19,7 @@ from broker.consuming.lite.backlog import OPS_MAX, Subqueue
 from broker.consuming.silence import Silence
 from broker.log.admission import Admission
 from broker.log.requests import Refused
+from broker.metadata.ops import Op
 from broker.metadata.row_kinds import LITE_SILENCE, LITE_SUBSCRIPTIONS
 from trimq.wire.codes import ResponseCode
 
@@ -117,6 +118,10 @@ class LiteMembers:
         """Return the subscribers of a lite topic."""
         return list(self._by_name.get(name, ()))
 
+    def subscribed(self, names: Iterable[str]) -> set[str]:
+        """Return those of the lite topics that have a subscriber."""
+        return set(filter(self._by_name.__contains__, names))
+
     def taken_ms(self, name: str) -> int:
         """Return the time of a lite topic's latest takeover that still stands. Without one it is at most 1."""
         rows = self._admission.view.tables.rows
@@ -130,19 +135,34 @@ class LiteMembers:
             else:
                 member.ready.pop(subqueue, None)
 
-    def change(self, member: Member, names: Collection[str], *, subscribed: bool, taken_ms: int = 0) -> None:
-        """Subscribe or unsubscribe. `taken_ms` is the time of a takeover, which is stored even for a subscriber."""
-        changed = sorted({name for name in names if taken_ms or (name in member.names) != subscribed})
-        for at in range(0, len(changed), OPS_MAX):
-            part = changed[at : at + OPS_MAX]
-            keys = [(self._gid, name, member.client_id) for name in part]
-            if subscribed:
-                self._admission.put_ops([LITE_SUBSCRIPTIONS.put(key, taken_ms or 1) for key in keys])
-            else:
-                self._admission.put_ops([LITE_SUBSCRIPTIONS.delete(key) for key in keys])
-            for name in part:
-                if (name in member.names) != subscribed:
-                    self._note(member, name, subscribed=subscribed)
+    def change(
+        self, member: Member, names: Iterable[str], *, subscribed: bool, taken_ms: int = 0
+    ) -> dict[Member, list[str]]:
+        """Subscribe or unsubscribe, in one entry. Return the lite topics that other members have lost.
+
+        `taken_ms` is the time of a takeover, which is stored even for a subscriber.
+        """
+        names = sorted(names)
+        changed = [name for name in names if (name in member.names) != subscribed]
+        added, removed = (changed, {}) if subscribed else ([], {member: changed})
+        for name in names if taken_ms else ():
+            for other in self._by_name.get(name, ()):
+                if other is not member:
+                    removed.setdefault(other, []).append(name)
+        self._counts.check(member.peer, len(added))
+        ops: list[Op] = [
+            LITE_SUBSCRIPTIONS.delete((self._gid, name, each.client_id)) for each in removed for name in removed[each]
+        ]
+        for name in names if taken_ms else added:
+            ops.append(LITE_SUBSCRIPTIONS.put((self._gid, name, member.client_id), taken_ms or 1))
+        if ops:
+            self._admission.put_ops(ops)
+        for each, lost in removed.items():
+            for name in lost:
+                self._note(each, name, subscribed=False)
+        for name in added:
+            self._note(member, name, subscribed=True)
+        return removed if subscribed else {}
 
     def _note(self, member: Member, name: str, *, subscribed: bool) -> None:
         self._counts.add(member.peer, 1 if subscribed else -1)

@@ -44,7 +44,7 @@ from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.errors import BadName
 from trimq.message import names
-from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_lite_topic
+from trimq.message.lite import ALL_LITE_TOPICS, BIND_TOPIC, check_subscribed
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -54,6 +54,8 @@ from trimq.wire.headers.pop import PopHeader
 __all__ = ["LiteProcessor"]
 
 CLIENT_ID_MAX: Final = 1_024
+NAMES_MAX: Final = 100_000
+"""The limit on one request's lite topics, which are validated at once so that no later request overtakes it."""
 SWEEP_S: Final = 5.0
 SLICE: Final = 8
 """The number of groups whose tasks are started or woken in one pass of the event loop."""
@@ -268,6 +270,11 @@ class LiteProcessor(Component):
         changes = LiteSubscriptionRequest.from_json(request.command.body).subscriptionSet
         if not changes:
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
+        if (count := sum(len(change.liteTopicSet) for change in changes)) > NAMES_MAX:
+            raise Refused(
+                ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
+                f"a request may name at most {NAMES_MAX} lite topics, got {count}: split it",
+            )
         for change in changes:
             _validate(change)
         peer = (await client_address(request, changes[0].topic, self._config, self._queues.owners))[:CLIENT_ID_MAX]
@@ -301,9 +308,7 @@ class LiteProcessor(Component):
 
 def _validate(change: LiteSubscription) -> None:
     try:
-        for name in change.liteTopicSet:
-            if name != ALL_LITE_TOPICS:
-                check_lite_topic(name)
+        check_subscribed(change.liteTopicSet)
     except BadName as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
     if not 0 <= (change.takenMs or 0) < 1 << 62:
