@@ -6,16 +6,24 @@ lease is ready while the message is queued for delivery.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.metadata.groups import GroupInfo, Groups
 from broker.metadata.ops import Op, Scalar
-from broker.metadata.row_kinds import LITE_FAILURES, LITE_SUBSCRIPTIONS
+from broker.metadata.row_kinds import LITE_DELETED, LITE_FAILURES, LITE_SUBSCRIPTIONS
 from broker.metadata.rows import RowKind, Rows
 from trimq.message import lite, names
 
-__all__ = ["GROUP_ATTRIBUTES", "LiteSettings", "attribute_error", "bound_topic", "orphaned_rows"]
+__all__ = [
+    "GROUP_ATTRIBUTES",
+    "MANY_ROWS",
+    "LiteSettings",
+    "attribute_error",
+    "bound_topic",
+    "left_rows",
+    "orphaned_rows",
+]
 
 _BOOLEANS: Final = ("true", "false")
 _CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -26,6 +34,8 @@ _CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
 _QUOTA_MAX: Final = 40_000
 """A gRPC client's whole subscription must fit in one request."""
 GROUP_ATTRIBUTES: Final = (lite.BIND_TOPIC, lite.QUOTA, lite.WILDCARD, *_CHOICES)
+MANY_ROWS: Final[Sequence[RowKind[Any, Any]]] = (LITE_SUBSCRIPTIONS,)  # Any: the key and value types differ
+"""The kinds of which a bound group may have too many rows to delete them in one step."""
 
 
 class LiteSettings(NamedTuple):
@@ -67,6 +77,17 @@ def attribute_error(name: str, value: str) -> str:
 def bound_topic(group: GroupInfo | None) -> str:
     """Return the parent topic whose lite topics a group consumes, or "" for an ordinary group."""
     return "" if group is None else str(group.settings.get(lite.BIND_TOPIC, ""))
+
+
+def left_rows(rows: Rows) -> Iterator[Op]:
+    """Yield the ops that delete `MANY_ROWS` of the groups in `LITE_DELETED`, and then the group's row there.
+
+    The caller may yield to other tasks meanwhile. A group that is created again with its old id waits for that.
+    """
+    for gid in rows.keys(LITE_DELETED):
+        for kind in MANY_ROWS:
+            yield from map(kind.delete, rows.keys_of_group(kind, gid))
+        yield LITE_DELETED.delete(gid)
 
 
 def orphaned_rows(rows: Rows, groups: Groups) -> Iterator[Op]:

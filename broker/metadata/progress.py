@@ -7,7 +7,7 @@ so that listing some rows never scans the others.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from broker.metadata.ops import Scalar
@@ -50,9 +50,9 @@ class ProgressTable:
         """Return the keys of one owner's rows of a kind."""
         return list(self._index.get(owner, {}).get(kind, ()))
 
-    def owned_by(self, owner: Owner) -> list[tuple[str, Key]]:
-        """Return the kind and key of each row of an owner."""
-        return [(kind, key) for kind, keys in self._index.get(owner, {}).items() for key in keys]
+    def owned_by(self, owner: Owner, but: Container[str] = ()) -> list[tuple[str, Key]]:
+        """Return the kind and key of each row of an owner, except for the kinds in `but`."""
+        return [(kind, key) for kind, keys in self._index.get(owner, {}).items() if kind not in but for key in keys]
 
     def all_owners(self) -> list[Owner]:
         """Return every owner that has a row."""
@@ -87,9 +87,11 @@ class ProgressTable:
             if not kinds:
                 del self._index[owner]
 
-    def drop_owner(self, owner: Owner) -> None:
+    def drop_owner(self, owner: Owner, but: Container[str] = ()) -> None:
         """Delete an owner's rows. Their keys are not parsed if it is the only owner, since there may be very many."""
         for kind, owned in list(self._index.get(owner, {}).items()):
+            if kind in but:
+                continue
             last, *others = owned
             if len(self.owners_of(kind, last)) > 2:
                 for key in others:
@@ -137,9 +139,10 @@ class ProgressOverlay:
             return keys
         return [key for key in dict.fromkeys(keys + changed) if (kind, key) in self.values]
 
-    def drop_owner(self, owner: Owner) -> None:
-        pending = [row for row in self.values.stored_keys() if owner in self._base.owners_of(*row)]
-        self.values.delete_all(self._base.owned_by(owner) + pending)
+    def drop_owner(self, owner: Owner, but: Container[str] = ()) -> None:
+        stored = [row for row in self.values.stored_keys() if row[0] not in but]
+        pending = [row for row in stored if owner in self._base.owners_of(*row)]
+        self.values.delete_all(self._base.owned_by(owner, but) + pending)
 
     def all_owners(self) -> list[Owner]:
         return list(dict.fromkeys(owner for row in self.values for owner in self._base.owners_of(*row)))

@@ -33,6 +33,7 @@ __all__ = [
     "HIGHEST_OLD_TOPIC",
     "KINDS",
     "KINDS_ELSEWHERE",
+    "LITE_DELETED",
     "LITE_FAILURES",
     "LITE_SILENCE",
     "LITE_SUBSCRIPTIONS",
@@ -95,6 +96,8 @@ LITE_SUBSCRIPTIONS: Final = RowKind[tuple[int, str, str], int](
     "lite subscription", (Part.GROUP, Part.TEXT, Part.TEXT), NUMBER
 )
 """By consumer group, lite topic and client id, the log time of a takeover, or 1 for any other subscription."""
+LITE_DELETED: Final = RowKind[int, bool]("lite deleted", (Part.NUMBER,), FLAG)
+"""The ids of the deleted consumer groups whose `lite.MANY_ROWS` the leader has yet to delete."""
 LITE_FAILURES: Final = RowKind[tuple[int, int, int], int](
     "lite failures", (Part.GROUP, Part.QUEUE, Part.NUMBER), NUMBER
 )
@@ -195,6 +198,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     EXPIRING_TOPICS,
     HOLDS,
     KINDS_ELSEWHERE,
+    LITE_DELETED,
     LITE_FAILURES,
     LITE_SUBSCRIPTIONS,
     LITE_SILENCE,

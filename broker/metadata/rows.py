@@ -9,7 +9,7 @@ Every kind is listed in `row_kinds.py`, and its rows are stored in the progress 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
@@ -202,9 +202,9 @@ class Rows:
         self._table.drop_owner((Part.TOPIC_NAME, topic.name))
         self._table.drop_owner((Part.TOPIC_NAME_OR_PATTERN, topic.name))
 
-    def drop_group(self, gid: int, *, drop_offsets: bool) -> None:
-        """Delete the rows that a consumer group owns."""
-        self._table.drop_owner((Part.GROUP, gid))
+    def drop_group(self, gid: int, *, drop_offsets: bool, but: Iterable[RowKind[Any, Any]] = ()) -> None:
+        """Delete the rows that a consumer group owns, except for the kinds in `but`."""
+        self._table.drop_owner((Part.GROUP, gid), {kind.name for kind in but})
         if drop_offsets:
             self._table.drop_owner((Part.GROUP_OFFSETS, gid))
 

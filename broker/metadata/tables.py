@@ -12,6 +12,7 @@ from broker.metadata.accounts import AccountDel, AccountPut, Accounts, Audited
 from broker.metadata.charges import amounts_of
 from broker.metadata.groups import Groups
 from broker.metadata.holds import HOLDS
+from broker.metadata.lite import MANY_ROWS, bound_topic
 from broker.metadata.locks import Locks, Members
 from broker.metadata.offsets import Offsets, OffsetsOverlay, OffsetsView
 from broker.metadata.ops import (
@@ -46,7 +47,7 @@ from broker.metadata.ops import (
 from broker.metadata.overlay import OverlayDict, Stamp
 from broker.metadata.pop import PopOverlay, PopTable, PopView
 from broker.metadata.progress import Progress, ProgressOverlay, ProgressTable
-from broker.metadata.row_kinds import LITE_FAILURES, owners_of
+from broker.metadata.row_kinds import LITE_DELETED, LITE_FAILURES, owners_of
 from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.subscriptions import SubscriptionTable
@@ -112,11 +113,11 @@ class Tables:
             case GroupPut():
                 self.groups.put(op)
             case GroupDel(gid=gid, drop_offsets=drop):
+                self._drop_rows_of_group(gid, drop_offsets=drop)
                 self.groups.delete(gid, drop_offsets=drop)
                 self.members.drop_group(gid)
                 self.locks.drop_group(gid)
                 self.pop.drop_group(gid)
-                self._drop_rows_of_group(gid, drop_offsets=drop)
                 if drop:
                     self.offsets.drop_group(gid)
             case Reset(gid=gid, offsets=resets):
@@ -173,7 +174,9 @@ class Tables:
 
     def _drop_rows_of_group(self, gid: int, *, drop_offsets: bool) -> None:
         if self.settings.feature_level >= LEVEL_7:
-            self.rows.drop_group(gid, drop_offsets=drop_offsets)
+            self.rows.drop_group(gid, drop_offsets=drop_offsets, but=MANY_ROWS)
+            if bound_topic(self.groups.by_id.get(gid)):
+                self.apply(LITE_DELETED.put(gid, True), 0)
         elif drop_offsets:
             self.subscriptions.drop_group(gid)
 

@@ -30,6 +30,7 @@ from broker.log.admission import Admission
 from broker.log.requests import Refused
 from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import bound_topic
+from broker.metadata.row_kinds import LITE_DELETED
 from broker.replication.base import Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
@@ -43,7 +44,7 @@ from trimq.message.names import retry_topic
 from trimq.wire.body.lite import CURRENT, EARLIEST, LATEST, LiteSubscription, OffsetOption
 from trimq.wire.codes import ResponseCode
 
-__all__ = ["LiteGroup", "LiteTerm"]
+__all__ = ["AGAIN_S", "LiteGroup", "LiteTerm"]
 
 log = logging.getLogger(__name__)
 
@@ -139,6 +140,12 @@ class LiteGroup:
         self._is_sweep_due = True
         self._log = ThrottledLog(log)
 
+    @property
+    def is_deleted(self) -> bool:
+        """Whether the group is gone, or has the id of one whose subscriptions are still being deleted."""
+        tables, gid = self._admission.view.tables, self.backlog.gid
+        return gid not in tables.groups.by_id or tables.rows.get(LITE_DELETED, gid) is not None
+
     def close(self) -> None:
         """Stop serving a group that was deleted."""
         self._scope.cancel()
@@ -181,6 +188,8 @@ class LiteGroup:
 
     async def _load(self) -> None:
         """Read the subscriptions that earlier leaders stored."""
+        while self.is_deleted:  # noqa: ASYNC110  (only a group that is created again at once waits here)
+            await trio.sleep(AGAIN_S)
         async with self._term.bulk_work:
             for number, _ in enumerate(self.members.load(), 1):
                 if number % OPS_MAX == 0:
@@ -293,7 +302,7 @@ class LiteGroup:
 
     def _check_served(self) -> None:
         """Raise `Refused` if the group was deleted, or the term has ended, while a request waited."""
-        if self._scope.cancel_called or self.backlog.gid not in self._admission.view.tables.groups.by_id:
+        if self._scope.cancel_called or self.is_deleted:
             raise Refused(ResponseCode.SYSTEM_BUSY, "the leader or the consumer group has just changed: try again")
 
     @asynccontextmanager

@@ -19,7 +19,7 @@ from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import OPS_MAX
 from broker.consuming.lite.directory import KEEP_S, LiteDirectory
-from broker.consuming.lite.group import LiteGroup, LiteTerm
+from broker.consuming.lite.group import AGAIN_S, LiteGroup, LiteTerm
 from broker.consuming.lite.origin import client_address
 from broker.consuming.lite.reach import reach_fields
 from broker.consuming.pop.checks import check_amount, check_group_name, check_wait, topic_of
@@ -31,11 +31,11 @@ from broker.hooks import Component, leader_task, on_queues_changed
 from broker.log.admission import Admission
 from broker.metadata import lite
 from broker.metadata.ops import LEVEL_6, tid_of
-from broker.metadata.state import GroupState
+from broker.metadata.state import Deleted, GroupState
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.peers import Peers
-from broker.replication.base import NotLeading
+from broker.replication.base import NotLeading, Overloaded
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
@@ -98,7 +98,13 @@ class LiteProcessor(Component):
         self._changed: dict[int, None] = {}
         """The ids of the consumer groups that have changed since `_follow_groups` last looked."""
         state.on_group_put.append(lambda op: self._note_changes([op.gid]))
-        state.on_deleted.append(lambda deleted: self._note_changes(deleted.groups.values()))
+        self._may_have_left_rows = trio.Event()
+        state.on_deleted.append(self._note_deletion)
+
+    def _note_deletion(self, deleted: Deleted) -> None:
+        if deleted.groups:
+            self._note_changes(deleted.groups.values())
+            self._may_have_left_rows.set()
 
     def _note_changes(self, gids: Iterable[int]) -> None:
         for gid in gids if self._tasks is not None else ():
@@ -114,6 +120,7 @@ class LiteProcessor(Component):
                 self._started.set()
                 self._tasks.start_soon(self._start_groups)
                 self._tasks.start_soon(self._sweep_groups)
+                self._tasks.start_soon(self._delete_left_rows)
                 await self._follow_groups()
         except* NotLeading:
             self._tasks = None
@@ -127,24 +134,34 @@ class LiteProcessor(Component):
     async def _follow_groups(self) -> None:
         while True:
             self._groups_changed = trio.Event()
-            groups = self._admission.view.tables.groups
             changed, self._changed = self._changed, {}
             for gid in changed:
                 self._follow(gid)
-            if not self._cursors.has_states:
-                orphans = lite.orphaned_rows(self._state.rows, groups)
-                while ops := list(islice(orphans, OPS_MAX)):
+            await self._groups_changed.wait()
+
+    async def _delete_left_rows(self) -> None:
+        """Delete the subscriptions of deleted groups, a slice at a time."""
+        while True:
+            self._may_have_left_rows = trio.Event()
+            if self._cursors.has_states:
+                left = lite.left_rows(self._state.rows)
+            else:
+                left = lite.orphaned_rows(self._state.rows, self._admission.view.tables.groups)
+            try:
+                while ops := list(islice(left, OPS_MAX)):
                     self._admission.put_ops(ops)
                     await self._admission.settle()
-            await self._groups_changed.wait()
+            except Overloaded:
+                await trio.sleep(AGAIN_S)
+            else:
+                await self._may_have_left_rows.wait()
 
     def _follow(self, gid: int) -> None:
         """Start or stop a group's task, according to its binding."""
         info = self._admission.view.tables.groups.by_id.get(gid)
-        if info is None or not lite.bound_topic(info):
-            if gid in self._groups:
-                self._groups.pop(gid).close()
-        elif self._state.settings.feature_level >= LEVEL_6:
+        if gid in self._groups and (self._groups[gid].is_deleted or not lite.bound_topic(info)):
+            self._groups.pop(gid).close()
+        if info is not None and lite.bound_topic(info) and self._state.settings.feature_level >= LEVEL_6:
             self._group(info.name)
 
     async def _start_groups(self) -> None:

@@ -22,24 +22,25 @@ pytestmark = pytest.mark.trio
 class Chats:
     """An exclusive group of the parent topic `chats`."""
 
-    def __init__(self, user, replica, connect):
-        self.user, self.replica, self.connect = user, replica, connect
+    def __init__(self, cluster, leader, user):
+        self.cluster, self.leader, self.user = cluster, leader, user
+        self.replica = leader.replica()
 
-    async def create(self, group="g"):
-        attributes = {"+lite.sub.client.quota": "-1", "+lite.sub.model": "Exclusive"}
-        body = SubscriptionGroupConfig(groupName=group, attributes=attributes).to_json()
+    async def create(self):
+        attributes = {"+lite.sub.client.quota": "-1", "+lite.sub.model": "Exclusive", "+lite.bind.topic": "chats"}
+        body = SubscriptionGroupConfig(groupName="g", attributes=attributes).to_json()
         assert (await self.user.request(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=body)).code == 0
 
     async def delete(self):
         assert (await self.user.request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "g"})).code == 0
 
-    async def change(self, action, client, count, group="g", **fields):
+    async def change(self, action, client, count, **fields):
         names = [f"chat-{number}" for number in range(count)]
         change = LiteSubscription(
-            action=action, clientId=client, group=group, topic="chats", liteTopicSet=names, **fields
+            action=action, clientId=client, group="g", topic="chats", liteTopicSet=names, **fields
         )
         body = LiteSubscriptionRequest(subscriptionSet=[change]).to_json()
-        async with self.connect() as user:
+        async with open_user(self.cluster.world, self.replica.address) as user:
             return (await user.request(RequestCode.LITE_SUBSCRIPTION_CTL, body=body)).code
 
     def stored(self):
@@ -54,13 +55,13 @@ class Chats:
 @asynccontextmanager
 async def open_chats():
     async with open_cluster(admin_allow=("10.0.9.1/32",)) as cluster:
-        replica = (await cluster.ready()).replica()
-        async with open_user(cluster.world, replica.address) as user:
+        leader = await cluster.ready()
+        async with open_user(cluster.world, leader.replica().address) as user:
             parent = CreateTopicHeader(
                 topic="chats", read_queue_nums=2, write_queue_nums=2, perm=6, attributes="+message.type=LITE"
             )
             assert (await user.request(RequestCode.UPDATE_AND_CREATE_TOPIC, parent.to_ext())).code == 0
-            chats = Chats(user, replica, lambda: open_user(cluster.world, replica.address))
+            chats = Chats(cluster, leader, user)
             await chats.create()
             yield chats
 
@@ -118,3 +119,24 @@ async def test_a_request_with_too_many_names_is_refused(autojump_clock, monkeypa
     monkeypatch.setattr(requests, "NAMES_MAX", 2)
     async with open_chats() as chats:
         assert await chats.change("PARTIAL_REMOVE", "a", 3) == ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED
+
+
+async def test_a_deleted_groups_subscriptions_are_deleted_in_slices_also_by_the_next_leader(autojump_clock):
+    async with open_chats() as chats:
+        await chats.change("PARTIAL_ADD", "a", 10_000)
+        await chats.delete()
+        assert chats.stored()["a"] > 0
+        await chats.leader.kill()
+        state = (await chats.cluster.ready()).replica().state
+        await trio.sleep(1)
+        assert not [kind for kind, _ in state.progress.values if kind.startswith("lite")]
+
+
+async def test_a_group_that_is_created_again_at_once_has_only_its_own_subscriptions(autojump_clock):
+    async with open_chats() as chats:
+        await chats.change("PARTIAL_ADD", "a", 10_000)
+        await chats.delete()
+        await chats.create()
+        assert await chats.change("COMPLETE_ADD", "b", 3) == 0
+        await trio.sleep(1)
+        assert chats.stored() == {"b": 3}
