@@ -7,7 +7,7 @@ its own behalf is not charged, and is never refused.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Final
@@ -30,6 +30,7 @@ __all__ = [
     "OverQuota",
     "Payer",
     "current_payer",
+    "lite_charges",
     "paid_alike",
     "require_room",
     "schedule_charges",
@@ -112,13 +113,33 @@ def schedule_charges(tables: Tables, key: tuple[int, str], send_rate: int) -> li
     return [charge]
 
 
+def lite_charges(tables: Tables, gid: int, counts: Mapping[str, tuple[int, int]]) -> Sequence[Op]:
+    """Return the ops that charge clients' lite subscriptions, given their numbers before and after a change.
+
+    A client counts for the account that last added to them. Raises `OverQuota`.
+    """
+    if tables.settings.feature_level < LEVEL_7:
+        return []
+    kind, charges = CHARGES[Quota.LITE_SUBSCRIPTIONS], list[ProgressPut | ProgressDel]()
+    for client_id, (before, after) in counts.items():
+        known = tables.rows.get(kind, (gid, client_id))
+        account = known.account if known else ""
+        if after > before:
+            account = _paying_account() or account
+        if account and after != before:
+            key = gid, client_id
+            charges.append(kind.put(key, Charge(account, objects=after)) if after else kind.delete(key))
+    _require_room_for(tables, charges)
+    return charges
+
+
 def _require_room_for(tables: Tables, charges: Sequence[ProgressPut | ProgressDel]) -> None:
     if _paying_account():
         added = Counter[tuple[str, str]]()
         for charge in charges:
             if isinstance(charge, ProgressPut):
                 added.update(amounts_of(charge.kind, charge.value))
-                added.subtract(amounts_of(charge.kind, tables.progress.get(charge.kind, charge.key)))
+            added.subtract(amounts_of(charge.kind, tables.progress.get(charge.kind, charge.key)))
         for (name, quota), count in added.items():
             _require_room(tables, name, quota, count)
 

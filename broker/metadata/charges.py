@@ -20,6 +20,8 @@ class Charge(NamedTuple):
     queues: int = 0
     send_rate: int = 0
     """The bytes per second that a schedule sends."""
+    objects: int = 1
+    """The number of a client's lite subscriptions, which share one charge."""
 
 
 _CODEC: Final = packed(Charge)
@@ -27,6 +29,7 @@ CHARGES: Final[Mapping[Quota, RowKind[Any, Charge]]] = {  # Any: each has the ke
     Quota.TOPICS: RowKind("topic charge", (Part.TOPIC,), _CODEC),
     Quota.GROUPS: RowKind("group charge", (Part.GROUP,), _CODEC),
     Quota.SUBSCRIPTIONS: RowKind("subscription charge", (Part.GROUP, Part.TOPIC_NAME_OR_PATTERN), _CODEC),
+    Quota.LITE_SUBSCRIPTIONS: RowKind("lite charge", (Part.GROUP, Part.TEXT), _CODEC),
     Quota.SCHEDULES: RowKind("schedule charge", (Part.TOPIC, Part.TEXT), _CODEC, separator=":"),
 }
 _QUOTA_OF: Final = {kind.name: quota for quota, kind in CHARGES.items()}
@@ -37,5 +40,5 @@ def amounts_of(kind: str, value: Scalar | None) -> Mapping[tuple[str, str], int]
     if kind not in _QUOTA_OF or value is None:
         return {}
     charge = _CODEC.decode(value)
-    amounts = {_QUOTA_OF[kind]: 1, Quota.QUEUES: charge.queues, Quota.SEND_RATE: charge.send_rate}
+    amounts = {_QUOTA_OF[kind]: charge.objects, Quota.QUEUES: charge.queues, Quota.SEND_RATE: charge.send_rate}
     return {(charge.account, quota): amount for quota, amount in amounts.items()}

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from broker.metadata.charges import CHARGES
 from broker.metadata.groups import GroupInfo, Groups
 from broker.metadata.ops import Op, Scalar
 from broker.metadata.row_kinds import LITE_DELETED, LITE_FAILURES, LITE_SUBSCRIPTIONS
 from broker.metadata.rows import RowKind, Rows
 from trimq.message import lite, names
+from trimq.wire.body.quotas import Quota
 
 __all__ = [
     "GROUP_ATTRIBUTES",
@@ -34,7 +36,10 @@ _CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
 _QUOTA_MAX: Final = 40_000
 """A gRPC client's whole subscription must fit in one request."""
 GROUP_ATTRIBUTES: Final = (lite.BIND_TOPIC, lite.QUOTA, lite.WILDCARD, *_CHOICES)
-MANY_ROWS: Final[Sequence[RowKind[Any, Any]]] = (LITE_SUBSCRIPTIONS,)  # Any: the key and value types differ
+MANY_ROWS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types differ
+    LITE_SUBSCRIPTIONS,
+    CHARGES[Quota.LITE_SUBSCRIPTIONS],
+)
 """The kinds of which a bound group may have too many rows to delete them in one step."""
 
 

@@ -35,8 +35,9 @@ class QuotaAdmin(AdminBase):
     async def set_quotas(self, name: str, limits: Mapping[str, int | None]) -> list[Outcome]:
         """Change some of an account's quotas. None removes one.
 
-        `topics`, `queues`, `groups`, `subscriptions` and `schedules` limit what the account creates in each replica
-        group. `connections`, `send_rate` and `read_rate`, in bytes per second, apply on each broker.
+        `topics`, `queues`, `groups`, `subscriptions`, `lite_subscriptions` and `schedules` limit what the account
+        creates in each replica group. `connections`, `send_rate` and `read_rate`, in bytes per second, apply on each
+        broker.
         """
         try:
             check_quotas(limits)

@@ -855,8 +855,9 @@ class Admin:
     def set_quotas(self, name: str, limits: Mapping[str, int | None], *, timeout: float | None = None) -> list[Outcome]:
         """Change some of an account's quotas. None removes one.
 
-        `topics`, `queues`, `groups`, `subscriptions` and `schedules` limit what the account creates in each replica
-        group. `connections`, `send_rate` and `read_rate`, in bytes per second, apply on each broker.
+        `topics`, `queues`, `groups`, `subscriptions`, `lite_subscriptions` and `schedules` limit what the account
+        creates in each replica group. `connections`, `send_rate` and `read_rate`, in bytes per second, apply on each
+        broker.
         """
         return self._portal.call(partial(self._inner.set_quotas, name, limits), timeout)
 

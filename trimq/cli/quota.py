@@ -21,6 +21,7 @@ _HELP = {
     Quota.QUEUES: "Queues of those topics together.",
     Quota.GROUPS: "Consumer groups that it may create.",
     Quota.SUBSCRIPTIONS: "Subscriptions of a group to a topic or pattern.",
+    Quota.LITE_SUBSCRIPTIONS: "Subscriptions of its clients to lite topics.",
     Quota.SCHEDULES: "Cron schedules.",
     Quota.CONNECTIONS: "Connections to each broker.",
     Quota.SEND_RATE: "Bytes per second sent to each broker.",

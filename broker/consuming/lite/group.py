@@ -273,7 +273,7 @@ class LiteGroup:
         settings, names = self.backlog.settings, set(change.liteTopicSet)
         member, taken_ms, left = self.members.seen(change.clientId), 0, list[str]()
         if change.action == "PARTIAL_ADD":
-            self._check_quota(member, peer, len(member.names) + len(names - member.names))
+            self._check_quota(member, peer, names - member.names)
             option, sought = self._seek_of(change, names)
             if sought:
                 await self._prepare_seek(option)
@@ -287,12 +287,12 @@ class LiteGroup:
                 left = sorted(names & member.names)
                 await self._in_slices(left, partial(self._unsubscribe, change.clientId))
             elif change.action == "COMPLETE_ADD":
-                self._check_quota(member, peer, len(names))
-                new = names - member.names - member.evicted.keys()
-                await self._in_slices(sorted(member.names - names), partial(self._unsubscribe, change.clientId))
+                new, dropped = names - member.names - member.evicted.keys(), member.names - names
+                self._check_quota(member, peer, new, len(dropped))
+                await self._in_slices(sorted(dropped), partial(self._unsubscribe, change.clientId))
                 await self._in_slices(sorted(new), partial(self._restore, change.clientId))
             else:
-                self._check_quota(member, peer, len(member.names) + len(names - member.names))
+                self._check_quota(member, peer, names - member.names)
                 taken_ms = await self._add(change, sorted(names))
         if left and settings.rewind_on_unsubscribe:
             await self._prepare_seek(EARLIEST)
@@ -341,7 +341,9 @@ class LiteGroup:
             return EARLIEST, self.members.subscribed(names) - self.members.seen(change.clientId).names
         return CURRENT, set()
 
-    def _check_quota(self, member: Member, peer: str, count: int) -> None:
+    def _check_quota(self, member: Member, peer: str, new: set[str], dropped: int = 0) -> None:
+        """Refuse a change before its first slice. Whether a takeover adds to an account's use shows only then."""
+        count = len(member.names) + len(new) - dropped
         if count > (quota := self.backlog.settings.quota):
             raise Refused(
                 ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
@@ -349,6 +351,8 @@ class LiteGroup:
                 f"the group's {QUOTA}",
             )
         self.members.count_for(member, peer, count)
+        taken = len(self.members.subscribed(new)) if self.backlog.settings.exclusive else 0
+        self.members.check_room(member, len(new) - taken - dropped)
 
     def _restore(self, client_id: str, names: Sequence[str]) -> None:
         """Subscribe to the names of a complete set, which takes none over."""

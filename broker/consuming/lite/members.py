@@ -8,7 +8,7 @@ clients that a leader inherits is logged (`broker.consuming.silence`).
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
 from typing import Final
@@ -18,6 +18,7 @@ import trio
 from broker.consuming.lite.backlog import OPS_MAX, Subqueue
 from broker.consuming.silence import Silence
 from broker.log.admission import Admission
+from broker.log.charging import lite_charges
 from broker.log.requests import Refused
 from broker.metadata.ops import Op
 from broker.metadata.row_kinds import LITE_SILENCE, LITE_SUBSCRIPTIONS
@@ -156,13 +157,22 @@ class LiteMembers:
         for name in names if taken_ms else added:
             ops.append(LITE_SUBSCRIPTIONS.put((self._gid, name, member.client_id), taken_ms or 1))
         if ops:
-            self._admission.put_ops(ops)
+            growth = {member: len(added)} | {each: -len(lost) for each, lost in removed.items()}
+            self._admission.put_ops([*ops, *self._charges(growth)])
         for each, lost in removed.items():
             for name in lost:
                 self._note(each, name, subscribed=False)
         for name in added:
             self._note(member, name, subscribed=True)
         return removed if subscribed else {}
+
+    def check_room(self, member: Member, more: int) -> None:
+        """Raise `OverQuota` unless the request's account may give a member this many more subscriptions."""
+        self._charges({member: more})
+
+    def _charges(self, growth: Mapping[Member, int]) -> Sequence[Op]:
+        counts = {each.client_id: (len(each.names), len(each.names) + more) for each, more in growth.items()}
+        return lite_charges(self._admission.view.tables, self._gid, counts)
 
     def _note(self, member: Member, name: str, *, subscribed: bool) -> None:
         self._counts.add(member.peer, 1 if subscribed else -1)

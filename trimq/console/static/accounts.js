@@ -74,7 +74,7 @@ function list(data) {
 }
 
 function quotaTable(quotas) {
-  const names = { topics: t('Topics'), queues: t('Queues'), groups: t('Consumer groups'), subscriptions: t('Subscriptions'), schedules: t('Schedules'), connections: t('Connections'), send_rate: t('Sent per second'), read_rate: t('Read per second') };
+  const names = { topics: t('Topics'), queues: t('Queues'), groups: t('Consumer groups'), subscriptions: t('Subscriptions'), lite_subscriptions: t('Lite subscriptions'), schedules: t('Schedules'), connections: t('Connections'), send_rate: t('Sent per second'), read_rate: t('Read per second') };
   const format = (use) => (use.quota.endsWith('_rate') ? size : number);
   const used = (use) => (use.limit ? measure(Math.min(use.used, use.limit), use.limit, format(use)(use.used), use.used >= 0.9 * use.limit ? 'warn' : '') : optional(use.used, format(use)));
   return table(t('Quotas'), [

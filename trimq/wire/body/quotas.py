@@ -20,6 +20,7 @@ class Quota(StrEnum):
     QUEUES = "queues"
     GROUPS = "groups"
     SUBSCRIPTIONS = "subscriptions"
+    LITE_SUBSCRIPTIONS = "lite_subscriptions"
     SCHEDULES = "schedules"
     CONNECTIONS = "connections"
     SEND_RATE = "send_rate"
