@@ -83,13 +83,8 @@ class LiteAdmin(Component):
     async def parent_info(self, request: Request) -> bytes:
         """Return a parent topic's expiration, bound consumer groups and number of lite topics."""
         topic = self._lite.parent(TopicStatsHeader.from_ext(request.ext).topic)
-        body = ParentTopicInfo(
-            topic=topic.name,
-            ttl=_minutes(topic),
-            groups=(await self._bound())[topic.name],
-            lmqNum=sum([await self._count(each) for each in await self._parents()]),
-            liteTopicCount=await self._count(topic),
-        )
+        groups, count = await self._visible_groups(request, topic), await self._count(topic)
+        body = ParentTopicInfo(topic=topic.name, ttl=_minutes(topic), groups=groups, lmqNum=count, liteTopicCount=count)
         return request.success(body=body.to_json())
 
     @route(RequestCode.GET_LITE_TOPIC_INFO, pool="query", right=SEE_PARENT)
@@ -97,7 +92,7 @@ class LiteAdmin(Component):
         """Return a lite topic's subscribers and stored messages. The offsets are those of the parent's queue."""
         header = LiteTopicHeader.from_ext(request.ext)
         topic, subscribers = self._lite.parent(header.parent_topic), []
-        for name in (await self._bound())[topic.name]:
+        for name in await self._visible_groups(request, topic):
             group = await self._lite.group(name)
             members = {*group.members.of(header.lite_topic), *group.members.of(ALL_LITE_TOPICS)}
             clients = (
@@ -199,6 +194,11 @@ class LiteAdmin(Component):
             if parent := bound_topic(group):
                 insort(found[parent], group.name)
         return found
+
+    async def _visible_groups(self, request: Request, topic: Topic) -> list[str]:
+        """Return those of a parent's bound consumer groups that the request may see."""
+        bound = (await self._bound())[topic.name]
+        return [name async for name in Sliced(bound) if self._access.sees_reader(request, topic.name, name)]
 
     async def _group(self, name: str) -> LiteGroup:
         info = self._admission.view.group(name)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker.accounts import DELETE, GROUP, MANAGE, TOPIC
+from broker.accounts import DELETE, TOPIC
 from broker.auth.rights import CREATE_TOPIC, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
@@ -444,8 +444,7 @@ class TopicAdmin(Component):
         if info is not None:
             found.update(group.name for group in self._subscriptions.subscribers(info))
         page = Page(request.ext)
-        is_owner = self._access.sees(request, TOPIC, header.topic, MANAGE)
-        shown = page.names(name for name in found if is_owner or self._access.sees(request, GROUP, name))
+        shown = page.names(name for name in found if self._access.sees_reader(request, header.topic, name))
         return request.success(page.ext, body=encode_body({"groupList": shown}))
 
     def _topic(self, request: Request) -> Topic:

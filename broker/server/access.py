@@ -356,6 +356,10 @@ class Access:
         account = self.account_of(request.command)
         return account is not None and self._may(account, kind, name, actions, host_of(request.reply.peer), "")
 
+    def sees_reader(self, request: Request, topic: str, group: str) -> bool:
+        """Return whether a listing of a topic's readers may include a group. Whoever manages the topic sees all."""
+        return self.sees(request, TOPIC, topic, MANAGE) or self.sees(request, GROUP, group)
+
     def could_read(self, names: Iterable[str], topic: str) -> bool:
         """Return whether any of these accounts may read a topic from some address, even if it is disabled now.
 

@@ -1,10 +1,15 @@
 """Lite topics in a cluster that several accounts share."""
 
+import json
+
 import pytest
 import trio
 
 from tests.auth.helpers.quotas import with_quotas
+from tests.spec.deployment import SECRET
+from trimq.admin.accounts import rights_of
 from trimq.errors import Denied
+from trimq.wire.codes import RequestCode
 
 
 async def used(mq, quota="lite_subscriptions"):
@@ -35,3 +40,24 @@ async def test_a_takeover_needs_no_room_and_deleting_the_group_frees_it(cluster,
         await root.admin.delete_group("g")
         await trio.sleep(0.1)
         assert await used(root) == 0
+
+
+@with_quotas()
+async def test_queries_show_nothing_of_another_teams_groups_and_parents(cluster, root, shop):
+    async def seen(mq):
+        request = mq.admin.session.request
+        parent = json.loads((await request("broker-a", RequestCode.GET_PARENT_TOPIC_INFO, {"topic": "chat"})).body)
+        found = await request("broker-a", RequestCode.GET_LITE_TOPIC_INFO, {"parentTopic": "chat", "liteTopic": "a"})
+        return parent["groups"], [each["group"] for each in json.loads(found.body)["subscriber"]], parent["lmqNum"]
+
+    await root.admin.create_account("bank", secret=SECRET, rights=rights_of(read=["chat"], use=["bank"]))
+    for topic in "chat", "private":
+        await root.admin.create_topic(topic, queues=1, lite=True)
+        await shop.send(topic, "x", lite_topic="a")
+    async with (
+        cluster.connect("bank") as bank,
+        bank.lite("chat", group="bank", lite_topics="a"),
+        shop.lite("chat", group="g", lite_topics="a"),
+    ):
+        assert await seen(bank) == (["bank"], ["bank"], 1)
+        assert await seen(root) == (["bank", "g"], ["bank", "g"], 1)
