@@ -68,12 +68,16 @@ class HeldRequest:
     """The request's slot in the wheel, while it is held."""
     payer: Payer | None = field(default_factory=current_payer, init=False)
     is_over_rate: bool = field(default=False, init=False)
-    """Whether its filter has used up its account's read rate, so that it is to scan no further."""
+    """Whether skipped messages have used up its account's read rate, so that it is to scan no further."""
 
     def pay_for_scan(self, found: Found) -> None:
         """Count the messages that its filter has skipped as read."""
-        if found.skipped_bytes and self.filter.test is not None and self.payer is not None:
-            self.is_over_rate = self.payer.scanned(self.payer.account(), found.skipped_bytes)
+        if self.filter.test is not None:
+            self.pay_for_skipped(found.skipped_bytes)
+
+    def pay_for_skipped(self, size: int) -> None:
+        if size and self.payer is not None:
+            self.is_over_rate = self.payer.scanned(self.payer.account(), size)
 
     @property
     def key(self) -> Hashable:

@@ -7,6 +7,7 @@ import trio
 
 from tests.auth.helpers.quotas import with_quotas
 from tests.spec.deployment import SECRET
+from trimq import Message, Start
 from trimq.admin.accounts import rights_of
 from trimq.errors import Denied
 from trimq.wire.codes import RequestCode
@@ -61,3 +62,22 @@ async def test_queries_show_nothing_of_another_teams_groups_and_parents(cluster,
     ):
         assert await seen(bank) == (["bank"], ["bank"], 1)
         assert await seen(root) == (["bank", "g"], ["bank", "g"], 1)
+
+
+@pytest.mark.parametrize("start", [None, Start.LAST])
+def test_the_messages_that_a_scan_passes_over_count_as_read(start):
+    @with_quotas(read_rate=100_000)
+    async def scenario(cluster, root, shop):
+        await root.admin.create_topic("chat", queues=1, lite=True)
+        async with root.producer() as producer, producer.stream() as stream:
+            for _ in range(600):
+                await stream.send(Message.of("chat", bytes(4_000), lite_topic="other"))
+        began = trio.current_time()
+        async with shop.lite("chat", group="g") as chat:
+            await chat.subscribe("a", start=start)
+            await trio.sleep(1)
+            await root.send("chat", "x", lite_topic="a")
+            await (await anext(chat)).ack()
+        assert 15 < trio.current_time() - began < 60
+
+    scenario()

@@ -19,7 +19,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import trio
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from broker.topics.queue import Queue
     from broker.topics.resolver import Queues
 
-__all__ = ["OPS_MAX", "READ_ERRORS", "WAITING_MAX", "LiteBacklog", "Subqueue", "read_names"]
+__all__ = ["OPS_MAX", "READ_ERRORS", "WAITING_MAX", "LiteBacklog", "NamedMessage", "Subqueue", "read_names"]
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +60,11 @@ class NamedMessage(NamedTuple):
     """The lite topic, or "" if the message has none."""
     offset: int
     store_ms: int
+    size: int
+
+
+OnRead: TypeAlias = Callable[[Sequence[NamedMessage]], None]
+"""Is called with the messages that a group has scanned for the first time."""
 
 
 async def read_names(queue: Queue, start: int) -> tuple[list[NamedMessage], int]:
@@ -70,6 +75,7 @@ async def read_names(queue: Queue, start: int) -> tuple[list[NamedMessage], int]
             (properties.get(record.properties, _LITE_TOPIC) or b"").decode(errors="replace"),
             record.queue_offset,
             record.store_ms,
+            record.size,
         )
         for part in found.parts
         for record in unpack_records(part)
@@ -297,7 +303,7 @@ class LiteBacklog:
 
     # --- scanning the queues
 
-    async def scan(self) -> bool:
+    async def scan(self, on_read: OnRead) -> bool:
         """Scan the next batch of each queue. Return whether there may be more."""
         if self._scanned_expiration_ms != self.expiration_ms:
             self._scanned_expiration_ms = self.expiration_ms
@@ -307,7 +313,7 @@ class LiteBacklog:
         for key in self._scans.keys() - {queue.key for queue in queues}:
             self.drop(key)
         self.full, self.failure = False, None
-        return any([await self._scan(queue) for queue in queues])
+        return any([await self._scan(queue, on_read) for queue in queues])
 
     def drop(self, key: int) -> None:
         """Forget a queue's subqueues. The next scan rebuilds them from the leases."""
@@ -315,7 +321,7 @@ class LiteBacklog:
         for subqueue in () if scan is None else scan.subqueues.values():
             self._set_ready(subqueue, False)
 
-    async def _scan(self, queue: Queue) -> bool:
+    async def _scan(self, queue: Queue, on_read: OnRead) -> bool:
         key, unread, cursor = queue.key, self._unread(queue), self._cursors.at(self.gid, queue.key)
         if key in self._scans and unread < self._scans[key].position:  # an operator reset the group's offsets
             self.drop(key)
@@ -342,6 +348,7 @@ class LiteBacklog:
             return False
         if self._scans.get(key) is scan and self._queues.find(key) is not None and self._unread(queue) == unread:
             self._enter(queue, scan, messages, unread, following)
+            on_read([message for message in messages if message.offset >= unread])
         if len(messages) >= SCAN_COUNT // 8:  # reading from the cache lets no other task run
             await trio.lowlevel.checkpoint()
         return True

@@ -45,7 +45,7 @@ class LiteDirectory:
             listing.used_s = trio.current_time()
             while (start := max(listing.position, queue.bounds()[0])) < end:
                 messages, following = await read_names(queue, start)
-                for name, offset, store_ms in messages:
+                for name, offset, store_ms, _ in messages:
                     subqueue = subqueues.pop(name, None)
                     if subqueue is None or 0 < expiration_ms < store_ms - subqueue.last_ms:
                         subqueue = Subqueue(name, queue.key, array("q"), store_ms)

@@ -19,14 +19,15 @@ import trio
 
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
-from broker.consuming.lite.backlog import OPS_MAX, READ_ERRORS, WAITING_MAX, LiteBacklog, Subqueue
+from broker.consuming.lite.backlog import OPS_MAX, READ_ERRORS, WAITING_MAX, LiteBacklog, NamedMessage, Subqueue
 from broker.consuming.lite.directory import LiteDirectory
 from broker.consuming.lite.members import ConnectionCounts, LiteMembers, Member
 from broker.consuming.lite.selector import LiteSelector
-from broker.consuming.pop.subscription import Subscription
+from broker.consuming.pop.subscription import PopWait, Subscription
 from broker.consuming.pop.waits import PopWaking
 from broker.index import Index
 from broker.log.admission import Admission
+from broker.log.charging import current_payer
 from broker.log.requests import Refused
 from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import bound_topic
@@ -39,7 +40,7 @@ from broker.topics.queue import Queue
 from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.logs import ThrottledLog
-from trimq.message.lite import QUOTA
+from trimq.message.lite import ALL_LITE_TOPICS, QUOTA
 from trimq.message.names import retry_topic
 from trimq.wire.body.lite import CURRENT, EARLIEST, LATEST, LiteSubscription, OffsetOption
 from trimq.wire.codes import ResponseCode
@@ -83,15 +84,15 @@ class LiteTerm:
 class _ScanDemand:
     is_outdated: bool = True
     """Whether the queues may have changed since the last scan began."""
-    is_wanted: bool = False
-    """Whether a pop waits for a scan that is requested or running."""
+    wanted_by: PopWait | None = None
+    """The pop for which a scan is requested or running. Its account pays for that."""
     wake: trio.Event = field(default_factory=trio.Event)
 
-    def request(self) -> bool:
-        if self.is_outdated and not self.is_wanted:
-            self.is_wanted = True
+    def request(self, wait: PopWait) -> bool:
+        if self.is_outdated and self.wanted_by is None:
+            self.wanted_by = wait
             self.wake.set()
-        return self.is_wanted
+        return self.wanted_by is not None
 
 
 def _on_ready(members: LiteMembers, wake_pops: Callable[[], None], subqueue: Subqueue, ready: bool) -> None:
@@ -230,12 +231,12 @@ class LiteGroup:
     async def _scan(self) -> bool:
         """Scan further if pops or expiration need it. Return whether there is more to scan."""
         backlog = self.backlog
-        if not (self._demand.is_wanted or (self._demand.is_outdated and backlog.expiration_ms)):
+        if not (self._demand.wanted_by or (self._demand.is_outdated and backlog.expiration_ms)):
             return False
         self._demand.is_outdated = False
         for topic in self._topics:
             self._term.up_to_date.add(topic, self)
-        if await backlog.scan():
+        if await backlog.scan(self._charge_pop):
             self._demand.is_outdated = True
         if backlog.failure is not None:
             self._warn_of(backlog.failure)
@@ -245,10 +246,25 @@ class LiteGroup:
                 "them expire"
             )
             self._log.warning(event, backlog.group, group=backlog.group, topic=backlog.topic)
-        if self._demand.is_wanted:
-            self._demand.is_wanted = False
+        if self._demand.wanted_by is not None:
+            self._demand.wanted_by = None
             self.wake_pops()  # if one still waits, it requests the next scan
         return self._demand.is_outdated and bool(backlog.expiration_ms)
+
+    def _skipped_bytes(self, messages: Sequence[NamedMessage]) -> int:
+        """Return the size of the messages without a subscriber. The others count as read when they are delivered."""
+        is_all = self.backlog.settings.wildcard or self.members.subscribed([ALL_LITE_TOPICS])
+        names = {message.name for message in messages} - {""}
+        wanted = names if is_all else self.members.subscribed(names)
+        return sum(message.size for message in messages if message.name not in wanted)
+
+    def _charge_pop(self, messages: Sequence[NamedMessage]) -> None:
+        if (wait := self._demand.wanted_by) is not None and wait.payer is not None:
+            wait.pay_for_skipped(self._skipped_bytes(messages))
+
+    def _charge_request(self, messages: Sequence[NamedMessage]) -> None:
+        if (payer := current_payer()) is not None:
+            payer.scanned(payer.account(), self._skipped_bytes(messages))
 
     async def _sweep(self) -> bool:
         """Do a slice of the periodic work. Return whether there is more."""
@@ -396,7 +412,9 @@ class LiteGroup:
         ends = [(queue, queue.bounds()[1]) for queue in self.backlog.queues()]
         if self.backlog.unreadable.hashes:
             await self.backlog.retry_unreadable()
-        while await self.backlog.scan() and not all(self.backlog.has_scanned(*each) for each in ends):
+        while await self.backlog.scan(self._charge_request) and not all(
+            self.backlog.has_scanned(*each) for each in ends
+        ):
             await self._replicator.capacity()
             await trio.lowlevel.checkpoint()
         if self.backlog.failure is not None:

@@ -74,7 +74,7 @@ class LiteSelector:
         cursors: Cursors,
         backlog: LiteBacklog,
         members: LiteMembers,
-        request_scan: Callable[[], bool],
+        request_scan: Callable[[PopWait], bool],
     ) -> None:
         """`request_scan` has new messages sorted into subqueues, and returns whether there may be any."""
         self._config = config
@@ -89,7 +89,7 @@ class LiteSelector:
 
     def gather(self, wait: PopWait) -> Gathered:
         """Select the messages that are available now, without leasing them. Raises `Refused`."""
-        is_scanning = self._request_scan()
+        is_scanning = self._request_scan(wait)
         self._report_evictions(wait)
         ready, reading = self._ready(wait), wait.subscription.reading
         subqueues = list(islice((subqueue for subqueue in ready if subqueue not in reading), wait.count))

@@ -84,7 +84,7 @@ class PopServer(Component):
             self.waits.release(wait)
             return True
         if wait.is_over_rate:
-            self._respond(wait, ResponseCode.POLLING_TIMEOUT, "the filter has used up the account's read rate")
+            self._respond(wait, ResponseCode.POLLING_TIMEOUT, "skipped messages have used up the account's read rate")
             return True
         try:
             check_permissions(self._config, self._admission.view, wait.subscription)
