@@ -16,6 +16,7 @@ from broker.config import BrokerConfig
 from broker.consuming.lite.origin import client_address
 from broker.consuming.lite.reach import must_reach_all
 from broker.hooks import Component
+from broker.log.charging import current_payer
 from broker.metadata.state import GroupState
 from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.server.request import Refused, Request
@@ -23,9 +24,11 @@ from broker.server.routes import Needs, route
 from broker.topics.owners import AGAIN_S, WAIT_S
 from broker.topics.resolver import Queues
 from trimq.wire.body.lite import LiteSubscription, LiteSubscriptionRequest
+from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.lite import ORIGIN, SpreadLiteResponse
+from trimq.wire.headers.lite import ORIGIN, PAYER, REFUSED_QUOTA, SpreadLiteResponse
+from trimq.wire.reasons import reason_ext
 
 __all__ = ["LiteSpreading"]
 
@@ -56,6 +59,10 @@ class LiteSpreading(Component):
         if ORIGIN in command.ext:  # the others trust this replica
             origin = await client_address(request, change.topic, self._config, self._queues.owners)
             command = structs.replace(command, ext={**command.ext, ORIGIN: origin})
+        payer = current_payer()
+        account = payer.account() if payer is not None and self._config.inner_account else None
+        if account is not None:  # the request is signed again with this broker's account
+            command = structs.replace(command, ext={**command.ext, PAYER: account.name})
         responses: dict[str, Command] = {}
 
         async def pass_on(group: str) -> None:
@@ -70,7 +77,9 @@ class LiteSpreading(Component):
             accepted += _UNAVAILABLE
         for group, response in sorted(responses.items()):
             if response.code not in accepted:
-                raise Refused(response.code, f"{group}: {response.remark}")
+                if payer is not None and account is not None and response.ext.get(REFUSED_QUOTA) in list(Quota):
+                    payer.refused(account.name, response.ext[REFUSED_QUOTA])
+                raise Refused(response.code, f"{group}: {response.remark}", reason_ext(response))
         return request.success(SpreadLiteResponse(replica_groups=applied).to_ext())
 
     def _may_be_missed(self, change: LiteSubscription) -> bool:

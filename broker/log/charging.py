@@ -31,6 +31,7 @@ __all__ = [
     "Payer",
     "current_payer",
     "lite_charges",
+    "on_behalf_of",
     "paid_alike",
     "require_room",
     "schedule_charges",
@@ -50,6 +51,7 @@ class OverQuota(Refused):
             f"it with trimq account quota {account.name} --{quota.replace('_', '-')}"
         )
         super().__init__(ResponseCode.NO_PERMISSION, remark, Reason.OVER_QUOTA.ext)
+        self.quota = quota
 
 
 class Payer:
@@ -157,6 +159,20 @@ def paid_alike(work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[No
             await work()
 
     return paid
+
+
+@contextmanager
+def on_behalf_of(account: Account | None) -> Iterator[None]:
+    """Return a block for which `account` pays, if an admin has passed its request on.
+
+    The sender's connection serves other accounts too, so it is left to the sender to count a refusal and pause.
+    """
+    payer = _payer.get()
+    if account is None or payer is None or _paying_account():
+        yield
+        return
+    with Payer(lambda: account, lambda _name, _quota: None, payer.scanned):
+        yield
 
 
 def require_room(tables: Tables, quota: Quota, count: int) -> None:

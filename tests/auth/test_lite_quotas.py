@@ -7,9 +7,11 @@ import trio
 
 from tests.auth.helpers.quotas import with_quotas
 from tests.spec.deployment import SECRET
+from tests.spec.grpc_calls import GrpcCaller
 from trimq import Message, Start
 from trimq.admin.accounts import rights_of
-from trimq.errors import Denied
+from trimq.errors import Denied, TrimqError
+from trimq.grpc import rocketmq_pb2 as pb
 from trimq.wire.codes import RequestCode
 
 
@@ -79,5 +81,29 @@ def test_the_messages_that_a_scan_passes_over_count_as_read(start):
             await root.send("chat", "x", lite_topic="a")
             await (await anext(chat)).ack()
         assert 15 < trio.current_time() - began < 60
+
+    scenario()
+
+
+@pytest.mark.parametrize("quota", ["groups", "subscriptions", "lite_subscriptions"])
+def test_a_change_counts_in_the_replica_groups_that_it_is_spread_to(quota):
+    @with_quotas(replica_groups=2, **{quota: 1})
+    async def scenario(cluster, root, shop):
+        await root.admin.create_topic("chat", queues=1, lite=True, groups=["broker-b"])
+        await trio.sleep(1)
+        caller = GrpcCaller(cluster.sim.clients(), "client", "shop")
+        queue = next(each for each in await caller.route("jobs", pb.READ) if each.broker.name == "broker-a")
+
+        async def subscribe(group):
+            names = {"topic": pb.Resource(name="chat"), "group": pb.Resource(name=group), "lite_topic_set": ["a"]}
+            await channel.call("SyncLiteSubscription", pb.SyncLiteSubscriptionRequest(action=pb.PARTIAL_ADD, **names))
+
+        async with caller.channel(queue) as channel:
+            channel._http.about["x_mq_language"] = "GOLANG"
+            await subscribe("first")
+            with pytest.raises(TrimqError, match=f"quota of 1 {quota}"):
+                await subscribe("second")
+        uses = {use.broker: (use.used, use.refused) for use in await root.admin.quotas("shop") if use.quota == quota}
+        assert uses == {"broker-a": (0, 1), "broker-b": (1, 0)}
 
     scenario()

@@ -12,10 +12,10 @@ from trimq.sim import run_simulation
 RIGHTS = [*rights_of(send=["*"], read=["*"], use=["*"]), ("Topic:*", "Create"), ("Group:*", "Create")]
 
 
-def with_quotas(nodes=1, config=None, **limits):
+def with_quotas(nodes=1, config=None, replica_groups=1, **limits):
     """Turn `scenario(cluster, admin, shop's client)` into a test. The admin has created the topic `jobs`."""
     setup = Setup(accounts=True, nodes=nodes)
-    settings = setup.settings(groups=1)
+    settings = setup.settings(groups=replica_groups)
     settings = replace(settings, broker={**settings.broker, "auto_create_topic": True, **(config or {})})
 
     def decorate(scenario):

@@ -7,6 +7,8 @@ from trimq.wire.headers.base import I32, I64, Header
 __all__ = [
     "ALSO_NEEDED_IN",
     "ORIGIN",
+    "PAYER",
+    "REFUSED_QUOTA",
     "TAKEN_MS",
     "UNSUBSCRIBED",
     "LiteClientHeader",
@@ -25,6 +27,10 @@ TAKEN_MS = "takenMs"
 """Another: the time of a takeover, which is later than that of the one it replaces."""
 ORIGIN = "origin"
 """A trimq field of 200071 and 9092: the address of the gRPC client for which a server passes the request on."""
+PAYER = "payer"
+"""A trimq field of 200071: the account for whose quotas the change counts. Only an admin can name one."""
+REFUSED_QUOTA = "quota"
+"""In the response to such a request, the quota that has refused it."""
 
 
 class PopLiteHeader(Header, frozen=True, kw_only=True):
