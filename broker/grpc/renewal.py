@@ -20,7 +20,7 @@ import trio
 from broker.metadata.clients import ClientTable
 from broker.slices import Sliced
 from trimq.errors import ProtocolError
-from trimq.grpc.calls import Commands, GrpcClient, GrpcClients, Steps
+from trimq.grpc.calls import REQUESTS_PER_PASS, Commands, GrpcClient, GrpcClients, Steps
 from trimq.grpc.status import Code, Refusal
 from trimq.message.pop import Handle
 from trimq.wire.codes import ResponseCode
@@ -52,6 +52,8 @@ class _Lease:
     """The time of the delivery, or of the last successful renewal."""
     renewing: bool = False
     """Whether a renewal is in flight."""
+    is_settled: bool = False
+    """Whether the delivery has ended, so that there is nothing to release."""
 
 
 class Renewal:
@@ -61,15 +63,17 @@ class Renewal:
         self._members = members
         self._leases: dict[tuple[str, str], _Lease] = {}
         """By consumer group and the client's receipt handle, which is the same in groups that pop at the same time."""
+        self._by_client: dict[GrpcClient, dict[tuple[str, str], _Lease]] = {}
 
     def took(self, client: GrpcClient, group: str, found: Iterable[Popped]) -> None:
         """Start renewing the messages that were delivered to a push consumer."""
         now = trio.current_time()
         for each in found:
             failures = each.record.reconsume_times + each.count
-            self._leases[group, receipt_of(each)] = _Lease(
-                client, group, each.topic, each.handle, failures, now, now + LONGEST_S, now
-            )
+            key = group, receipt_of(each)
+            self._forget(*key)
+            lease = _Lease(client, group, each.topic, each.handle, failures, now, now + LONGEST_S, now)
+            self._leases[key] = self._by_client.setdefault(client, {})[key] = lease
 
     def current(self, group: str, receipt: str, *, during_renewal: bool = False) -> Handle:
         """Return the current handle of a message whose handler has finished.
@@ -94,16 +98,33 @@ class Renewal:
 
     def settled(self, group: str, receipt: str) -> None:
         """Stop renewing a message that the client has acknowledged or returned."""
-        self._leases.pop((group, receipt), None)
+        if (lease := self._leases.get((group, receipt))) is not None:
+            lease.is_settled = True
+            self._forget(group, receipt)
+
+    def _forget(self, group: str, receipt: str) -> None:
+        if (lease := self._leases.pop((group, receipt), None)) is not None:
+            held = self._by_client[lease.client]
+            del held[group, receipt]
+            if not held:
+                del self._by_client[lease.client]
 
     def release(self, client: GrpcClient) -> Generator[Commands, Commands, None]:
-        """Release the prefetched messages of a client that shuts down gracefully, after its handlers have finished."""
-        held = [lease for lease in self._leases.values() if lease.client is client and not lease.renewing]
-        if not held:
-            return
+        """Release the prefetched messages of a client that shuts down gracefully, after its handlers have finished.
+
+        This takes one step for each slice of them, and continues if the client does not wait.
+        """
+        leases, now = list(self._by_client.get(client, {}).values()), trio.current_time()
+        for lease in leases:
+            lease.until = now  # a renewal would undo the release
+        for at in range(0, len(leases), REQUESTS_PER_PASS):
+            yield from self._release(leases[at : at + REQUESTS_PER_PASS])
+
+    @staticmethod
+    def _release(leases: Iterable[_Lease]) -> Generator[Commands, Commands, None]:
+        held = [lease for lease in leases if not lease.renewing and not lease.is_settled]
         responses = yield [hide_request(each.group, each.topic, each.handle, GRACE_MS, release=True) for each in held]
         for lease, response in zip(held, responses, strict=True):
-            lease.until = trio.current_time()
             if response.code == ResponseCode.SUCCESS:
                 lease.handle = hidden(lease.handle, response.ext)
 
@@ -113,14 +134,14 @@ class Renewal:
         while True:
             await trio.sleep(EVERY_S)
             now = trio.current_time()
-            async for group, receipt in Sliced(self._leases, 64):
+            async for group, receipt in Sliced(self._leases, REQUESTS_PER_PASS // 2):  # a pass may serve two slices
                 if (lease := self._leases.get((group, receipt))) is None:
                     continue
                 if lease.client.left or lease.until <= now:
-                    self.settled(group, receipt)
+                    self._forget(group, receipt)
                 elif not self._is_member(lease):
                     if now - lease.extended >= LEASE_MS / 1000:  # until then, the client may still return
-                        self.settled(group, receipt)
+                        self._forget(group, receipt)
                 elif now - lease.since >= EVERY_S and not lease.renewing:
                     clients.start(lease.client, self._renew(receipt, lease))
 

@@ -36,6 +36,7 @@ __all__ = [
     "ENTRIES_MAX",
     "NODE",
     "RECEIVE_DEFAULT_BYTES",
+    "REQUESTS_PER_PASS",
     "CallKind",
     "Commands",
     "Exchange",
@@ -61,6 +62,8 @@ CLIENTS_MAX: Final = 1_024
 CLIENT_ID_MAX: Final = 1_024
 ENTRIES_MAX: Final = 1_024
 """The maximum number of messages in one send, or of receipt handles in one acknowledgement."""
+REQUESTS_PER_PASS: Final = 64
+"""The number of requests after which work that the server paces itself lets other tasks run."""
 REQUEST_MAX_BYTES: Final = 64 << 10
 """The maximum decompressed size of a request, unless its call is in `LARGER_REQUESTS`."""
 LARGER_REQUESTS: Final[Mapping[str, int]] = {
@@ -482,10 +485,12 @@ class GrpcClients:
         self._pending[client] = None
         self._wake.set()
 
-    def _flush(self, client: GrpcClient) -> None:
+    def _flush(self, client: GrpcClient) -> int:
+        """Serve a client's queued requests, and return their number."""
         self._pending.pop(client, None)
         if frames := client.take_frames():
             self._serve(client, frames)
+        return len(frames)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve follow-up requests. They are deferred because responses arrive in the middle of a Raft turn."""
@@ -493,5 +498,9 @@ class GrpcClients:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
+            served = 0
             for client in list(self._pending):
-                self._flush(client)
+                served += self._flush(client)
+                if served >= REQUESTS_PER_PASS:
+                    served = 0
+                    await trio.lowlevel.checkpoint()
