@@ -1,9 +1,9 @@
 """Enforces the quotas that each broker measures itself: an account's connections, and its bytes per second.
 
-A rate is a token bucket that may go into debt, so a request of any size passes while there is credit. Reads are paid
-for afterwards, by the bodies of the responses. Acknowledgements, commits and heartbeats are never refused. Each refusal
-pauses its connection, and for longer once the account exceeds `REFUSALS_PER_S`, so that clients that do not back off
-cannot keep the broker busy.
+A rate is a token bucket that may go into debt, so a request of any size passes while there is credit, and so do all
+sends of one gRPC call. Reads are paid for afterwards, by the bodies of the responses. Acknowledgements, commits and
+heartbeats are never refused. Each refusal pauses its connection, and for longer once the account exceeds
+`REFUSALS_PER_S`, so that clients that do not back off cannot keep the broker busy.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import trio
 from broker.accounts import Account
 from broker.log.charging import OverQuota, Payer
 from broker.log.requests import Refused
+from trimq.grpc.calls import GrpcClient
 from trimq.remoting.pacing import Pacing
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.quotas import RATES, Quota
@@ -108,6 +109,16 @@ class _Use:
         return max(wait_s, PAUSE_MIN_S)
 
 
+def _send_wait_s(rate: _Rate, command: Command, reply: ReplyTo) -> float:
+    """Return the time until there is credit for a send. The first send of a gRPC call decides for all of them."""
+    exchange = reply.exchange_of(command.opaque) if isinstance(reply, GrpcClient) else None
+    if exchange is None:
+        return rate.wait_s()
+    if exchange.rate_wait_s is None:
+        exchange.rate_wait_s = rate.wait_s()
+    return exchange.rate_wait_s
+
+
 class Throttle:
     """The use of one replica by the accounts that have quotas. Call `accounts_changed` after `accounts` changes."""
 
@@ -133,11 +144,15 @@ class Throttle:
         if pacing not in use.connections:
             self._connect(account, use, pacing, reply)
         if command.code in _READS:
-            pacing.meter = use.rates[Quota.READ_RATE].spend
-            self._require_credit(account, Quota.READ_RATE, ResponseCode.FLOW_CONTROL, reply)
+            rate = use.rates[Quota.READ_RATE]
+            pacing.meter = rate.spend
+            if wait_s := rate.wait_s():
+                raise self._over_rate(account, Quota.READ_RATE, ResponseCode.FLOW_CONTROL, reply, wait_s)
         elif command.code in _SENDS:
-            self._require_credit(account, Quota.SEND_RATE, ResponseCode.SYSTEM_BUSY, reply)
-            use.rates[Quota.SEND_RATE].spend(size)
+            rate = use.rates[Quota.SEND_RATE]
+            if wait_s := _send_wait_s(rate, command, reply):
+                raise self._over_rate(account, Quota.SEND_RATE, ResponseCode.SYSTEM_BUSY, reply, wait_s)
+            rate.spend(size)
 
     def _use(self, name: str) -> _Use:
         if name not in self._uses:
@@ -157,14 +172,14 @@ class Throttle:
         pacing.meter = use.rates[Quota.READ_RATE].spend
         pacing.keep()
 
-    def _require_credit(self, account: Account, quota: Quota, code: int, reply: ReplyTo) -> None:
-        if wait_s := self._uses[account.name].rates[quota].wait_s():
-            self._refused(reply, account.name, quota)
-            remark = (
-                f"account {account.name} is over its quota {quota} of {account.limit(quota)} bytes per second: "
-                f"try again in {math.ceil(wait_s * 1000)} ms"
-            )
-            raise Refused(code, remark, Reason.OVER_QUOTA.ext)
+    def _over_rate(self, account: Account, quota: Quota, code: int, reply: ReplyTo, wait_s: float) -> Refused:
+        """Count a refusal for a rate, and return it."""
+        self._refused(reply, account.name, quota)
+        remark = (
+            f"account {account.name} is over its quota {quota} of {account.limit(quota)} bytes per second: "
+            f"try again in {math.ceil(wait_s * 1000)} ms"
+        )
+        return Refused(code, remark, Reason.OVER_QUOTA.ext)
 
     def _refused(self, reply: ReplyTo, name: str, quota: str) -> None:
         pause_s = self._use(name).refuse(quota)

@@ -131,6 +131,8 @@ class Exchange:
     namespace: str = ""
     followers: list[Exchange] = field(default_factory=list)
     """The calls that start when this one ends (`CallKind.leads`)."""
+    rate_wait_s: float | None = None
+    """The wait that the send rate required at the call's first send, or 0. It decides the call's other sends too."""
 
     @property
     def left_s(self) -> float:
@@ -213,6 +215,11 @@ class GrpcClient:
         """Remove and return the queued request frames."""
         frames, self._frames = self._frames, []
         return frames
+
+    def exchange_of(self, opaque: int) -> Exchange | None:
+        """Return the exchange that waits for the response to this request."""
+        waiting = self._waiting.get(opaque)
+        return None if waiting is None else waiting[0]
 
     def forget(self, opaques: Iterable[int]) -> None:
         """Stop waiting for the responses to these requests."""
