@@ -721,6 +721,7 @@ class Wiring:
             self.clients,
             self.clock,
             self.access,
+            self.replicator.proposals,
             self.queues,
             dispatcher.serve,
             pop_waits,

@@ -6,6 +6,10 @@ properties and a map for the rest. Bodies are delivered decompressed, with an MD
 The born timestamp is a record field, not a property, because clients renew it on each attempt and deduplication
 compares all properties.
 
+A call's messages are separate sends. The leader admits those for its own ordinary queues in one pass, where a lack of
+capacity refuses only the last ones. Any other send can fail alone on its way, so it waits until the previous message of
+its key is stored, and fails with it.
+
 A gRPC producer has no producer group, so its topics serve as groups: a transaction is checked with any producer that
 declared the topic in its settings (`broker.grpc.service`).
 """
@@ -14,7 +18,8 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Callable, Generator, Mapping
+from collections import deque
+from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
 from hashlib import md5, sha1
 from typing import Final
 
@@ -26,7 +31,8 @@ from msgspec import structs
 from broker.config import BrokerConfig
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import no_lite_topics
-from broker.metadata.topics import Topic
+from broker.metadata.topics import LogicalTopic, Topic
+from broker.replication.base import Gate
 from broker.server.access import Access
 from broker.topics.keys import KeyRouter, implied_key
 from trimq.env import Clock
@@ -295,6 +301,27 @@ def _check_type(name: str, topic: Topic | None, kind: int) -> None:
         )
 
 
+def _in_order(
+    exchange: Exchange, requests: Commands, keys: Sequence[Hashable]
+) -> Generator[Commands, Commands, Commands]:
+    """Make each send once the previous one with its key is stored. Those after a failure get the same response."""
+    by_key: dict[Hashable, deque[int]] = {}
+    for number, key in enumerate(keys):
+        by_key.setdefault(key, deque()).append(number)
+    responses: dict[int, Command] = {}
+    lines = list(by_key.values())
+    while lines:
+        if exchange.call is not None and exchange.call.over:  # the client may already be sending later messages
+            raise Refusal(Code.PROXY_TIMEOUT, "the call ended before all its messages were stored")
+        replies = yield [requests[line[0]] for line in lines]
+        for line, reply in zip(lines, replies, strict=True):
+            responses[line.popleft()] = reply
+            while line and reply.code not in _STORED:
+                responses[line.popleft()] = reply
+        lines = [line for line in lines if line]
+    return [responses[number] for number in range(len(requests))]
+
+
 class Sending:
     """The gRPC calls of producers."""
 
@@ -304,6 +331,7 @@ class Sending:
         state: GroupState,
         clock: Clock,
         access: Access,
+        gate: Gate,
         start: Callable[[GrpcClient, Steps], None],
     ) -> None:
         """`start` runs steps in the background on behalf of a client."""
@@ -311,6 +339,7 @@ class Sending:
         self._state = state
         self._clock = clock
         self._access = access
+        self._gate = gate
         self._start = start
         self._keys = KeyRouter(self._config.broker_name, self._state.tables, QUEUES_OF_NEW)
         self._turn = 0
@@ -324,6 +353,8 @@ class Sending:
                 Code.BAD_REQUEST, f"the request has {len(request.messages)} messages, over the limit of {ENTRIES_MAX}"
             )
         requests, budget = [], self._config.max_message_bytes
+        keys: list[Hashable] = []
+        is_local = True
         for message in request.messages:
             kind = type_of(message)
             body, flags, decompressed = body_of(message, kind, budget)
@@ -344,7 +375,12 @@ class Sending:
             else:
                 owner, queue = "", self._in_turn(known)
             requests.append(self._request(message, owner, queue, raw, body, flags))
-        responses = yield requests
+            keys.append(len(keys) if key is None else (topic, key))
+            is_local = is_local and not owner and not isinstance(known, LogicalTopic)
+        if len(requests) == 1 or (is_local and self._gate.admitting):
+            responses = yield requests
+        else:
+            responses = yield from _in_order(exchange, requests, keys)
         response = pb.SendMessageResponse()
         for message, reply in zip(request.messages, responses, strict=True):
             self._enter(response.entries.add(), message, reply)

@@ -34,6 +34,7 @@ from broker.metadata.clients import ClientTable
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.lite import LiteSettings
 from broker.metadata.state import GroupState
+from broker.replication.base import Gate
 from broker.server.access import Access
 from broker.topics.resolver import Queues
 from trimq.env import Clock
@@ -214,6 +215,7 @@ def open_calls(
     clients: ClientTable,
     clock: Clock,
     access: Access,
+    gate: Gate,
     queues: Queues,
     serve: Callable[[GrpcClient, Sequence[bytes]], object],
     waits: PopWaits,
@@ -235,7 +237,7 @@ def open_calls(
     assigning = Assigning(config, state, clients, routing, address)
     lite = LiteCalls(config, state)
     sending, receiving, membership = (
-        Sending(config, state, clock, access, grpc.start),
+        Sending(config, state, clock, access, gate, grpc.start),
         Receiving(config, state, clock, queues, renewal, assigning, lite),
         ClientRegistry(config, state, clock, access, renewal),
     )

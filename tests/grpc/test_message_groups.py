@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from zlib import crc32
 
 import pytest
@@ -12,7 +12,10 @@ import trio
 from broker.logical import message_groups
 from broker.metadata.row_kinds import HIGHEST_OLD_TOPIC
 from broker.metadata.tables import Applied
+from broker.replication import forwarding
+from broker.server.request import Refused
 from broker.topics.keys import KeyRouter, mark_old_topics
+from broker.topics.owners import Owners
 from tests.grpc.clients import Consumer
 from trimq import Client, Queue, Start
 from trimq.errors import TrimqError
@@ -21,7 +24,7 @@ from trimq.grpc.status import Code
 from trimq.message.keys import KEYED_S
 from trimq.sim import SimSettings, Simulation, simulate
 from trimq.wire.body.route import QueueData, TopicRouteData
-from trimq.wire.codes import RequestCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
 
@@ -73,6 +76,49 @@ async def test_a_message_group_has_one_queue_whichever_replica_group_is_called(s
         queues = {key: (await mq.send("T", "5", order_key=key)).queue for key in KEYS}
         assert await stored(mq) == {key: [(queues[key], body) for body in "12345"] for key in KEYS}
         assert len({queue.group for queue in queues.values()}) == (2 if created else 1)
+
+
+async def statuses(producer: Consumer, key: str, bodies: list[str]) -> list[int]:
+    request = pb.SendMessageRequest()
+    for body in bodies:
+        system = {"message_id": f"{key}/{body[0]}", "message_group": key}
+        request.messages.add(topic={"name": "T"}, system_properties=system, body=body.encode())
+    [response] = await producer.request("SendMessage", request)
+    return [entry.status.code for entry in response.entries]
+
+
+@two_groups
+async def test_no_message_passes_one_that_did_not_reach_the_other_replica_group(sim: Simulation) -> None:
+    forward = Owners.forward
+
+    async def lose_second(self: Owners, command: Command, *where: str) -> Command:
+        if command.body == b"2":
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "no leader")
+        return await forward(self, command, *where)
+
+    async with sim.client() as mq, producer_at(sim, A) as producer:
+        await trio.sleep(1)
+        await mq.admin.create_topic("T", queues=1, groups=[B])
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Owners, "forward", lose_second)
+            assert await statuses(producer, "k", ["1", "2", "3"]) == [Code.OK, *[Code.HA_NOT_AVAILABLE] * 2]
+        assert await statuses(producer, "k", ["2", "3"]) == [Code.OK] * 2
+        assert [body for _, body in (await stored(mq))["k"]] == ["1", "2", "3"]
+
+
+@simulate(seeds=1, settings=SimSettings(nodes=3))
+async def test_no_message_passes_one_for_which_a_follower_has_no_room(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        await trio.sleep(3)
+        await mq.admin.create_topic("T", queues=1)
+        follower = next(node for node in sim.nodes if node is not sim.leader(A))
+        host, _, port = sim.replica(follower, A).address.partition(":")
+        async with aclosing(await sim.clients().connect(host, int(port))) as stream:
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(forwarding, "IN_FLIGHT_MAX_BYTES", 4_000)
+                found = await statuses(Consumer(stream, "producer"), "k", ["1", "2" * 4_000, "3"])
+        assert found == [Code.OK, *[Code.TOO_MANY_REQUESTS] * 2]
+        assert [body for _, body in (await stored(mq))["k"]] == ["1"]
 
 
 @two_groups
