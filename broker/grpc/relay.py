@@ -10,11 +10,13 @@ from typing import Final
 from broker.accounts import SUB, TOPIC
 from broker.auth.rights import OPEN, SEND, SUBSCRIBE_LITE, Need, Right, use_group
 from broker.config import BrokerConfig
+from broker.consuming.lite.origin import client_address
 from broker.hooks import Component
 from broker.metadata.state import GroupState
 from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.server.throttle import SharedReply
 from broker.topics.resolver import Queues
 from trimq.grpc.calls import GrpcClient
 from trimq.grpc.relay import AUTHORIZATION, DATE_TIME, RelayGrpcHeader, unwrapped
@@ -22,6 +24,7 @@ from trimq.grpc.status import Code, Refusal
 from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command, encode
+from trimq.wire.headers.lite import ORIGIN
 from trimq.wire.signature import Credentials
 
 __all__ = ["GrpcRelay", "login"]
@@ -61,7 +64,7 @@ class GrpcRelay(Component):
         if self._access.on:
             self._authorise(header, command)
         if header.relay_to == self._config.broker_name:
-            self.serve(request.reply, [encode(command)[4:]])
+            self.serve(await self._paced(request.reply, header, command), [encode(command)[4:]])
             return None
         if not isinstance(request.reply, GrpcClient):
             raise Refused(
@@ -69,6 +72,20 @@ class GrpcRelay(Component):
                 f"a request for {header.relay_to} reached {self._config.broker_name}: try again",
             )
         return request.relay(await self._queues.owners.request(header.topic, header.relay_to, request.command))
+
+    async def _paced(self, reply: ReplyTo, header: RelayGrpcHeader, command: Command) -> ReplyTo:
+        """Return the reply channel on which the account's quotas apply. Raises `Refused`.
+
+        Only a name server or a broker of the topic relays for others. Any other connection is the account's own.
+        """
+        account = self._access.account_of(command)
+        if account is None or not account.has_quotas:
+            return reply
+        claim = Request(Command(code=command.code, ext={ORIGIN: header.client_addr}), reply)
+        if await client_address(claim, header.topic, self._config, self._queues.owners) == reply.peer:
+            return reply
+        await self._access.throttle.relays_resumed(account.name)
+        return SharedReply(reply)
 
     def _authorise(self, header: RelayGrpcHeader, command: Command) -> None:
         """Sign the request with the client's credentials. Raises `Refused` unless the client may make it."""

@@ -4,6 +4,9 @@ A rate is a token bucket that may go into debt, so a request of any size passes 
 sends of one gRPC call. Reads are paid for afterwards, by the bodies of the responses. Acknowledgements, commits and
 heartbeats are never refused. Each refusal pauses its connection, and for longer once the account exceeds
 `REFUSALS_PER_S`, so that clients that do not back off cannot keep the broker busy.
+
+A server that relays requests for gRPC clients uses one connection for all accounts (`SharedReply`). That connection
+counts for none of them, and a refusal pauses only the account's own relayed requests.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import trio
 from broker.accounts import Account
 from broker.log.charging import OverQuota, Payer
 from broker.log.requests import Refused
+from broker.server.worker_pool import outside_pool
 from trimq.grpc.calls import GrpcClient
 from trimq.remoting.pacing import Pacing
 from trimq.remoting.server import ReplyTo
@@ -29,12 +33,14 @@ from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.reasons import Reason
 
-__all__ = ["Throttle"]
+__all__ = ["SharedReply", "Throttle"]
 
 PAUSE_MIN_S: Final = 0.02
 PAUSE_MAX_S: Final = 1.0
 """Well below the 3 s after which RocketMQ's clients time out."""
 REFUSALS_PER_S: Final = 500
+PAUSED_RELAYS_MAX: Final = 64
+"""The number of an account's relayed requests that may wait. Each holds one of the 256 that a name server relays."""
 WINDOW_S: Final = 10.0
 """The time over which a reported rate is averaged."""
 RECENT_S: Final = 300.0
@@ -61,6 +67,26 @@ _READS: Final = frozenset(
         Code.VIEW_MESSAGE_BY_ID,
     }
 )
+
+
+class SharedReply:
+    """The `ReplyTo` for a request that arrived on another server's connection, which no account may slow down."""
+
+    def __init__(self, connection: ReplyTo) -> None:
+        self.peer = connection.peer
+        self.local = connection.local
+        self._connection = connection
+
+    @property
+    def closed(self) -> bool:
+        return self._connection.closed
+
+    @property
+    def lost(self) -> bool:
+        return self._connection.lost
+
+    def send(self, frame: bytes) -> None:
+        self._connection.send(frame)
 
 
 @dataclass(slots=True)
@@ -99,6 +125,8 @@ class _Use:
     last_refused: dict[str, tuple[float, int | None]] = field(default_factory=dict)
     """The time of each quota's last refusal, and the limit at that time."""
     refusals: _Rate = field(default_factory=lambda: _Rate(REFUSALS_PER_S))
+    relays_resume_at: float = -math.inf
+    paused_relays: int = 0
 
     def refuse(self, quota: str) -> float:
         """Count a refusal, and return for how long to pause its connection."""
@@ -154,6 +182,21 @@ class Throttle:
                 raise self._over_rate(account, Quota.SEND_RATE, ResponseCode.SYSTEM_BUSY, reply, wait_s)
             rate.spend(size)
 
+    async def relays_resumed(self, name: str) -> None:
+        """Wait while a refusal pauses an account's relayed requests. Raises `Refused` if too many are waiting."""
+        use = self._use(name)
+        if trio.current_time() >= use.relays_resume_at:
+            return
+        if use.paused_relays >= PAUSED_RELAYS_MAX:
+            remark = f"account {name} is over a quota, and {PAUSED_RELAYS_MAX} of its calls are waiting: try again"
+            raise Refused(ResponseCode.SYSTEM_BUSY, remark, Reason.OVER_QUOTA.ext)
+        use.paused_relays += 1
+        try:
+            with outside_pool():
+                await trio.sleep_until(use.relays_resume_at)
+        finally:
+            use.paused_relays -= 1
+
     def _use(self, name: str) -> _Use:
         if name not in self._uses:
             self._uses[name] = _Use()
@@ -182,9 +225,12 @@ class Throttle:
         return Refused(code, remark, Reason.OVER_QUOTA.ext)
 
     def _refused(self, reply: ReplyTo, name: str, quota: str) -> None:
-        pause_s = self._use(name).refuse(quota)
-        self._uses[name].last_refused[quota] = trio.current_time(), self._limit(name, quota)
-        if (pacing := getattr(reply, "pacing", None)) is not None:
+        use, now = self._use(name), trio.current_time()
+        pause_s = use.refuse(quota)
+        use.last_refused[quota] = now, self._limit(name, quota)
+        if isinstance(reply, SharedReply):
+            use.relays_resume_at = max(use.relays_resume_at, now + pause_s)
+        elif (pacing := getattr(reply, "pacing", None)) is not None:
             pacing.pause(pause_s)
 
     def payer(self, account: Callable[[], Account | None], reply: ReplyTo) -> Payer:

@@ -3,12 +3,21 @@
 import pytest
 import trio
 
-from tests.auth.helpers.quotas import with_quotas
+from broker.server.throttle import PAUSE_MIN_S
+from tests.auth.helpers.quotas import RIGHTS, with_quotas
+from tests.grpc.clients import metadata_of
+from tests.spec.deployment import SECRET
 from tests.spec.grpc_calls import GrpcCaller
 from trimq.errors import BrokerError
 from trimq.grpc import rocketmq_pb2 as pb
+from trimq.grpc.lite import change_request
+from trimq.grpc.relay import AUTHORIZATION, DATE_TIME, RelayGrpcHeader
 from trimq.grpc.status import Code
+from trimq.remoting.client import open_remoting_client
 from trimq.sim.cluster import CLIENT_PORT
+from trimq.wire.body.lite import LiteSubscription
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
 
 BROKER = pb.MessageQueue(broker={"endpoints": {"addresses": [{"host": "10.0.0.1", "port": CLIENT_PORT}]}})
 
@@ -38,3 +47,79 @@ async def test_a_batch_passes_or_is_refused_whole(cluster, root, shop):
         await channel.call("SendMessage", send_request(range(32, 64)))
     async with root.pull() as reader:
         assert [int(message.text) async for message in reader.iterate("jobs")] == list(range(64))
+
+
+async def subscribe(channel, group, name="a"):
+    request = pb.SyncLiteSubscriptionRequest(
+        action=pb.PARTIAL_ADD, topic={"name": "chat"}, group={"name": group}, lite_topic_set=[name]
+    )
+    await channel.call("SyncLiteSubscription", request)
+
+
+@with_quotas(connections=1)
+async def test_the_name_servers_connection_counts_for_no_account(cluster, root, shop):
+    await root.admin.create_topic("chat", lite=True, queues=1)
+    async with channel_of(cluster) as channel:
+        await subscribe(channel, "g")
+        await shop.send("jobs", "x")
+        await subscribe(channel, "g", "b")
+    assert [(use.used, use.refused) for use in await root.admin.quotas("shop") if use.limit] == [(1, 0)]
+
+
+@with_quotas(connections=1)
+async def test_an_account_at_its_quota_does_not_close_the_name_servers_connection(cluster, root, shop):
+    await root.admin.create_topic("chat", lite=True, queues=1)
+    await shop.send("jobs", "x")
+    async with channel_of(cluster) as channel:
+        for _ in range(3):
+            await subscribe(channel, "g")
+            await trio.sleep(1)
+
+
+@with_quotas(groups=0)
+async def test_a_refusal_pauses_only_the_relayed_calls_of_its_account(cluster, root, shop):
+    await root.admin.create_topic("chat", lite=True, queues=1)
+    await root.admin.create_account("bank", secret=SECRET, rights=RIGHTS)
+
+    async def duration(channel):
+        began = trio.current_time()
+        for number in range(50):
+            await subscribe(channel, "bank", str(number))
+        return trio.current_time() - began
+
+    async def insist():
+        async with channel_of(cluster) as channel:
+            while True:
+                with pytest.raises(BrokerError, match="quota of 0 groups"):
+                    await subscribe(channel, "g")
+
+    async with channel_of(cluster, user="bank") as bank, trio.open_nursery() as nursery:
+        alone = await duration(bank)
+        nursery.start_soon(insist)
+        beside = await duration(bank)
+        nursery.cancel_scope.cancel()
+    assert beside < 1.5 * alone
+    assert 0 < sum(use.refused for use in await root.admin.quotas("shop")) <= beside / PAUSE_MIN_S + 1
+
+
+@with_quotas(connections=1)
+async def test_a_client_that_claims_to_relay_has_the_connection_quota(cluster, root, shop):
+    await root.admin.create_topic("chat", lite=True, queues=1)
+    await shop.send("jobs", "x")
+    change = change_request(
+        LiteSubscription(action="PARTIAL_ADD", clientId="c", group="g", topic="chat", liteTopicSet=["a"])
+    )
+    signed = dict(metadata_of("c", "GOLANG", "shop", SECRET))
+    header = RelayGrpcHeader(
+        relay_code=change.code,
+        relay_to="broker-a",
+        topic="chat",
+        client_addr="10.0.9.9:1",
+        authorization=signed[AUTHORIZATION],
+        date_time=signed[DATE_TIME],
+    )
+    async with open_remoting_client(cluster.sim.clients()) as client:
+        relay = Command(code=RequestCode.RELAY_GRPC_REQUEST, ext=header.to_ext(), body=change.body)
+        response = await client.invoke(f"10.0.0.1:{CLIENT_PORT}", relay)
+    assert response.code == ResponseCode.NO_PERMISSION
+    assert "quota of 1 connections" in response.remark
