@@ -31,6 +31,7 @@ from trimq.wire.body.quotas import RATES, Quota
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.headers.lite import RelayLiteHeader
 from trimq.wire.reasons import Reason
 
 __all__ = ["SharedReply", "Throttle"]
@@ -137,6 +138,13 @@ class _Use:
         return max(wait_s, PAUSE_MIN_S)
 
 
+def _is_read(command: Command) -> bool:
+    """A relayed lite request may also be an acknowledgement, which is never refused. Raises `ProtocolError`."""
+    if command.code == Code.RELAY_LITE_REQUEST:
+        return RelayLiteHeader.from_ext(command.ext).relay_code in _READS
+    return command.code in _READS
+
+
 def _send_wait_s(rate: _Rate, command: Command, reply: ReplyTo) -> float:
     """Return the time until there is credit for a send. The first send of a gRPC call decides for all of them."""
     exchange = reply.exchange_of(command.opaque) if isinstance(reply, GrpcClient) else None
@@ -171,7 +179,7 @@ class Throttle:
             rate.limit = account.limit(quota) or math.inf
         if pacing not in use.connections:
             self._connect(account, use, pacing, reply)
-        if command.code in _READS:
+        if _is_read(command):
             rate = use.rates[Quota.READ_RATE]
             pacing.meter = rate.spend
             if wait_s := rate.wait_s():

@@ -1,5 +1,7 @@
 """Quotas of gRPC clients, in a simulated cluster."""
 
+from random import Random
+
 import pytest
 import trio
 
@@ -123,3 +125,35 @@ async def test_a_client_that_claims_to_relay_has_the_connection_quota(cluster, r
         response = await client.invoke(f"10.0.0.1:{CLIENT_PORT}", relay)
     assert response.code == ResponseCode.NO_PERMISSION
     assert "quota of 1 connections" in response.remark
+
+
+async def receive(channel, topic):
+    """Return the next message, if any."""
+    request = pb.ReceiveMessageRequest(
+        group={"name": "g"},
+        message_queue={"topic": {"name": topic}, "id": -1},
+        batch_size=1,
+        invisible_duration={"seconds": 600},
+        long_polling_timeout={"seconds": 0},
+    )
+    return [each.message for each in (await channel.call("ReceiveMessage", request))[1:-1]]
+
+
+@with_quotas(replica_groups=2, read_rate=1_000)
+async def test_the_read_rate_refuses_relayed_pops_but_not_their_acknowledgements(cluster, root, shop):
+    await root.admin.create_topic("chat", lite=True, queues=1, groups=["broker-b"])
+    for name in "abcd":
+        await root.send("chat", Random(1).randbytes(10_000), lite_topic=name)
+    await root.admin.create_topic("chat", lite=True, queues=1)
+    await trio.sleep(6)
+    async with channel_of(cluster) as channel:
+        await subscribe(channel, "g", "*")
+    async with channel_of(cluster, BROKER) as channel:
+        [message] = await receive(channel, "chat")
+        for _ in range(2):  # each replica group is polled first once
+            with pytest.raises(BrokerError, match="read_rate"):
+                await receive(channel, "chat")
+        entries = [{"receipt_handle": message.system_properties.receipt_handle}]
+        await channel.call(
+            "AckMessage", pb.AckMessageRequest(group={"name": "g"}, topic=message.topic, entries=entries)
+        )
