@@ -1,5 +1,6 @@
 """Quotas of gRPC clients, in a simulated cluster."""
 
+from contextlib import aclosing
 from random import Random
 
 import pytest
@@ -7,15 +8,17 @@ import trio
 
 from broker.server.throttle import PAUSE_MIN_S
 from tests.auth.helpers.quotas import RIGHTS, with_quotas
-from tests.grpc.clients import metadata_of
+from tests.grpc.clients import Consumer, metadata_of
 from tests.spec.deployment import SECRET
 from tests.spec.grpc_calls import GrpcCaller
 from trimq.errors import BrokerError
 from trimq.grpc import rocketmq_pb2 as pb
+from trimq.grpc.calls import GrpcClient
 from trimq.grpc.lite import change_request
 from trimq.grpc.relay import AUTHORIZATION, DATE_TIME, RelayGrpcHeader
 from trimq.grpc.status import Code
 from trimq.remoting.client import open_remoting_client
+from trimq.remoting.pacing import METERED_FRAMES
 from trimq.sim.cluster import CLIENT_PORT
 from trimq.wire.body.lite import LiteSubscription
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -157,3 +160,23 @@ async def test_the_read_rate_refuses_relayed_pops_but_not_their_acknowledgements
         await channel.call(
             "AckMessage", pb.AckMessageRequest(group={"name": "g"}, topic=message.topic, entries=entries)
         )
+
+
+@with_quotas(send_rate=1_000)
+async def test_calls_over_the_rate_are_served_a_few_at_a_time(cluster, root, shop):
+    take_frames, passes = GrpcClient.take_frames, []
+    request = pb.SendMessageRequest(messages=[{"topic": {"name": "jobs"}, "body": bytes(150)}]).SerializeToString()
+
+    def counted(client):
+        passes.append(take_frames(client))
+        return passes[-1]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(GrpcClient, "take_frames", counted)
+        async with aclosing(await cluster.sim.clients().connect("10.0.0.1", CLIENT_PORT)) as stream:
+            client = Consumer(stream, "flood", "shop", SECRET)
+            for _ in range(2):  # before and after the connection is known to be the account's
+                for call in [client.call("SendMessage", request, **client.about) for _ in range(200)]:
+                    assert (await client.ended(call))["grpc-status"] == "0"
+    assert sum(map(len, passes)) == 400
+    assert max(map(len, passes)) <= 2 * METERED_FRAMES

@@ -91,6 +91,9 @@ class Script:
         self.left = []
         """Calls that were open when the server stopped."""
 
+    def may_meter(self):
+        return False
+
     def on_open(self, call):
         name = call.path.rpartition("/")[2]
         self.calls[name] = call

@@ -280,6 +280,10 @@ class GrpcClients:
         """Called with the requests that a client has abandoned. Returns those that will get no response."""
         self._closed = closed
 
+    def may_meter(self) -> bool:
+        """Only accounts have quotas."""
+        return self._guarded()
+
     # --- connection events
 
     def on_open(self, call: Call) -> None:

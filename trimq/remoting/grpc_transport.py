@@ -5,6 +5,7 @@ The connection's reader calls a `CallService` synchronously for each event. The 
 
 ```python
 class Echo:
+    def may_meter(self): return False           # whether clients may have quotas
     def on_open(self, call):                    # `call.path`, `call.metadata`; `call.data` is for the service
         if call.path != "/a.Service/Echo":
             call.finish(CallStatus.UNIMPLEMENTED, "unknown call")
@@ -53,7 +54,7 @@ import trio
 from trimq.env import BROKEN, NonBlockingStream
 from trimq.errors import ProtocolError
 from trimq.remoting.outbox import CHUNK_BYTES
-from trimq.remoting.pacing import Pacing
+from trimq.remoting.pacing import METERED_FRAMES, Pacing
 
 if TYPE_CHECKING:
     from trimq.logs import ThrottledLog
@@ -100,6 +101,8 @@ _TEXT_MAX: Final = 1_000
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _PREFIX_BYTES: Final = 5
 _UNCOUNTED_HEADER_BYTES: Final = 64 * KIB
+_PIECE_BYTES: Final = 2 * KIB
+"""A metered connection's input is parsed in pieces of this size, because HTTP/2 cannot stop after a given call."""
 
 
 def read_timeout(text: str) -> float:
@@ -215,6 +218,10 @@ class Call:
 class CallService(Protocol):
     """The handler of gRPC calls. The connection's reader calls its methods, which must not block."""
 
+    def may_meter(self) -> bool:
+        """Return whether a new connection may get a `Pacing.meter` once its client is known."""
+        ...
+
     def on_open(self, call: Call) -> None:
         """Handle a new call. The service may finish it immediately."""
         ...
@@ -322,6 +329,8 @@ class GrpcConnection:
         self._slow = False
         """Whether backpressure is on: the client must read its responses before it may send more requests."""
         self._passing = False
+        self._passed = 0
+        """The number of calls and messages that the current pass has given to the service."""
         self._sending = False
         self._shutdown_acked = False
         """Whether the client has received the shutdown notice."""
@@ -359,7 +368,10 @@ class GrpcConnection:
     async def _read(self, data: bytes) -> None:
         receive, limits = self._link.stream.receive_some, self._server.limits
         while data and not self._ended:
-            self._pass(data)
+            at = self._pass(data, 0)
+            while at < len(data) and not self._ended:
+                await self.pacing.resumed()
+                at = self._pass(data, at)
             if self.pacing.is_paused:
                 await self.pacing.resumed()
             data = await receive(limits.read_bytes)
@@ -369,20 +381,28 @@ class GrpcConnection:
             while data:
                 data = await receive(limits.read_bytes)
 
-    def _pass(self, data: bytes) -> None:
-        """Pass all events of one read to the service, and send its output."""
+    def _pass(self, data: bytes, at: int) -> int:
+        """Pass the events of one read to the service, from byte `at` on, and send its output. Return where it stopped.
+
+        It stops early if the connection is metered, or may turn out to be because its client is not known yet.
+        """
         http = self._http
-        self._passing = True
+        is_metered = self.pacing.meter is not None or (not self._link.known and self._service.may_meter())
+        size = _PIECE_BYTES if is_metered else len(data)
+        self._passing, self._passed = True, 0
         try:
-            http.receive_data(data)
-            for event in http.events():
-                self._take(event)
+            while at < len(data) and self._passed < METERED_FRAMES and not self._ended:
+                http.receive_data(data[at : at + size])
+                at += size
+                for event in http.events():
+                    self._take(event)
             self._notify(self._service.on_pass, self)
         except ngh2.NGH2Error as error:
             raise ProtocolError(str(error)) from None
         finally:
             self._passing = False
         self._flush()
+        return at
 
     def _take(self, event: ngh2.Event) -> None:
         match event:
@@ -411,6 +431,7 @@ class GrpcConnection:
                     )
 
     def _on_request(self, stream_id: int, headers: tuple[ngh2.Header, ...], end: bool) -> None:
+        self._passed += 1
         metadata = {name.decode(): value.decode("latin-1") for name, value in headers}
         size = sum(map(len, metadata)) + sum(map(len, metadata.values())) + 32 * len(metadata)
         self._header_sizes[stream_id] = size
@@ -480,6 +501,7 @@ class GrpcConnection:
         call.finish(CallStatus.RESOURCE_EXHAUSTED, f"the message is {size} bytes, over the limit of {call.max_bytes}")
 
     def _on_message(self, call: Call, packed: int, message: bytes) -> None:
+        self._passed += 1
         call._requested = True
         if packed:
             encoding = call.metadata.get("grpc-encoding", "identity")
