@@ -195,6 +195,7 @@ class Receiving:
         if not (found := _with_tags(exchange.client, header, found)):
             return self.nothing()
         delivered = [self._message(popped, topic) for popped in found]
+        _meter_expansion(exchange.client, found, delivered)
         oversized = len(delivered) == 1 and delivered[0].ByteSize() > RECEIVE_DEFAULT_BYTES
         if oversized and not exchange.client.can_receive(delivered[0]):
             yield from self._bury_oversized(exchange, request, delivered[0].message.system_properties)
@@ -340,6 +341,15 @@ class Receiving:
                 exchange, pb.AckMessageRequest(group=request.group, topic=request.topic, entries=entries)
             )
         return pb.ForwardMessageToDeadLetterQueueResponse(status=status_of(response))
+
+
+def _meter_expansion(
+    client: GrpcClient, found: Sequence[Popped], delivered: Sequence[pb.ReceiveMessageResponse]
+) -> None:
+    """Count what decompression has added to the messages. The pop's response was counted by their stored size."""
+    if client.pacing.meter is not None:
+        added = sum(len(each.message.body) for each in delivered) - sum(len(each.record.body) for each in found)
+        client.pacing.meter(max(0, added))
 
 
 def _is_push_consumer(client: GrpcClient) -> bool:

@@ -180,3 +180,17 @@ async def test_calls_over_the_rate_are_served_a_few_at_a_time(cluster, root, sho
                     assert (await client.ended(call))["grpc-status"] == "0"
     assert sum(map(len, passes)) == 400
     assert max(map(len, passes)) <= 2 * METERED_FRAMES
+
+
+@with_quotas(read_rate=100_000)
+async def test_a_compressed_message_counts_with_its_delivered_size(cluster, root, shop):
+    for _ in range(2):
+        await root.send("jobs", bytes(500_000))
+    async with channel_of(cluster, BROKER) as channel:
+        [message] = await receive(channel, "jobs")
+        assert len(message.body) == 500_000
+        await trio.sleep(3.5)
+        with pytest.raises(BrokerError, match="read_rate"):
+            await receive(channel, "jobs")
+        await trio.sleep(1)
+        assert await receive(channel, "jobs")
