@@ -57,7 +57,9 @@ AGAIN_S: Final = 1.0
 GRACE_S: Final = 2.0
 """How long a new leader waits for the outcomes that consumers could not report while there was none."""
 SLICE: Final = 512
-"""The number of timers to start or handle before yielding to other tasks."""
+"""The number of timers to start before yielding to other tasks."""
+DUE_MAX: Final = 96
+"""The same for timers that are due, each of which may need a write."""
 RETAINED_MS: Final = 2 * DELAY_MAX_S * 1000
 """How long after its pop a message keeps the log from being deleted, so that it can still be copied."""
 _EVENTS: Final[Mapping[LeaseState, DeliveryEvent]] = {
@@ -321,8 +323,8 @@ class LeaseExpiry(Component):
 
 
 def _due(timers: LeaseTimers) -> Iterator[LeaseTimer]:
-    """Take up to `SLICE` timers that are due now, one at a time."""
-    return islice(iter(partial(timers.take_due, trio.current_time()), None), SLICE)
+    """Take up to `DUE_MAX` timers that are due now, one at a time."""
+    return islice(iter(partial(timers.take_due, trio.current_time()), None), DUE_MAX)
 
 
 def _popped_topic(record: Record, group: str) -> str:

@@ -1,5 +1,6 @@
 """Clocks that are 30 days ahead for a while, on every node or on the leader alone."""
 
+import random
 from datetime import UTC, datetime, timedelta
 from math import inf
 
@@ -163,17 +164,15 @@ async def test_an_undecided_transaction_is_checked(clocks, mq):
 @with_clocks
 async def test_a_leap_deletes_nothing(clocks, mq):
     await mq.admin.set_retention("jobs", age="1d")
-    await mq.admin.set_broker_config("diskMaxUsedSpaceRatio", "10")
-    for topic in "jobs", "other":
-        for _ in range(40):
-            await mq.send(topic, bytes(10_000))
+    for topic in "jobs", "other", "other":
+        for number in range(20):
+            await mq.send(topic, random.Random(number).randbytes(10_000))
+        for node in clocks.sim.nodes:
+            await node.replicas()[0].store.snapshot()
     await trio.sleep(30)
-    for node in clocks.sim.nodes:
-        await node.replicas()[0].store.snapshot()
-    await mq.send("other", "x")
     hours = (4 - datetime.fromtimestamp(now().timestamp()).hour) % 24
     await clocks.set(MONTH_MS + hours * 3_600_000)
     await mq.send("other", "x")
     await trio.sleep(100)
-    assert [(await mq.admin.topic_queues(topic))[0].messages for topic in ("jobs", "other")] == [40, 42]
+    assert [(await mq.admin.topic_queues(topic))[0].messages for topic in ("jobs", "other")] == [20, 41]
     assert [node.replicas()[0].store.log.first_index for node in clocks.sim.nodes] == [1, 1, 1]

@@ -7,6 +7,7 @@ import random
 import pytest
 import trio
 
+from broker.store.age_clock import AgeClock
 from broker.store.errors import StoreBroken, StoreError, StoreRefused
 from broker.store.fs_memory import MemoryFileSystem
 from broker.store.install import Staging, open_export
@@ -240,6 +241,11 @@ async def test_power_loss_loses_nothing_that_was_synced(autojump_clock: trio.tes
             await writer.check()
 
 
+def believe(clock, store) -> None:
+    """Make a store take the steps of a test's clock for time that has passed."""
+    store.ages = AgeClock(clock.wall_ms, trio.current_time)
+
+
 def tight(**changes: float) -> RetentionConfig:
     return RetentionConfig(reserved_ms=60_000, delete_hours=frozenset(range(24)))
 
@@ -284,6 +290,7 @@ async def test_retention_moves_the_first_offsets(autojump_clock: trio.testing.Mo
             if i % 20 == 5:
                 await writer.store.snapshot()
         assert writer.store.log.first_index == 1
+        believe(clock, writer.store)
         await trio.sleep(30)
         store = writer.store
         assert store.log.first_index > 1
@@ -310,6 +317,7 @@ async def test_a_read_error_during_retention_fails_one_scan_and_no_reader(
             if i % 20 == 5:
                 await writer.store.snapshot()
         store = writer.store
+        believe(clock, store)
         fs.fail("pread", "queues/*", times=1)
         with pytest.raises(OSError, match="injected"):
             await store.retain()
@@ -583,6 +591,7 @@ async def test_retention_beside_an_index_merge_keeps_every_file_readable(snapsho
             for _ in range(count):
                 await writer.send(b"A", 0, bodies(10, 500))
                 clock.now_ms += 1000
+        believe(clock, writer.store)
         fs.latency_s = 0.001
         async with trio.open_nursery() as nursery:
             nursery.start_soon(writer.store.retain)
