@@ -184,7 +184,9 @@ async def _(p):
 
 
 @fault(
-    "a replica returns with messages that its group has lost", "n0 .* unhealthy.*diverged", {"TrimqReplicaUnhealthy"}
+    "a replica returns with messages that its group has lost",
+    "n0 .* unhealthy.*diverged",
+    {"TrimqReplicaUnhealthy", "TrimqMessagesDiverged"},
 )
 async def _(p):
     old, behind, restored = p.nodes
