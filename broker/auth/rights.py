@@ -17,7 +17,7 @@ from broker.metadata.retry_topics import subscribed_topic
 from trimq.errors import RecordError
 from trimq.message.batch import iter_batch
 from trimq.message.lite import BIND_TOPIC
-from trimq.message.names import is_derived
+from trimq.message.names import DEFAULT_TOPIC, is_derived
 from trimq.message.record import unpack_record
 from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.body.base import decode_body
@@ -88,6 +88,10 @@ USE: Final[Right] = (_USE,)
 CONSUME: Final[Right] = (_READ, _USE)
 LEAVE: Final[Right] = (_USE._replace(optional=True),)
 SEE_TOPIC: Final[Right] = (Need(TOPIC, SEE, ("topic",)),)
+SEE_ROUTE: Final[Right] = (
+    Need(TOPIC, SEE, lambda command: {command.ext.get("topic", "")} - {DEFAULT_TOPIC}, optional=True),
+)
+"""Anyone who may create a topic by sending needs the template's route."""
 
 
 def _popped_topic(command: Command) -> Iterable[str]:

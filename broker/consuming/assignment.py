@@ -18,7 +18,7 @@ from typing import NamedTuple
 import trio
 
 from broker.accounts import GROUP, SUB, TOPIC
-from broker.auth.rights import ASSIGN, LOGIN, SEE_TOPIC, USE
+from broker.auth.rights import ASSIGN, LOGIN, SEE_ROUTE, USE
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.hooks import Component
@@ -168,7 +168,7 @@ class AssignmentProcessor(Component):
             await self._name_servers.published()  # the client requests its retry topic's route next
         return since_ms
 
-    @route(RequestCode.GET_ROUTEINFO_BY_TOPIC, pool="query", needs=Needs.NOTHING, right=SEE_TOPIC)
+    @route(RequestCode.GET_ROUTEINFO_BY_TOPIC, pool="query", needs=Needs.NOTHING, right=SEE_ROUTE)
     async def topic_route(self, request: Request) -> bytes:
         """Forward a route request to a name server, for clients that have only a broker's address."""
         header = {key: request.ext[key] for key in ("topic", "acceptStandardJsonOnly", "logical") if key in request.ext}

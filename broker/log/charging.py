@@ -130,7 +130,9 @@ def lite_charges(tables: Tables, gid: int, counts: Mapping[str, tuple[int, int]]
             account = _paying_account() or account
         if account and after != before:
             key = gid, client_id
-            charges.append(kind.put(key, Charge(account, objects=after)) if after else kind.delete(key))
+            count = min(after, (known.objects if known else 0) + after - before)  # the others count for nobody
+            if count > 0 or known:
+                charges.append(kind.put(key, Charge(account, objects=count)) if count > 0 else kind.delete(key))
     _require_room_for(tables, charges)
     return charges
 

@@ -44,8 +44,8 @@ class Version(msgspec.Struct, frozen=True, omit_defaults=True):
     stamps: Mapping[str, Stamp] = msgspec.field(default_factory=dict)
     copied: str = ""
     """The identity of another generation, whose settings this replica group copied before it learned of it."""
-    dropped: int = 0
-    """The generation of a consumer group's last deletion that kept no offsets."""
+    dropped: tuple[int, str] = (0, "")
+    """The generation and identity of a consumer group's last deletion that kept no offsets."""
 
     def supersedes(self, other: Version) -> bool:
         """Return whether this is the version of a later object with the same name."""

@@ -1,6 +1,7 @@
 """Lite topics in a cluster that several accounts share."""
 
 import json
+from contextlib import suppress
 
 import pytest
 import trio
@@ -107,3 +108,63 @@ def test_a_change_counts_in_the_replica_groups_that_it_is_spread_to(quota):
         assert uses == {"broker-a": (0, 1), "broker-b": (1, 0)}
 
     scenario()
+
+
+EXCLUSIVE = "admin", "updateSubGroup", "-g", "g", "--attributes", "+lite.sub.model=Exclusive"
+
+
+@with_quotas(lite_subscriptions=600)
+async def test_a_refused_takeover_neither_seeks_nor_evicts(cluster, root, shop):
+    names = [f"n{number:04}" for number in range(1_000)]
+    await root.admin.create_topic("chat", queues=1, lite=True)
+    await cluster.command(*EXCLUSIVE)
+    async with root.lite("chat", group="g", lite_topics=names) as old, shop.lite("chat", group="g") as new:
+        await root.send("chat", "waiting", lite_topic=names[0])
+        with pytest.raises(Denied, match="--lite-subscriptions"):
+            await new.subscribe(*names, start=Start.LAST)
+        with trio.fail_after(30):
+            assert (await anext(old)).text == "waiting"
+        assert len(old.lite_topics) == 1_000
+
+
+@with_quotas(replica_groups=2, lite_subscriptions=4)
+async def test_a_takeover_for_which_one_replica_group_has_no_room_happens_in_none(cluster, root, shop):
+    await root.admin.create_topic("chat", queues=1, lite=True)
+    await root.admin.create_topic("other", queues=1, lite=True, groups=["broker-b"])
+    await cluster.command(*EXCLUSIVE)
+    async with (
+        shop.lite("other", group="h", lite_topics=[*"xy"]),
+        shop.lite("chat", group="g", lite_topics=[*"ab"]) as old,
+        shop.lite("chat", group="g") as new,
+    ):
+        with pytest.raises(Denied, match="--lite-subscriptions"):
+            await new.subscribe(*"abc")
+        await root.send("chat", "still ours", lite_topic="a")
+        with trio.fail_after(30):
+            assert (await anext(old)).text == "still ours"
+        assert set(old.lite_topics) == {"a", "b"}
+
+
+@with_quotas(nodes=3, lite_subscriptions=1_000)
+async def test_a_group_that_a_busy_consumer_creates_again_stores_its_subscriptions(cluster, root, shop):
+    async def work(consumer, got):
+        async for message in consumer:
+            got.append(message)
+            with suppress(TrimqError):
+                await message.ack()
+
+    for number in range(6):
+        topic, got = f"chat{number}", []
+        await root.admin.create_topic(topic, queues=1, lite=True)
+        async with shop.lite(topic, group=topic, lite_topics=[*"abcd"]) as consumer, trio.open_nursery() as nursery:
+            for name in "abcd" * 15:
+                await root.send(topic, "x", lite_topic=name)
+            for _ in range(4):
+                nursery.start_soon(work, consumer, got)
+            while len(got) < 20:  # noqa: ASYNC110
+                await trio.sleep(0.001)
+            await trio.sleep(number * 0.0005)
+            await root.admin.delete_group(topic, offsets=False)
+            await trio.sleep(45)
+            assert await used(root) == 4
+            nursery.cancel_scope.cancel()

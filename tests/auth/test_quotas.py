@@ -331,3 +331,14 @@ async def test_doctor_reports_refusals_until_they_end_or_its_advice_is_followed(
     assert len(await refusals()) == 1
     await trio.sleep(301)
     assert await refusals() == []
+
+
+@with_quotas()
+async def test_a_first_grpc_send_with_a_key_needs_no_right_to_the_template(cluster, root, shop):
+    await root.admin.create_account("bank", secret=SECRET, rights=[("Topic:bank*", "Pub"), ("Topic:bank*", "Create")])
+    properties = {"message_id": "id", "message_group": "key"}
+    message = pb.Message(topic={"name": "bank-new"}, body=b"x", system_properties=properties)
+    queue = pb.MessageQueue(broker={"endpoints": {"addresses": [{"host": "10.0.0.1", "port": CLIENT_PORT}]}})
+    async with GrpcCaller(cluster.sim.clients(), "client", "bank").channel(queue) as channel:
+        await channel.call("SendMessage", pb.SendMessageRequest(messages=[message]))
+    assert sum(each.messages for each in await root.admin.topic_queues("bank-new")) == 1

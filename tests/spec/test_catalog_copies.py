@@ -8,7 +8,9 @@ import trio
 
 from broker.cluster.catalog import copying
 from broker.cluster.catalog.reconciling import Reconciler
+from broker.cluster.catalog.shared_groups import _drops_offsets
 from broker.log import metadata_ops
+from broker.metadata.catalog_versions import Version
 from tests.auth.helpers.quotas import RIGHTS
 from tests.spec.catalog import AGREE_S, in_cluster, run_cluster
 from tests.spec.deployment import SECRET, simulated_tools
@@ -210,3 +212,9 @@ async def test_a_repeated_creation_does_not_replace_an_account_that_has_a_denial
         await mq.admin.create_account("bank", rights=rights)
     await trio.sleep(AGREE_S)
     assert not a.state.accounts.by_name["bank"].may("Topic", "jobs", ("Sub",), "")
+
+
+def test_one_deletion_under_two_generations_is_not_taken_for_a_missed_one():
+    keeping = Version(3, "later keeps offsets", dropped=(2, "repeated"))
+    assert not _drops_offsets(keeping, Version(2, "repeated", dropped=(1, "repeated")))
+    assert _drops_offsets(keeping, Version(1, "first", dropped=(1, "first")))

@@ -319,7 +319,7 @@ class GroupAdmin(AdminBase):
     ) -> list[Outcome]:
         """Delete a consumer group with its retries and dead letters. Raises `NoRoute` if it does not exist.
 
-        With `offsets=False`, a new group of the same name resumes where this one stopped.
+        With `offsets=False`, a new group of the same name resumes at its oldest unfinished messages.
         """
         targets = await leaders(self.session, cluster, broker)
         with strict():

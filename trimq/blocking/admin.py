@@ -304,7 +304,7 @@ class Admin:
     ) -> list[Outcome]:
         """Delete a consumer group with its retries and dead letters. Raises `NoRoute` if it does not exist.
 
-        With `offsets=False`, a new group of the same name resumes where this one stopped.
+        With `offsets=False`, a new group of the same name resumes at its oldest unfinished messages.
         """
         return self._portal.call(
             partial(self._inner.delete_group, name, offsets=offsets, cluster=cluster, broker=broker), timeout

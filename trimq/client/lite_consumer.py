@@ -34,6 +34,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.lite import ALSO_NEEDED_IN, TAKEN_MS, UNSUBSCRIBED, PopLiteHeader
 from trimq.wire.headers.pop import PopHeader
+from trimq.wire.reasons import Reason, reason_of
 
 __all__ = ["LiteConsumer", "open_lite_consumer"]
 
@@ -135,6 +136,8 @@ class LiteConsumer(PopConsumer):
         if self._stopped:
             raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
         async with self._changing:
+            if action == "PARTIAL_ADD":
+                await self._check_quotas(names)
             try:
                 reached, down, taken_ms = await self._spread(self._request(action, names, option))
                 if down and option is not None:  # later, the seek would skip or repeat other messages
@@ -144,6 +147,17 @@ class LiteConsumer(PopConsumer):
                 raise
             self._synced = {group: time for group, time in self._synced.items() if group in reached}
             self._note_change(action, names, reached, down, taken_ms)
+
+    async def _check_quotas(self, names: list[str]) -> None:
+        """Raise if one replica group has no room, before another has moved a lite topic or taken it from its owner."""
+
+        async def check(group: str) -> None:
+            response = await self._call([replace(self._request("PARTIAL_ADD", []), intended=names)], group)
+            if reason_of(response) == Reason.OVER_QUOTA:
+                raise refusal(response, group)
+
+        if self._instance.remoting.credentials is not None and len(groups := self._replica_groups()) > 1:
+            await map_concurrently(check, groups, most=GROUPS_AT_ONCE)
 
     def _note_change(
         self, action: LiteAction, names: list[str], reached: list[str], down: list[str], taken_ms: int

@@ -76,10 +76,8 @@ def tombstone_op(admission: Admission, name: str, token: str, *, drop_offsets: b
     known = export(admission.view.tables, name)[0]
     identity = token if drop_offsets else token + _KEEPS_OFFSETS
     if known.identity != identity:
-        generation = known.generation + 1
-        known = Version(
-            generation, identity, admission.log_time(), dropped=generation if drop_offsets else known.dropped
-        )
+        dropped = (known.generation + 1, identity) if drop_offsets else known.dropped
+        known = Version(known.generation + 1, identity, admission.log_time(), dropped=dropped)
     return VERSIONS.put((CONSUMER_GROUP, name), known)
 
 
@@ -153,8 +151,13 @@ def adopt(admission: Admission, name: str, version: Version, fields: Fields | No
 
 
 def _drops_offsets(deletion: Version, known: Version) -> bool:
-    """Return whether this deletion keeps no offsets, or an earlier one that is not known here."""
-    return not deletion.identity.endswith(_KEEPS_OFFSETS) or deletion.dropped > known.dropped
+    """Return whether this deletion keeps no offsets, or an earlier one that is not known here.
+
+    Replica groups may give one deletion different generations, so its identity must differ too.
+    """
+    (generation, identity), (known_generation, known_identity) = deletion.dropped, known.dropped
+    is_missed = identity != known_identity and generation > known_generation
+    return is_missed or not deletion.identity.endswith(_KEEPS_OFFSETS)
 
 
 def _delete_unless_used(admission: Admission, name: str, deletion: Version, *, drop_offsets: bool) -> None:

@@ -289,7 +289,7 @@ class LiteGroup:
         settings, names = self.backlog.settings, set(change.liteTopicSet)
         member, taken_ms, left = self.members.seen(change.clientId), 0, list[str]()
         if change.action == "PARTIAL_ADD":
-            self._check_quota(member, peer, names - member.names)
+            self._check_quota(member, peer, names.union(change.intended or ()) - member.names)
             option, sought = self._seek_of(change, names)
             if sought:
                 await self._prepare_seek(option)
@@ -304,7 +304,7 @@ class LiteGroup:
                 await self._in_slices(left, partial(self._unsubscribe, change.clientId))
             elif change.action == "COMPLETE_ADD":
                 new, dropped = names - member.names - member.evicted.keys(), member.names - names
-                self._check_quota(member, peer, new, len(dropped))
+                self._check_quota(member, peer, new, len(dropped), takes_over=False)
                 await self._in_slices(sorted(dropped), partial(self._unsubscribe, change.clientId))
                 await self._in_slices(sorted(new), partial(self._restore, change.clientId))
             else:
@@ -312,7 +312,7 @@ class LiteGroup:
                 taken_ms = await self._add(change, sorted(names))
         if left and settings.rewind_on_unsubscribe:
             await self._prepare_seek(EARLIEST)
-            await self._seek(left, EARLIEST, set(left), lambda _: None)
+            await self._seek(left, EARLIEST, set(left))
         self.wake_pops()
         return taken_ms
 
@@ -345,7 +345,8 @@ class LiteGroup:
             names = [name for name, earlier_ms in earlier.items() if earlier_ms < taken_ms]
         subscribe = partial(self._subscribe, change.clientId, taken_ms=taken_ms)
         option, sought = self._seek_of(change, set(names))
-        await (self._seek(names, option, sought, subscribe) if sought else self._in_slices(names, subscribe))
+        check = partial(self._check_slice, change.clientId)
+        await (self._seek(names, option, sought, check, subscribe) if sought else self._in_slices(names, subscribe))
         return taken_ms
 
     def _seek_of(self, change: LiteSubscription, names: set[str]) -> tuple[OffsetOption, set[str]]:
@@ -357,8 +358,10 @@ class LiteGroup:
             return EARLIEST, self.members.subscribed(names) - self.members.seen(change.clientId).names
         return CURRENT, set()
 
-    def _check_quota(self, member: Member, peer: str, new: set[str], dropped: int = 0) -> None:
-        """Refuse a change before its first slice. Whether a takeover adds to an account's use shows only then."""
+    def _check_quota(
+        self, member: Member, peer: str, new: set[str], dropped: int = 0, *, takes_over: bool = True
+    ) -> None:
+        """Refuse a change before its first slice."""
         count = len(member.names) + len(new) - dropped
         if count > (quota := self.backlog.settings.quota):
             raise Refused(
@@ -367,8 +370,16 @@ class LiteGroup:
                 f"the group's {QUOTA}",
             )
         self.members.count_for(member, peer, count)
-        taken = len(self.members.subscribed(new)) if self.backlog.settings.exclusive else 0
-        self.members.check_room(member, len(new) - taken - dropped)
+        held = self.members.subscribed(new) if self.backlog.settings.exclusive else set()
+        if takes_over:
+            self.members.check_room(member, len(new) - dropped, held)
+        else:
+            self.members.check_room(member, len(new) - len(held) - dropped, ())
+
+    def _check_slice(self, client_id: str, names: Sequence[str]) -> None:
+        member = self.members.seen(client_id)
+        new = set(names) - member.names
+        self.members.check_room(member, len(new), new if self.backlog.settings.exclusive else ())
 
     def _restore(self, client_id: str, names: Sequence[str]) -> None:
         """Subscribe to the names of a complete set, which takes none over."""
@@ -444,9 +455,14 @@ class LiteGroup:
         return targets
 
     async def _seek(
-        self, names: Sequence[str], option: OffsetOption, sought: set[str], then: Callable[[Sequence[str]], None]
+        self,
+        names: Sequence[str],
+        option: OffsetOption,
+        sought: set[str],
+        check: Callable[[Sequence[str]], None] = lambda _: None,
+        then: Callable[[Sequence[str]], None] = lambda _: None,
     ) -> None:
-        """Move the group in those of `names` that are `sought`, and call `then` with each slice of `names`.
+        """Move the group in those of `names` that are `sought`, and pass each slice to `check` before and `then` after.
 
         No pop is served in between, so a new subscriber gets nothing from the old position, and one that is replaced
         gets nothing from the new one.
@@ -461,6 +477,7 @@ class LiteGroup:
                     moved = [name for name in part if name in sought]
                     if any(map(self.backlog.unreadable.is_incomplete, moved)):
                         raise self._cannot_read()
+                    check(part)
                     for name, target in product(moved, targets):
                         self._seek_in(target, name, option)
                     then(part)

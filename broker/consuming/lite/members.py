@@ -145,11 +145,9 @@ class LiteMembers:
         """
         names = sorted(names)
         changed = [name for name in names if (name in member.names) != subscribed]
-        added, removed = (changed, {}) if subscribed else ([], {member: changed})
-        for name in names if taken_ms else ():
-            for other in self._by_name.get(name, ()):
-                if other is not member:
-                    removed.setdefault(other, []).append(name)
+        added, removed = (
+            (changed, self._lost_to(member, names if taken_ms else ())) if subscribed else ([], {member: changed})
+        )
         self._counts.check(member.peer, len(added))
         ops: list[Op] = [
             LITE_SUBSCRIPTIONS.delete((self._gid, name, each.client_id)) for each in removed for name in removed[each]
@@ -166,9 +164,20 @@ class LiteMembers:
             self._note(member, name, subscribed=True)
         return removed if subscribed else {}
 
-    def check_room(self, member: Member, more: int) -> None:
-        """Raise `OverQuota` unless the request's account may give a member this many more subscriptions."""
-        self._charges({member: more})
+    def _lost_to(self, member: Member, taken: Iterable[str]) -> dict[Member, list[str]]:
+        lost: dict[Member, list[str]] = {}
+        for name in taken:
+            for other in self._by_name.get(name, ()):
+                if other is not member:
+                    lost.setdefault(other, []).append(name)
+        return lost
+
+    def check_room(self, member: Member, more: int, taken: Iterable[str]) -> None:
+        """Raise `OverQuota` unless the request's account may give a member this many more subscriptions.
+
+        Those that are `taken` over free room only if the same account has paid for them.
+        """
+        self._charges({member: more} | {each: -len(lost) for each, lost in self._lost_to(member, taken).items()})
 
     def _charges(self, growth: Mapping[Member, int]) -> Sequence[Op]:
         counts = {each.client_id: (len(each.names), len(each.names) + more) for each, more in growth.items()}

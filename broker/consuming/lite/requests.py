@@ -105,6 +105,8 @@ class LiteProcessor(Component):
 
     def _note_deletion(self, deleted: Deleted) -> None:
         if deleted.groups:
+            for gid in self._groups.keys() & deleted.groups.values():  # a new group may have its id already
+                self._groups.pop(gid).close()
             self._note_changes(deleted.groups.values())
             self._may_have_left_rows.set()
 
@@ -289,7 +291,7 @@ class LiteProcessor(Component):
         changes = LiteSubscriptionRequest.from_json(request.command.body).subscriptionSet
         if not changes:
             raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
-        if (count := sum(len(change.liteTopicSet) for change in changes)) > NAMES_MAX:
+        if (count := sum(len(change.liteTopicSet) + len(change.intended or ()) for change in changes)) > NAMES_MAX:
             raise Refused(
                 ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
                 f"a request may name at most {NAMES_MAX} lite topics, got {count}: split it",
