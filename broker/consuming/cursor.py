@@ -127,6 +127,12 @@ class Cursors(Component):
         """Return the time that orders pops and resets."""
         return self._admission.log_time()
 
+    def reach(self, pop_ms: int) -> None:
+        """Move a log time that stands still on to a pop's time, so that a later reset is not taken for an earlier."""
+        if self._admission.clock_shift_ms():
+            view = self._admission.view
+            view.log_time = max(view.log_time, pop_ms)
+
     def steady_time(self) -> int:
         """Return the time at which leases end."""
         return self._admission.steady_time()

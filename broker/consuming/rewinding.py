@@ -14,7 +14,7 @@ from broker.log.admission import Admission
 from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import Reset, key_of
-from broker.metadata.row_kinds import REWOUND_FOR
+from broker.metadata.row_kinds import REWOUND_AT, REWOUND_FOR
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
 
@@ -42,7 +42,8 @@ class RecoveryRewind(Component):
                 await self._replicator.capacity()
                 if group.gid in self._admission.view.tables.groups.by_id:
                     self._admission.put_ops([Reset(group.gid, rows[at : at + ROWS_MAX], "recovered")])
-        await self._admission.apply([REWOUND_FOR.put(recovered)])
+        await self._admission.settle()
+        await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
 
     async def _positions(self, group: GroupInfo, offsets: dict[int, int]) -> list[tuple[int, int, int]]:
         rows = []

@@ -148,7 +148,7 @@ def stored_at(record: Record) -> Now:
 def corrected_due(record: Record, now: Now) -> int:
     """Return a timed message's due time, which is later than `due_of` if the clock has been set back since.
 
-    The exception is a duration that began while the clock was ahead: it ends when that much time has passed.
+    The exception is a duration whose start the clock has still not reached: it ends when that much time has passed.
     """
     if not now.shift_ms:
         return due_of(record)

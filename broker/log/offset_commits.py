@@ -17,6 +17,7 @@ An update is checked in this order:
 from __future__ import annotations
 
 import enum
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -25,6 +26,7 @@ from broker.log.requests import Refused, Response, failure_frame, plain_ok
 from broker.metadata.holds import HOLDS
 from broker.metadata.offsets import FENCE_MS
 from broker.metadata.ops import GroupDel, OffsetsPut, Op, Reset, TopicDel, encode_op, key_of, queue_of, tid_of
+from broker.metadata.row_kinds import REWOUND_AT
 from broker.replication.base import OK, Settled, WriteOutcome
 from broker.replication.base import EntryFate as Fate
 from trimq.remoting.server import Replies
@@ -179,7 +181,10 @@ class CommitBuffer:
         if hold is not None and not hold.reset_pending:
             return None
         # No commit passes a fence, so a different stored offset means that an earlier leader lifted it.
-        return fence if self._view.offset(gid, key) in (None, fence[0]) else None
+        if self._view.offset(gid, key) not in (None, fence[0]):
+            return None
+        is_lasting = fence[1] <= (self._view.tables.rows.single(REWOUND_AT) or -1)
+        return (fence[0], sys.maxsize) if is_lasting else fence
 
     # --- writing to entries
 

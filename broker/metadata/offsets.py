@@ -27,7 +27,7 @@ class OffsetsView(Protocol):
     def reset(self, gid: int, key: int, offset: int, log_time: int) -> None: ...
     def fence(self, gid: int, key: int) -> tuple[int, int] | None: ...
     def readers(self, tid: int) -> set[int]: ...
-    def expire(self, log_time: int) -> None: ...
+    def expire(self, log_time: int, keep_through: int = -1) -> None: ...
     def drop_topic(self, tid: int) -> None: ...
     def drop_group(self, gid: int) -> None: ...
 
@@ -79,9 +79,9 @@ class Offsets:
         self.put(gid, key, offset)
         self._fences[gid, key] = (offset, log_time)
 
-    def expire(self, log_time: int) -> None:
-        """Drop the fences that have expired."""
-        for old in [each for each, (_, since) in self._fences.items() if log_time - since >= FENCE_MS]:
+    def expire(self, log_time: int, keep_through: int = -1) -> None:
+        """Drop the fences that have expired, except those up to the time `keep_through`."""
+        for old in [each for each, (_, since) in self._fences.items() if keep_through < since <= log_time - FENCE_MS]:
             del self._fences[old]
 
     def fence(self, gid: int, key: int) -> tuple[int, int] | None:
@@ -167,7 +167,7 @@ class OffsetsOverlay:
         """Whether any reset may still be in effect."""
         return self._fences.own_count > 0 or self._base.any_fence
 
-    def expire(self, log_time: int) -> None:
+    def expire(self, log_time: int, keep_through: int = -1) -> None:
         """Do nothing: old fences are already applied, and expire in the base."""
 
     def drop_topic(self, tid: int) -> None:

@@ -40,6 +40,7 @@ __all__ = [
     "LOCK_SILENCE",
     "MEMBER_SILENCE",
     "REDRIVEN",
+    "REWOUND_AT",
     "REWOUND_FOR",
     "SAVEPOINTS",
     "SAVEPOINT_ENDS",
@@ -176,6 +177,8 @@ KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,)
 
 REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
 """The term of the last forced recovery after which the consumers were sent back to their committed offsets."""
+REWOUND_AT: Final = SingleRow("recovery", "rewound at", NUMBER)
+"""The log time by which that was done. Fences up to then do not expire, because an old position would skip messages."""
 
 
 class ClockShift(NamedTuple):
@@ -215,7 +218,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     VERSIONS,
     WRITABLE_UNTIL,
 )
-SINGLE_ROWS: Final = (CATALOG_STATE, CLOCK_SHIFT, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC, REWOUND_FOR)
+SINGLE_ROWS: Final = (CATALOG_STATE, CLOCK_SHIFT, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC, REWOUND_AT, REWOUND_FOR)
 
 _BY_NAME: Final = {kind.name: kind for kind in KINDS}
 _SINGLE_KEYS: Final = {(row.name, row.key) for row in SINGLE_ROWS}

@@ -47,7 +47,7 @@ from broker.metadata.ops import (
 from broker.metadata.overlay import OverlayDict, Stamp
 from broker.metadata.pop import PopOverlay, PopTable, PopView
 from broker.metadata.progress import Progress, ProgressOverlay, ProgressTable
-from broker.metadata.row_kinds import LITE_DELETED, LITE_FAILURES, owners_of
+from broker.metadata.row_kinds import LITE_DELETED, LITE_FAILURES, REWOUND_AT, owners_of
 from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.subscriptions import SubscriptionTable
@@ -121,7 +121,7 @@ class Tables:
                 if drop:
                     self.offsets.drop_group(gid)
             case Reset(gid=gid, offsets=resets):
-                self.offsets.expire(log_time)
+                self.offsets.expire(log_time, self.rows.single(REWOUND_AT) or -1)
                 for tid, queue, offset in resets:
                     self.offsets.reset(gid, key_of(tid, queue), offset, log_time)
                     self.pop.drop(gid, key_of(tid, queue))

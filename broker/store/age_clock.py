@@ -38,18 +38,25 @@ class AgeClock:
         self._doubted_ms = 0
         """For how long the wall clock has been in doubt."""
         self._saved: tuple[int, int] | None = None
+        self._is_anchored = False
         self._moved_ms = self._moved_at_ms = 0
 
     def _monotonic_ms(self) -> int:
         return round(self._monotonic_s() * 1000)
 
     async def load(self, fs: FileSystem) -> None:
-        """Continue from the saved time. Without a readable one, believe the wall clock."""
+        """Continue from the saved time. Without a readable one, `anchor` takes its place."""
         with suppress(OSError, ValueError):
             saved_ms, doubted_ms = map(int, (await read_whole(fs, PATH)).split())
             self._saved = saved_ms, doubted_ms
             if self._believed_ms - saved_ms > OUTAGE_MS:
                 self._believed_ms, self._doubted_ms = saved_ms, doubted_ms
+
+    def anchor(self, log_ms: int) -> None:
+        """Let a store without a saved time start from its log's time, before it adds its own clock's to the log."""
+        if self._saved is None and not self._is_anchored and log_ms and self.now_ms() - log_ms > OUTAGE_MS:
+            self._believed_ms = log_ms
+        self._is_anchored = True
 
     async def save(self, fs: FileSystem) -> None:
         """Store the time, if the stored one is old. Raises `OSError`."""

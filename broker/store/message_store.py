@@ -671,6 +671,7 @@ class MessageStore:
                 await self._grown.wait()
             self._grown = trio.Event()
             if self.log.formed and self.log.fault is None:
+                self.ages.anchor(getattr(self.machine, "log_time", 0))
                 await self._try(self.retain, "retention failed")
                 await self._try(partial(self.ages.save, self.fs), "cannot save the time")
 

@@ -81,6 +81,10 @@ class Queue(ABC):
         self.broker_name = broker_name
         """The broker name under which clients address the queue."""
 
+    def believed_ms(self) -> int:
+        """Return the time against which to measure a message's age, before giving it up."""
+        return self._context.store.ages.now_ms()
+
     @abstractmethod
     def bounds(self) -> tuple[int, int]:
         """Return the first offset not known to have expired, and the offset after the last committed message."""

@@ -20,7 +20,7 @@ import trio
 
 from broker.auth.rights import DELETE_TOPIC
 from broker.config import BrokerConfig
-from broker.hooks import Component, background_task, leader_task
+from broker.hooks import Component, background_task, leader_task, on_term_begin
 from broker.log.admission import Admission
 from broker.log.requests import OutcomeUnknown
 from broker.metadata.ops import LEVEL_4, LEVEL_7, TRIM_LEVEL, Op, Trim, key_of, queue_of, tid_of
@@ -115,6 +115,10 @@ class TopicRetention(Component):
         except (StoreError, OSError) as error:
             raise Refused(ResponseCode.SYSTEM_ERROR, f"nothing was deleted: {error}") from None
         return request.success({"deleted": str(await self._trim(info, firsts))})
+
+    @on_term_begin
+    def begin_term(self) -> None:
+        self._store.ages.anchor(self._state.log_time)
 
     @leader_task
     async def run_term(self) -> None:

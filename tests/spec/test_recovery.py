@@ -13,8 +13,11 @@ from broker.store.fs_memory import MemoryDisk
 from broker.supervisor import StartError
 from raft.introduction import Introduction
 from tests.spec.recovery import GROUP, SETTINGS, add_again, env_of, explore, is_fenced, recover, stored
+from trimq import Start
 from trimq.sim import SimNode, SimSettings, simulate
 from trimq.sim.cluster import PEER_PORT
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
 
 in_cluster = simulate(seeds=1, settings=SimSettings(**SETTINGS))
 
@@ -126,3 +129,29 @@ async def test_an_empty_store_is_refused(sim):
     sim.nodes[0].disks[GROUP].wipe()
     with pytest.raises(StartError, match="it is empty"):
         await recover(sim.nodes[0])
+
+
+@in_cluster
+async def test_a_consumer_that_is_ahead_is_sent_back_however_late_it_returns(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.send("jobs", "kept")
+        async with mq.subscribe("jobs", group="g", start=Start.FIRST) as jobs:
+            await (await anext(jobs)).ack()
+        await kill_all(sim)
+        await recover(sim.nodes[0])
+        await sim.nodes[0].start()
+        await trio.sleep(10)
+        for _ in range(8):
+            await mq.send("jobs", "new")
+        await trio.sleep(200)
+        pull = {"consumerGroup": "g", "topic": "jobs", "queueId": "0", "queueOffset": "6", "commitOffset": "6"}
+        pull |= {
+            "maxMsgNums": "32",
+            "sysFlag": "5",
+            "suspendTimeoutMillis": "0",
+            "subscription": "*",
+            "subVersion": "0",
+        }
+        response = await mq.admin.invoke("10.0.0.1:10911", Command(code=RequestCode.PULL_MESSAGE, ext=pull))
+        assert response.ext["nextBeginOffset"] == "1"

@@ -18,7 +18,7 @@ SETUP = Setup(nodes=3)
 
 class Clocks:
     def __init__(self, sim, who, restart):
-        self.sim, self.restart = sim, restart
+        self.sim, self.restart, self.cluster = sim, restart, Deployment(sim, SETUP)
         self.nodes = sim.nodes if who == "all" else [sim.leader("broker-a")]
 
     async def set(self, jump_ms):
@@ -176,3 +176,30 @@ async def test_a_leap_deletes_nothing(clocks, mq):
     await trio.sleep(100)
     assert [(await mq.admin.topic_queues(topic))[0].messages for topic in ("jobs", "other")] == [20, 41]
     assert [node.replicas()[0].store.log.first_index for node in clocks.sim.nodes] == [1, 1, 1]
+
+
+@with_clocks
+async def test_a_leap_expires_no_lite_topic(clocks, mq):
+    await mq.admin.create_topic("chat", queues=1, lite=True)
+    await clocks.cluster.command(*["admin", "updateTopic", "-t", "chat", "-r", "1", "-w", "1", "-a", "+lite.topic.expiration=1440"])
+    await mq.send("chat", "before", lite_topic="a")
+    await clocks.set(MONTH_MS)
+    await mq.send("chat", "during", lite_topic="a")
+    await clocks.set(0)
+    async with mq.lite("chat", group="g", lite_topics="a") as chat:
+        with trio.fail_after(10):
+            assert (await anext(chat)).text == "before"
+
+
+@with_clocks
+async def test_a_delivery_from_before_a_reset_is_not_taken_for_a_later_one(clocks, mq):
+    await pollute(clocks, mq)
+    await mq.send("jobs", "job")
+    async with mq.pop("jobs", group="g", start=Start.FIRST) as jobs:
+        deliveries = []
+        for _ in range(3):
+            deliveries += await jobs.receive(wait=3)
+            if len(deliveries) < 3:
+                await mq.admin.reset("g", "jobs", to=Start.FIRST)
+                await trio.sleep(5)
+        assert [await each.ack() for each in deliveries[1:]] == [False, True]

@@ -44,3 +44,13 @@ async def test_a_step_is_reported_until_it_is_undone_or_old(error_ms):
     assert clock.moved_ms() == 5_000
     machine.true_ms += REPORT_MS + 1
     assert clock.moved_ms() == 0
+
+
+@pytest.mark.trio
+async def test_a_new_store_starts_from_the_time_of_the_log_that_it_has_copied():
+    machine = Machine()
+    machine.error_ms = 100 * HOUR_MS
+    clock = await machine.start()
+    clock.anchor(machine.true_ms)
+    clock.anchor(1)
+    assert clock.now_ms() == machine.true_ms

@@ -195,7 +195,9 @@ class LiteBacklog:
         if not 0 < self.expiration_ms < now_ms - subqueue.last_ms:
             return False
         queue = self._queues.find(subqueue.key)
-        return queue is None or not queue.topic.holds_copies
+        if queue is None:
+            return True
+        return not queue.topic.holds_copies and self.expiration_ms < queue.believed_ms() - subqueue.last_ms
 
     # --- tracking leases
 

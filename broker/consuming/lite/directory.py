@@ -45,16 +45,17 @@ class LiteDirectory:
             listing.used_s = trio.current_time()
             while (start := max(listing.position, queue.bounds()[0])) < end:
                 messages, following = await read_names(queue, start)
+                believed_ms = queue.believed_ms()
                 for name, offset, store_ms, _ in messages:
                     subqueue = subqueues.pop(name, None)
-                    if subqueue is None or 0 < expiration_ms < store_ms - subqueue.last_ms:
+                    if subqueue is None or 0 < expiration_ms < min(store_ms, believed_ms) - subqueue.last_ms:
                         subqueue = Subqueue(name, queue.key, array("q"), store_ms)
                     subqueue.offsets.append(offset)
                     subqueue.last_ms, subqueues[name] = store_ms, subqueue
                 listing.position = max(following, start + 1)
                 await trio.lowlevel.checkpoint()
         subqueues.pop("", None)
-        first = queue.bounds()[0]
+        first, now_ms = queue.bounds()[0], min(now_ms, queue.believed_ms())
         while subqueues:
             oldest = next(iter(subqueues.values()))
             if oldest.offsets[-1] >= first and not 0 < expiration_ms < now_ms - oldest.last_ms:

@@ -130,6 +130,7 @@ class PopServer(Component):
             return False
         now, change = self._cursors.log_time(), Change()
         pop_ms = max(now, *(part.cursor.earliest_pop_ms(part.returned) for part in got.parts))
+        self._cursors.reach(pop_ms)
         state = LeaseState.FETCHED if wait.reports_starts else LeaseState.STARTED
         request = wait.attempt if wait.ordered else ""
         until_ms = self._cursors.steady_time() + wait.invisible_ms
