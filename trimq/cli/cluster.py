@@ -20,7 +20,7 @@ import trio
 from click.core import ParameterSource
 
 import trimq
-from trimq.cli.connection import use_context_of
+from trimq.cli.connection import ignore_ca, use_context_of
 from trimq.cli.drill import drill
 from trimq.cli.output import INTERRUPTED, echo, fail, json_option, print_table, read_properties
 from trimq.errors import TrimqError, first_cause
@@ -99,8 +99,16 @@ def _load(directory: Path, base_port: int | None) -> LocalCluster:
     cluster = LocalCluster.load(directory)
     if base_port and base_port != cluster.layout.base_port:
         raise ClusterError(f"the cluster in {cluster.directory} has base port {cluster.layout.base_port}")
-    use_context_of(cluster.namesrv_address)
+    _connect_to(cluster)
     return cluster
+
+
+def _connect_to(cluster: LocalCluster) -> None:
+    """Choose the login and the CA. The environment may be set up for another cluster, as by its `admin.env`."""
+    use_context_of(cluster.namesrv_address)
+    if os.environ.get("TRIMQ_CA") and not cluster.has_tls:
+        echo("warning: ignoring TRIMQ_CA, since this cluster has no TLS: unset it for other commands", err=True)
+        ignore_ca()
 
 
 @command.command()
@@ -156,6 +164,7 @@ def up(
         )
         for notice in cluster.notices:
             echo(f"trimq: {notice}", err=True)
+        _connect_to(cluster)
     starting = [name for name in cluster.processes if not cluster.running(name)]
     cluster.start()
     try:
@@ -272,9 +281,10 @@ def kill(cluster: LocalCluster, victim: str, group: str | None) -> None:
     node = victim
     if victim == "leader":
         group = group or cluster.groups[0]
-        if group not in cluster.groups:
-            raise ClusterError(f"replica group {group!r} does not exist; available: {', '.join(cluster.groups)}")
-        leader = query(cluster)[group].leader
+        groups = query(cluster)
+        if group not in groups:
+            raise ClusterError(f"replica group {group!r} does not exist; available: {', '.join(groups)}")
+        leader = groups[group].leader
         if leader is None:
             raise ClusterError(f"{group} currently has no leader")
         node = leader

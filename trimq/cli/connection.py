@@ -19,7 +19,7 @@ from trimq.cli.contexts_file import Contexts, path
 from trimq.errors import BadInput
 from trimq.escape import escape
 
-__all__ = ["Connection", "namesrv_option", "resolve", "target", "use_context_of"]
+__all__ = ["Connection", "ignore_ca", "namesrv_option", "resolve", "target", "use_context_of"]
 
 DEFAULT_NAMESRV = "127.0.0.1:9876"
 _CONNECTION = "trimq.connection"
@@ -95,6 +95,11 @@ def use_context_of(namesrv: str) -> None:
         _use(ctx, resolve(namesrv, ctx.meta.get(CONTEXT_FLAG), os.environ, Contexts.load()))
     except BadInput as error:  # a broken context must not prevent stopping a local cluster
         click.echo(escape(f"warning: ignoring the context: {error}"), err=True)
+
+
+def ignore_ca() -> None:
+    """Connect without TLS for the rest of the command, whatever TRIMQ_CA says."""
+    click.get_current_context().find_root().with_resource(_exported({"TRIMQ_CA": ""}))
 
 
 def _use(ctx: click.Context, connection: Connection) -> None:

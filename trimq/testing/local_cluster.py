@@ -355,6 +355,12 @@ class LocalCluster:
     def configuration_path(self, node: str, group: str) -> Path:
         return self.directory / "conf" / f"{node}-{group}.conf"
 
+    @property
+    def has_tls(self) -> bool:
+        """Whether the brokers have a certificate, from `extra` or from a later edit of their files."""
+        files = (self.directory / "conf").glob("*.conf")
+        return any(b"tls.server.certPath" in path.read_bytes() for path in files)
+
     def store_path(self, node: str, group: str) -> Path:
         return self.directory / "store" / node / group
 

@@ -7,6 +7,7 @@ The request to a dead or paused replica fails or times out.
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -20,6 +21,7 @@ from trimq.errors import BrokerError, TrimqError
 from trimq.remoting.client import RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork
 from trimq.testing.local_cluster import ClusterError, LocalCluster
+from trimq.wire.body.route import BrokerData
 
 _RESPONSE_TIMEOUT_S = 3.0
 _POLL_S = 0.02
@@ -81,18 +83,28 @@ class ObservedGroup:
 
 
 async def observe(
-    client: RemotingClient, cluster: LocalCluster, *, response_s: float = _RESPONSE_TIMEOUT_S
+    client: RemotingClient,
+    cluster: LocalCluster,
+    *,
+    response_s: float = _RESPONSE_TIMEOUT_S,
+    added: Mapping[str, Mapping[str, str]] | None = None,
 ) -> dict[str, ObservedGroup]:
-    """Return the status of every replica group, in order. An unresponsive replica is reported as `down`."""
-    groups = {name: ObservedGroup(name, {node: {} for node in cluster.nodes}) for name in cluster.groups}
+    """Return the status of every replica group, in order. An unresponsive replica is reported as `down`.
+
+    `added` has the client addresses of further replica groups, by node.
+    """
+    first = {group: {node: cluster.client_address(node, group) for node in cluster.nodes} for group in cluster.groups}
+    addresses = {**first, **(added or {})}
+    groups = {name: ObservedGroup(name, {node: {} for node in nodes}) for name, nodes in addresses.items()}
 
     async def one(node: str, group: str) -> None:
-        address = cluster.client_address(node, group)
+        address = addresses[group][node]
         found: dict[str, Any] = {"addr": address, "pid": cluster.pids.get(node, 0), "role": "down"}
         with trio.move_on_after(response_s):
             try:
-                declared, own = await own_status(Session(client, ""), address, group)
-                found |= {**to_builtins(own), "strategy": declared.strategy}
+                if address:
+                    declared, own = await own_status(Session(client, ""), address, group)
+                    found |= {**to_builtins(own), "strategy": declared.strategy}
             except BrokerError as error:
                 found |= {"role": "unknown", "detail": error.remark}
             except (TrimqError, OSError):
@@ -102,19 +114,54 @@ async def observe(
         groups[group].replicas[node] = found
 
     async with trio.open_nursery() as nursery:
-        for group in cluster.groups:
-            for node in cluster.nodes:
+        for group, nodes in addresses.items():
+            for node in nodes:
                 nursery.start_soon(one, node, group)
     return groups
 
 
+async def _added_groups(client: RemotingClient, cluster: LocalCluster) -> dict[str, dict[str, str]]:
+    """Return the client addresses, by node, of the replica groups that were created after the cluster.
+
+    Only the name server knows them. If no replica of a group responds, its addresses stand in for its node ids.
+    """
+    session = Session(client, cluster.namesrv_address)
+    registered: dict[str, BrokerData] = {}
+    with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
+        info = await session.cluster()
+        registered = {**info.missing, **info.brokerAddrTable}
+    added = {
+        name: {address: address for address in each.brokerAddrs.values()}
+        for name, each in sorted(registered.items())
+        if name not in cluster.groups
+    }
+
+    async def identify(group: str, address: str) -> None:
+        with suppress(TrimqError, OSError):
+            declared, own = await own_status(session, address, group)
+            members = {node: each.addr for node, each in declared.replicas.items()}
+            known = {node: at for node, at in added[group].items() if at and node != at}
+            added[group] = dict(sorted({**members, **known, declared.answeredBy: own.addr or address}.items()))
+
+    with trio.move_on_after(_RESPONSE_TIMEOUT_S):
+        async with trio.open_nursery() as nursery:
+            for group, addresses in added.items():
+                for address in addresses:
+                    nursery.start_soon(identify, group, address)
+    return added
+
+
 async def observe_after_elections(client: RemotingClient, cluster: LocalCluster) -> dict[str, ObservedGroup]:
-    """Like `observe`, but wait up to `ELECTION_S` for leaders. A healthy group has none while it balances them."""
-    groups = await observe(client, cluster)
+    """Like `observe`, but include the replica groups that were added, and wait up to `ELECTION_S` for leaders.
+
+    A healthy group has no leader while it balances them.
+    """
+    added = await _added_groups(client, cluster)
+    groups = await observe(client, cluster, added=added)
     deadline = trio.current_time() + ELECTION_S
     while any(group.may_be_electing for group in groups.values()) and trio.current_time() < deadline:
         await trio.sleep(_POLL_S)
-        groups = await observe(client, cluster)
+        groups = await observe(client, cluster, added=added)
     return groups
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +15,7 @@ from click.testing import CliRunner
 from tests.support.processes import local_cluster
 from trimq import blocking
 from trimq.cli import main
+from trimq.deploy.files import write_cluster
 from trimq.testing.local_cluster import LocalCluster
 from trimq.testing.status import query
 
@@ -51,3 +53,33 @@ def test_a_replica_group_is_healthy_while_it_transfers_its_leadership(tmp_path: 
             states.add(query(cluster)["broker-a"].state)
         transfers.result()
     assert states == {"healthy"}
+
+
+def test_status_includes_a_replica_group_that_was_added(tmp_path: Path) -> None:
+    with local_cluster(tmp_path, groups=1) as cluster:
+        with blocking.connect(cluster.namesrv_address) as mq:
+            hosts = [cluster.client_address(node, "broker-a") for node in cluster.nodes]
+            made = mq.admin.create_replica_group("new", hosts)
+        attempts = (query(cluster).get("new") for _ in range(10_000))
+        new = next(each for each in attempts if each is not None and each.state == "healthy")
+        assert {node: replica["addr"] for node, replica in new.replicas.items()} == made
+        cluster.kill("n2")
+        result = CliRunner().invoke(main, ["cluster", "status", "--json", "--dir", str(cluster.directory)])
+        shown = json.loads(result.stdout)["groups"]["new"]
+        assert (shown["state"], shown["replicas"]["n2"]["role"]) == ("unhealthy", "down")
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+def test_a_cluster_starts_in_the_environment_of_another(tmp_path: Path) -> None:
+    def run(line: str) -> subprocess.CompletedProcess[str]:
+        script = f'. trimq-cluster/admin.env && exec "$0" -m trimq cluster {line} --dir local'
+        command = ["/bin/sh", "-c", script, sys.executable]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=150)
+
+    write_cluster(tmp_path / "trimq-cluster", ["127.0.0.2", "127.0.0.3", "127.0.0.4"])
+    try:
+        done = run("up --base-port 0 --groups 1")
+        assert (done.returncode, "ignoring TRIMQ_CA" in done.stderr) == (0, True), done.stderr
+        assert "broker-a is healthy" in run("status").stdout
+    finally:
+        run("down")
