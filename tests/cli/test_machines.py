@@ -15,6 +15,7 @@ from tests.broker.machines import Node, node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS
 from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
 from trimq.deploy.directory import ClusterDirectory
+from trimq.deploy.files import metrics_address
 
 pytestmark = [pytest.mark.trio, pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")]
 SERVERS = tuple(f"{node_ip(number)}:9876" for number in range(3))
@@ -27,7 +28,9 @@ async def open_machines(monkeypatch, clock, folder):
     monkeypatch.chdir(folder)
     async with trio.open_nursery() as nursery:
         for number in range(5):
-            await nursery.start(partial(serve_namesrv, NamesrvConfig(), world.at(node_ip(number))))
+            await nursery.start(
+                partial(serve_namesrv, NamesrvConfig(admin_allow_from=OPERATOR), world.at(node_ip(number)))
+            )
         async with open_cluster(2, world=world, namesrv=SERVERS, admin_allow=(OPERATOR,), **SLOW_TIMERS) as cluster:
             site = Site(world, cluster, clock, trio.CancelScope(), {"NAMESRV_ADDR": ";".join(SERVERS)})
             await cluster.ready(1)
@@ -96,3 +99,32 @@ async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeyp
         await site.a.nodes[2].kill()
         await trio.sleep(10)
         assert "no healthy majority" in await refusal(site, "machine maintenance n0")
+
+
+async def test_prometheus_follows_the_replica_groups(monkeypatch, autojump_clock, tmp_path):
+    async def targets():
+        text = await trio.Path("trimq-cluster/prometheus/prometheus.yml").read_text()
+        return set(json.loads(text.partition("- targets: ")[2].splitlines()[0]))
+
+    hosts = " ".join(f"--on {node_ip(number)}:10911" for number in range(3))
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        made = json.loads(await site.succeed(f"broker create new {hosts} --json"))["replicas"]
+        new = set(map(metrics_address, made.values()))
+        before = await targets()
+        assert (len(before), len(before & new)) == (9, 3)
+        await trio.sleep(10)
+        await site.succeed("broker delete new --force --dry-run")
+        assert await targets() == before
+        await site.succeed("broker delete new --force --yes")
+        assert await targets() == before - new
+
+        await site.succeed("init 10.0.1.1 10.0.1.2 10.0.1.3 --dir other")
+        untouched = await trio.Path("other/prometheus/prometheus.yml").read_text()
+        for name in ("other", "absent"):
+            result = await site.run(f"broker create in-{name} {hosts} --dir {name}")
+            assert (result.exit_code, "10.0.0.1:10919" in result.stderr) == (0, True), result.output
+            assert f"trimq topic extend TOPIC --to in-{name}" in result.stdout
+        assert await trio.Path("other/prometheus/prometheus.yml").read_text() == untouched
+
+        ClusterDirectory(Path("trimq-cluster")).set_targets(["10.0.0.9:1"], keep=True)
+        assert await targets() == before - new | {"10.0.0.9:1"}

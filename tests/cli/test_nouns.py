@@ -60,6 +60,26 @@ async def test_topics(monkeypatch, autojump_clock):
         assert (await read(site, "topic show T"))["queues"] == 2
 
 
+async def test_a_topic_is_extended_with_its_settings(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await steps(
+            site,
+            ("topic create N -q 3 --priority --age 2d -b broker-a", "created"),
+            ("topic create M -q 1 -b broker-b", "created"),
+            ("topic create K --compacted -b broker-a", "created"),
+            ("topic spread L -q 2 --on broker-a --yes", "2 created"),
+            ("topic extend N --to broker-b", "added topic N in broker-b"),
+            ("topic extend N --to broker-b", "nothing was changed"),
+            ("topic extend M", "added topic M in broker-a"),
+        )
+        async with site.connect() as mq:
+            brokers = (await mq.admin.topic_info("N")).brokers
+        assert brokers["broker-b"] == brokers["broker-a"]
+        for line, reason in (("K", "compacted"), ("L", "topic spread L"), ("X", "not exist"), ("N --to X", "X")):
+            result = await site.run(f"topic extend {line}")
+            assert (result.exit_code, reason in result.stderr) == (1, True), result.output
+
+
 async def test_consumer_groups(monkeypatch, autojump_clock):
     async with open_site(monkeypatch, autojump_clock) as site:
         await site.succeed("topic spread L -q 2 --yes")

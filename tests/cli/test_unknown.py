@@ -88,6 +88,7 @@ WHOLE_CLUSTER = {
     "topic show": "T",
     "topic create": "N",
     "topic update": "T --permission read-write",
+    "topic extend": "T",
     "topic retention": "T --age 1d --yes",
     "group list": "",
     "group show": "g",
@@ -384,7 +385,7 @@ WITHOUT_ARGUMENTS = (
 )
 OF_A_TOPIC = (
     "topic_info topic_queues topic_readers topic_rate describe_topic browse put_topic update_topic purge_topic"
-    " delete_topic"
+    " extend_topic delete_topic"
 )
 OF_A_GROUP = (
     "group_info group_settings group_members producer_members browse_dead_letters dead_letter_reasons update_group"

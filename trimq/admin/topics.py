@@ -431,6 +431,42 @@ class TopicAdmin(AdminBase):
                 await self.session.apply(put, {group: targets[group] for group in sorted(holders)})
         return await self.session.apply(put, targets)
 
+    async def extend_topic(self, name: str, groups: Sequence[str] = ()) -> list[Outcome]:
+        """Add a topic to these replica groups, by default to all of its cluster that are not drained.
+
+        They get the queue counts, permission and attributes that it has in its first replica group that is not drained.
+        Order keys then map to different queues. Those that have the topic are left unchanged, and have no outcome.
+        """
+        info = await self.topic_info(name)
+        if info.logical_queues:
+            raise BadRequest(f"{name} has logical queues", advice=f"move them with trimq topic spread {name}")
+        if info.kind:
+            raise BadRequest(f"topic {name} is managed by the brokers", advice="choose an application's topic")
+        model = next(iter(await not_drained(self.session, list(info.brokers))), min(info.brokers))
+        if not groups:
+            clusters = (await self.session.cluster()).clusterAddrTable.values()
+            groups = await not_drained(self.session, [each for own in clusters if model in own for each in own])
+        lacking = sorted(set(groups) - info.brokers.keys())
+        if not lacking:
+            return []
+        if info.compacted:
+            raise BadRequest(
+                f"topic {name} is compacted, so its keys cannot move out of {', '.join(info.brokers)}",
+                advice="copy it to a new topic",
+            )
+        if drained := sorted(set(lacking).difference(await not_drained(self.session, lacking))):
+            raise BadRequest(f"{', '.join(drained)} is drained", advice="choose another replica group")
+        settings = info.brokers[model]
+        return await self.put_topic(
+            name,
+            read_queues=settings.read_queues,
+            write_queues=settings.write_queues,
+            perm=settings.perm,
+            ordered=settings.ordered,
+            attributes=",".join(f"+{key}={value}" for key, value in settings.attributes.items()),
+            groups=lacking,
+        )
+
     async def update_topic(
         self,
         name: str,

@@ -175,6 +175,14 @@ class Admin:
             timeout,
         )
 
+    def extend_topic(self, name: str, groups: Sequence[str] = (), *, timeout: float | None = None) -> list[Outcome]:
+        """Add a topic to these replica groups, by default to all of its cluster that are not drained.
+
+        They get the queue counts, permission and attributes that it has in its first replica group that is not drained.
+        Order keys then map to different queues. Those that have the topic are left unchanged, and have no outcome.
+        """
+        return self._portal.call(partial(self._inner.extend_topic, name, groups), timeout)
+
     def update_topic(
         self,
         name: str,

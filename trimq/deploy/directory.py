@@ -20,7 +20,7 @@ from trimq.errors import BadRequest
 __all__ = ["ClusterDirectory"]
 
 _NAME_SERVERS = re.compile(r"^export NAMESRV_ADDR=(.*)$", re.MULTILINE)
-_TARGETS = re.compile(r"^(\s*- targets: )\[.*\]$", re.MULTILINE)
+_TARGETS = re.compile(r"^(\s*- targets: )\[(.*)\]$", re.MULTILINE)
 
 
 class ClusterDirectory:
@@ -101,11 +101,16 @@ class ClusterDirectory:
         line = f"export NAMESRV_ADDR={shlex.quote(';'.join(self.name_servers))}"
         _replace(self.path / "admin.env", _NAME_SERVERS.sub(lambda _: line, _read(self.path / "admin.env")))
 
-    def set_targets(self, addresses: Sequence[str]) -> bool:
-        """Make Prometheus scrape these addresses. Return False if its file no longer has the one list of targets."""
+    def set_targets(self, addresses: Sequence[str], *, keep: bool = False) -> bool:
+        """Make Prometheus scrape these addresses, and with `keep` also its current ones.
+
+        Return False if its file no longer has the one list of targets.
+        """
         path = self.path / "prometheus" / "prometheus.yml"
         if not path.is_file() or len(_TARGETS.findall(text := _read(path))) != 1:
             return False
+        if keep:
+            addresses = sorted({*addresses, *re.findall(r"""[^\s,"']+""", _TARGETS.findall(text)[0][1])})
         _replace(path, _TARGETS.sub(lambda found: found[1] + json.dumps(list(addresses)), text))
         return True
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,8 +19,10 @@ from trimq.cli.nouns.common import (
     invoke,
     plan_and_apply,
 )
+from trimq.cli.nouns.directory import directory_option, update_targets
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
 from trimq.cli.stores import recover
+from trimq.typed_values import name_servers
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -259,12 +263,31 @@ command.add_command(recover)
     help="Client address of a running broker process. Repeat for each replica.",
 )
 @click.option("--preferred", default="", metavar="NODE", help="The preferred leader.")
+@directory_option
 @common_options
-def create(**options: Any) -> None:
-    """Create a replica group in running broker processes."""
-    from trimq.cli.admin import group
+def create(group: str, hosts: tuple[str, ...], preferred: str, directory: Path, namesrv: str, as_json: bool) -> None:
+    """Create a replica group in running broker processes.
 
-    invoke(group.create, **options)
+    Its metrics ports are added to prometheus.yml in --dir, or else printed. Existing topics do not use the new group
+    until you run `trimq topic extend`, or `trimq topic spread` for logical queues.
+    """
+    made = call(
+        namesrv, lambda admin: admin.create_replica_group(group, name_servers(";".join(hosts)), preferred=preferred)
+    )
+    if as_json:
+        print_json({"group": group, "replicas": made})
+    else:
+        echo(*(f"{group}: {node} at {addr}" for node, addr in made.items()))
+        echo(
+            f"To put an existing topic on it: trimq topic extend TOPIC --to {quote(group)}",
+            "For a topic with logical queues: trimq topic spread TOPIC",
+        )
+    _update_targets(namesrv, directory, added=list(made.values()))
+
+
+def _update_targets(namesrv: str, directory: Path, *, added: Sequence[str] = (), removed: str = "") -> None:
+    if call(namesrv, lambda admin: update_targets(admin, directory, added=added, removed=removed)):
+        echo(f"updated the targets in {directory / 'prometheus' / 'prometheus.yml'}: reload Prometheus", err=True)
 
 
 @command.command()
@@ -297,19 +320,22 @@ def drain(**options: Any) -> None:
 @command.command()
 @_name
 @click.option("--force", is_flag=True, help="Remove it even if it is not drained, or is permanently down.")
+@directory_option
 @dry_run_option
 @yes_option
 @common_options
-def delete(**options: Any) -> None:
+def delete(directory: Path, **options: Any) -> None:
     """Remove a drained replica group from the cluster.
 
     Its files stay on disk, and its processes keep serving their other replica groups. If it has plain topics, the
-    command first waits until they have been idle for 35 s.
+    command first waits until they have been idle for 35 s. Its metrics ports are removed from prometheus.yml in --dir.
     """
     from trimq.cli.admin import spread
 
     loss = ["Its messages will no longer be readable, whether or not they were consumed."] * options["force"]
     plan_and_apply(spread.remove, f"Remove {options['group']}", *loss, **options)
+    if not options["dry_run"]:
+        _update_targets(options["namesrv"], directory, removed=options["group"])
 
 
 @command.command()

@@ -12,6 +12,7 @@ import click
 
 from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import call, common_options, confirm_on_cluster
+from trimq.cli.nouns.directory import directory_of, directory_option, update_targets
 from trimq.cli.output import echo, namesrv_option, print_json, print_table, yes_option
 from trimq.errors import BadRequest, NoRoute
 
@@ -22,14 +23,6 @@ if TYPE_CHECKING:
 
 __all__ = ["command"]
 
-_directory: Callable[[Any], Any] = click.option(
-    "--dir",
-    "directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    default="trimq-cluster",
-    show_default=True,
-    help="The directory that trimq init wrote.",
-)
 _wait: Callable[[Any], Any] = click.option(
     "--wait",
     "wait_s",
@@ -59,14 +52,7 @@ class _Change:
         self._path = path
 
     def directory(self) -> ClusterDirectory:
-        from trimq.deploy.directory import ClusterDirectory
-
-        found = ClusterDirectory(self._path)
-        if set(found.name_servers).isdisjoint(self.admin.session.namesrvs):
-            raise BadRequest(
-                f"{self._path} is for another cluster, or the address is outdated: run . {self._path / 'admin.env'}"
-            )
-        return found
+        return directory_of(self.admin, self._path)
 
     async def existing(self, name: str) -> Machine:
         if (machine := await self.machines.find(name)) is None:
@@ -109,17 +95,8 @@ class _Change:
 
     async def _record(self, directory: ClusterDirectory, hosts: Sequence[str]) -> None:
         await self.machines.register_with(directory.name_servers_of(hosts))
-        await self.update_targets(directory)
+        await update_targets(self.admin, self._path)
         directory.set_hosts(hosts)
-
-    async def update_targets(self, directory: ClusterDirectory) -> None:
-        from trimq.deploy.files import metrics_address
-
-        groups = await self.admin.replica_groups()
-        addresses = [replica.addr for group in groups for replica in (group.replicas or {}).values() if replica.addr]
-        targets = sorted(map(metrics_address, addresses))
-        if not directory.set_targets(targets):
-            echo(f"warning: prometheus.yml was not changed: its targets should be {', '.join(targets)}", err=True)
 
 
 def _change(namesrv: str, directory: Path, wait_s: float | None, work: Callable[[_Change], Awaitable[None]]) -> None:
@@ -174,7 +151,7 @@ def _roles(row: dict[str, Any]) -> str:
 
 @command.command()
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@_directory
+@directory_option
 @_wait
 @namesrv_option
 def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: str) -> None:
@@ -205,7 +182,7 @@ def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: 
 @command.command()
 @click.argument("machine")
 @click.option("--with", "host", metavar="HOST", help="The machine that takes its place.  [default: itself, emptied]")
-@_directory
+@directory_option
 @_wait
 @namesrv_option
 def replace(machine: str, host: str | None, directory: Path, wait_s: float | None, namesrv: str) -> None:
@@ -236,7 +213,7 @@ def replace(machine: str, host: str | None, directory: Path, wait_s: float | Non
 
 @command.command()
 @click.argument("machines", nargs=-1, required=True, metavar="MACHINE...")
-@_directory
+@directory_option
 @_wait
 @yes_option
 @namesrv_option

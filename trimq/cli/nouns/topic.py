@@ -189,7 +189,7 @@ def create(
             if if_missing:
                 return []
             lacking = "" if broker else ", ".join(name for name in known if name not in holders)
-            advice = f"use --broker to add it to {lacking}" if lacking else "change it with trimq topic update"
+            advice = f"trimq topic extend adds it to {lacking}" if lacking else "change it with trimq topic update"
             raise BadRequest(f"topic {topic} already exists in {', '.join(holders)}", advice=advice)
         if holders and (info := await admin.topic_info(topic)).logical_queues:
             raise BadRequest(f"{topic} has logical queues", advice="move them with trimq topic spread")
@@ -254,6 +254,25 @@ def update(
         return await admin.update_topic(topic, queues=queues, write_queues=write_queues, perm=perm, broker=broker)
 
     report(f"updated topic {topic}", call(namesrv, change), as_json)
+
+
+@command.command()
+@_topic
+@click.option(
+    "--to", multiple=True, metavar="BROKER", help="Replica group. Repeatable.  [default: all that are not drained]"
+)
+@common_options
+def extend(topic: str, to: tuple[str, ...], namesrv: str, as_json: bool) -> None:
+    """Add a topic to more replica groups, with the same settings.
+
+    The topic gets more queues, which maps order keys to different queues. No messages move. For logical queues, use
+    `trimq topic spread`.
+    """
+    outcomes = call(namesrv, lambda admin: admin.extend_topic(topic, to))
+    if outcomes or as_json:
+        report(f"added topic {topic}", outcomes, as_json)
+    else:
+        echo(f"topic {topic} is already in {', '.join(to) or 'every replica group'}, nothing was changed")
 
 
 @command.command()
