@@ -114,6 +114,22 @@ async def test_consumer_groups(monkeypatch, autojump_clock):
         assert [(each["group"], each["lag"]) for each in await read(site, "group list")] == [("c", 3), ("g", 2)]
 
 
+async def test_savepoints(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await steps(
+            site,
+            ("savepoint create before", "before ... broker-a broker-b"),
+            ("send T later", "stored"),
+            ("savepoint list", "before"),
+            ("savepoint show before -t T", "T broker-a 0 2 T broker-b 0 2"),
+            ("savepoint replay before again -t T", "T broker-a 0 2"),
+            ("group show again", "lag 1"),
+        )
+        assert await read(site, "savepoint list") == await read(site, "admin savepoint list")
+        await steps(site, ("savepoint delete before --yes", "deleted savepoint before"))
+        assert (await site.run("savepoint delete before --yes")).exit_code == 1
+
+
 async def test_dead_letters_and_messages(monkeypatch, autojump_clock):
     async with open_site(monkeypatch, autojump_clock) as site:
         first, second = [each["id"] for each in await read(site, "dlq list g")]
@@ -210,6 +226,7 @@ DESTRUCTIVE = (
     "dlq purge g",
     "message cancel T ID",
     "schedule delete T daily",
+    "savepoint delete before",
     "broker remove-replica broker-a n1 --maintenance",
     "broker drain broker-b",
     "account delete idle",

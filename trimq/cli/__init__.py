@@ -21,7 +21,7 @@ __all__ = ["CONTEXT_FLAG", "CommandEntry", "LazyGroup", "OrderedGroup", "main", 
 
 CONTEXT_FLAG = "trimq.context"
 """The key of `--context` in click's `meta`."""
-_SHORT_LIVED = ("admin", "topic", "group", "dlq", "message", "schedule", "broker", "account")
+_SHORT_LIVED = ("admin", "topic", "group", "dlq", "message", "schedule", "savepoint", "broker", "account")
 """Commands that spend most of their time in imports, where garbage collection frees nothing."""
 
 
@@ -141,6 +141,7 @@ main = LazyGroup(
             "dlq": CommandEntry("trimq.cli.nouns.dlq:command", "Dead letters: inspect and redrive failed messages."),
             "message": CommandEntry("trimq.cli.nouns.message:command", "Messages: list, search, show, cancel delayed."),
             "schedule": CommandEntry("trimq.cli.nouns.schedule:command", "Cron schedules: list, create, delete."),
+            "savepoint": CommandEntry("trimq.cli.nouns.savepoint:command", "Savepoints: create, list, replay, delete."),
             "broker": CommandEntry(
                 "trimq.cli.nouns.broker:command", "Replica groups: state, settings, leaders, nodes."
             ),

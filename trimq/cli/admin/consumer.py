@@ -7,7 +7,6 @@ throughput and lag.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import asdict
 from functools import partial
@@ -25,7 +24,6 @@ from trimq.admin.consumers import (
     traffic,
     whole_progress,
 )
-from trimq.admin.history import Savepoint
 from trimq.admin.session import in_parallel, leaders
 from trimq.admin.topics import topic_kind
 from trimq.cli.admin.common import (
@@ -46,6 +44,7 @@ from trimq.cli.output import (
     progress,
     read_time,
 )
+from trimq.cli.shared import offsets as shared
 from trimq.client.model import Position, Queue, Start
 from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import (
@@ -334,7 +333,7 @@ async def _reset(
             names = ", ".join(each.name for each in known)
             raise NoRoute(f"broker {only.group} is not registered", advice=f"available: {names}")
         only = Queue(topic, named[0], only.id)
-    _show(await admin.reset(group, topic, to=place, queue=only, force=force), as_json)
+    shared.print_offsets(await admin.reset(group, topic, to=place, queue=only, force=force), as_json)
 
 
 @click.command("resetOffsetByTime")
@@ -468,7 +467,7 @@ _savepoint_name = click.option("--name", required=True, help="Savepoint name.")
 async def history(admin: Admin, group: str, at: str, topics: tuple[str, ...], as_json: bool) -> None:
     """Show a consumer group's offsets at a past time."""
     when = read_time(at, "--at")
-    _show(await admin.offsets_at(group, when, *topics), as_json)
+    shared.print_offsets(await admin.offsets_at(group, when, *topics), as_json)
 
 
 @consumer.command("replay")
@@ -481,10 +480,7 @@ async def history(admin: Admin, group: str, at: str, topics: tuple[str, ...], as
 @with_admin
 async def replay(admin: Admin, group: str, at: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
     """Start a new consumer group at another's past offsets."""
-    when = read_time(at, "--at")
-    offsets = await admin.offsets_at(group, when, *topics)
-    await admin.replay(into, offsets)
-    _show(offsets, as_json)
+    await shared.replay(admin, into, await admin.offsets_at(group, read_time(at, "--at"), *topics), as_json)
 
 
 @click.group("savepoint")
@@ -499,7 +495,7 @@ def savepoint() -> None:
 @with_admin
 async def savepoint_create(admin: Admin, name: str, as_json: bool) -> None:
     """Create a savepoint at the current end of all queues."""
-    _show_savepoints([await admin.create_savepoint(name)], as_json)
+    shared.print_savepoints([await admin.create_savepoint(name)], as_json)
 
 
 @savepoint.command("list")
@@ -508,8 +504,7 @@ async def savepoint_create(admin: Admin, name: str, as_json: bool) -> None:
 @with_admin
 async def savepoint_list(admin: Admin, as_json: bool) -> None:
     """List all savepoints, oldest first."""
-    _show_savepoints(await admin.savepoints(), as_json)
-    await admin.session.require_all()
+    await shared.list_savepoints(admin, as_json)
 
 
 @savepoint.command("show")
@@ -520,7 +515,7 @@ async def savepoint_list(admin: Admin, as_json: bool) -> None:
 @with_admin
 async def savepoint_show(admin: Admin, name: str, topics: tuple[str, ...], as_json: bool) -> None:
     """Show the first offset after a savepoint in each queue."""
-    _show(await admin.savepoint_offsets(name, *topics), as_json)
+    shared.print_offsets(await admin.savepoint_offsets(name, *topics), as_json)
 
 
 @savepoint.command("replay")
@@ -532,9 +527,7 @@ async def savepoint_show(admin: Admin, name: str, topics: tuple[str, ...], as_js
 @with_admin
 async def savepoint_replay(admin: Admin, name: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
     """Start a new consumer group at a savepoint."""
-    offsets = await admin.savepoint_offsets(name, *topics)
-    await admin.replay(into, offsets)
-    _show(offsets, as_json)
+    await shared.replay(admin, into, await admin.savepoint_offsets(name, *topics), as_json)
 
 
 @savepoint.command("delete")
@@ -547,32 +540,11 @@ async def savepoint_delete(admin: Admin, name: str, as_json: bool) -> None:
 
     No messages are deleted. Exits with status 1 if the savepoint does not exist.
     """
-    if not await admin.delete_savepoint(name):
-        fail(f"savepoint {name} does not exist: see trimq admin savepoint list")
-    if as_json:
-        print_json({"name": name, "deleted": True})
-    else:
-        echo(f"deleted savepoint {name}")
+    await shared.delete_savepoint(admin, name, as_json)
 
 
 cut = copy(savepoint)  # alias: the released name of the command
 cut.name, cut.hidden = "cut", True
-
-
-def _show_savepoints(savepoints: Sequence[Savepoint], as_json: bool) -> None:
-    if as_json:
-        print_json([{**asdict(each), "at": each.at.isoformat()} for each in savepoints])
-    else:
-        rows = [[c.name, f"{c.at:%Y-%m-%d %H:%M:%S}", " ".join(c.groups), " ".join(c.missing)] for c in savepoints]
-        print_table(["savepoint", "created (UTC)", "brokers", "missing"], rows)
-
-
-def _show(offsets: Mapping[Queue, int], as_json: bool) -> None:
-    rows = [[queue.topic, queue.group, queue.id, offset] for queue, offset in sorted(offsets.items())]
-    if as_json:
-        print_json([dict(zip(("topic", "broker", "queue", "offset"), row, strict=True)) for row in rows])
-    else:
-        print_table(["topic", "broker", "queue", "offset"], rows)
 
 
 @click.command("statsAll")
