@@ -54,7 +54,8 @@ async def test_the_last_acknowledged_message_of_a_lost_leader_is_reported_saved_
         assert f"{name} (broker-a) has messages that its replica group lost" in doctor.output
         assert "messages that only this replica has were saved" in caplog.text
 
-        await site.succeed(f"admin group trust-log -g broker-a -r {name} --accept-loss")
+        assert (await site.run(f"broker trust-log broker-a {name}")).exit_code == 1
+        await site.succeed(f"broker trust-log broker-a {name} --accept-loss")
         await trio.sleep(10)
         assert await bodies(site) == []
         ((path, count),) = witness.replica().replicator.status().diverged
@@ -67,6 +68,9 @@ async def test_the_last_acknowledged_message_of_a_lost_leader_is_reported_saved_
         assert "LOST" in await site.succeed(f"admin diverged list {file}")
         assert "1 message resent" in await site.succeed(f"admin diverged resend {file} -g broker-a")
         assert await bodies(site) == [b"acknowledged \xff"]
+        assert json.loads(await site.succeed(f"broker diverged list {file} --json")) == [listed]
+        assert "1 message resent" in await site.succeed(f"broker diverged resend {file} -b broker-a")
+        assert await bodies(site) == [b"acknowledged \xff"] * 2
 
         await disk.unlink(path)
         await trio.sleep(2)

@@ -33,6 +33,7 @@ from trimq.wire.codes import ResponseCode
 OFFLINE = {
     "certs": "writes local files",
     **{f"context {verb}": "uses a local file" for verb in ("list", "show", "create", "update", "use", "delete")},
+    "broker diverged list": "reads a local file",
     "admin diverged list": "reads a local file",
     "run": "runs an application; its errors are checked in tests/cli/test_run.py",
     "standalone": "starts its own servers",
@@ -126,6 +127,7 @@ WHOLE_CLUSTER = {
     "broker create": "new --on 10.0.0.1:10911",
     "broker drain": "broker-a --wait 0 --dry-run",
     "broker delete": "broker-a --dry-run",
+    "broker trust-log": "broker-a n1",
     "broker sync": "",
     "machine list": "",
     "machine maintenance": "n0 --end --wait 20",
@@ -238,6 +240,7 @@ ANY_GROUP = {
     "bench latency": "--seconds 0.1",
     "bench consume": "--messages 256",
     "restore": "{folder}/saved",
+    "broker diverged resend": "{folder}/diverged -b broker-b",
     "admin diverged resend": "{folder}/diverged -g broker-b",
     "mirror": "{folder}/mirror -f 10.0.8.1:9876 --until-quiet 1",
 }

@@ -30,6 +30,7 @@ from trimq.cli.admin.common import (
     with_admin,
 )
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, progress
+from trimq.cli.shared import broker as shared
 from trimq.typed_values import name_servers
 from trimq.wire.body.group import ReplicaStatus
 
@@ -328,11 +329,7 @@ async def trust_log(admin: Admin, group: str, node: str, address: str, accept_lo
     which makes it adopt the group's log. Without --accept-loss, nothing is changed and the error describes what may be
     lost.
     """
-    may_lose = await admin.trust_log(group, node, address=address, accept_loss=accept_loss)
-    if as_json:
-        print_json({"group": group, "trusted": node, "may_lose": may_lose})
-    else:
-        echo(f"{group}: data loss accepted, {node} has rejoined", f"possible data loss: {may_lose}")
+    await shared.trust_log(admin, group, node, address, accept_loss, as_json)
 
 
 command = LazyGroup(

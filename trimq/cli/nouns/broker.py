@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trimq.cli import OrderedGroup
+from trimq.cli.admin.common import with_admin
 from trimq.cli.nouns.common import (
     broker_option,
     call,
@@ -20,7 +21,9 @@ from trimq.cli.nouns.common import (
     plan_and_apply,
 )
 from trimq.cli.nouns.directory import directory_option, update_targets
-from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
+from trimq.cli.output import echo, fail, json_option, print_fields, print_json, print_table, yes_option
+from trimq.cli.shared import broker as shared
+from trimq.cli.shared import diverged
 from trimq.cli.stores import recover
 from trimq.typed_values import name_servers
 
@@ -45,7 +48,7 @@ _wait: Callable[[Any], Any] = click.option(
 )
 
 
-@click.group("broker", cls=OrderedGroup, epilog="Replication strategies and suspect logs: trimq admin group -h.")
+@click.group("broker", cls=OrderedGroup, epilog="Replication strategies: trimq admin group -h.")
 def command() -> None:
     """Replica groups: state, configuration, leaders and members.
 
@@ -250,6 +253,51 @@ def remove_replica(yes: bool, **options: Any) -> None:
 
 
 command.add_command(recover)
+
+
+@command.command("trust-log")
+@_name
+@_node
+@click.option("--address", default="", metavar="HOST:PORT", help="Its client address, if no name server lists it.")
+@click.option("--accept-loss", is_flag=True, help="Accept the possible loss of data.")
+@common_options
+@with_admin
+async def trust_log(admin: Admin, group: str, node: str, address: str, accept_loss: bool, as_json: bool) -> None:
+    """Allow a suspect replica to vote and lead with its current log.
+
+    Use this only if no leader can be elected because too many replicas are suspect or permanently lost, or to make a
+    diverged replica adopt the group's log. Without --accept-loss, nothing is changed and the error describes what may
+    be lost.
+    """
+    await shared.trust_log(admin, group, node, address, accept_loss, as_json)
+
+
+@command.group("diverged", cls=OrderedGroup)
+def diverged_messages() -> None:
+    """List and resend messages that a replica group lost.
+
+    A replica that still has them saves them to a FILE in the diverged/ directory of its store.
+    """
+
+
+@diverged_messages.command("list")
+@diverged.file_argument
+@json_option
+def list_diverged(file: Path, as_json: bool) -> None:
+    """List the messages in FILE."""
+    diverged.list_messages(file, as_json)
+
+
+@diverged_messages.command()
+@diverged.file_argument
+@click.option("-b", "--broker", required=True, help="Replica group whose store contains FILE.")
+@common_options
+def resend(file: Path, broker: str, namesrv: str, as_json: bool) -> None:
+    """Resend the messages in FILE to their queues.
+
+    Messages keep their ids. They are not deduplicated, so each run stores them again.
+    """
+    diverged.resend(namesrv, file, broker, as_json)
 
 
 @command.command()
