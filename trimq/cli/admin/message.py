@@ -14,7 +14,6 @@ import click
 
 import trimq
 from trimq.admin.api import Admin
-from trimq.admin.history import Schedule
 from trimq.admin.messages import UNTRACKABLE, Track, known_queue
 from trimq.admin.times import utc
 from trimq.cli.admin.browse import fields, stamp
@@ -30,8 +29,8 @@ from trimq.cli.output import (
     print_table,
     read_time,
     run_async,
-    with_client,
 )
+from trimq.cli.shared import schedules
 from trimq.errors import NoRoute
 from trimq.message.trace import TRACE_TOPIC
 from trimq.plural import plural
@@ -406,9 +405,7 @@ def schedule_set(
     namesrv: str, topic: str, name: str, cron: str, body: str, zone: str, tag: str | None, as_json: bool
 ) -> None:
     """Create or replace a schedule."""
-    content = body.encode("utf-8", "surrogateescape")
-    made = with_client(namesrv, lambda mq: mq.repeat(topic, content, name=name, cron=cron, zone=zone, tag=tag))
-    _print_schedules([made], as_json)
+    schedules.create(namesrv, topic, name, cron, body, zone, tag, as_json)
 
 
 @schedule.command("list")
@@ -418,7 +415,7 @@ def schedule_set(
 @with_admin
 async def schedule_list(admin: Admin, topic: str | None, as_json: bool) -> None:
     """List schedules and their next due times."""
-    _print_schedules(await admin.schedules(topic), as_json)
+    schedules.print_schedules(await admin.schedules(topic), as_json)
 
 
 @schedule.command("cancel")
@@ -432,17 +429,4 @@ async def schedule_cancel(admin: Admin, topic: str, name: str, as_json: bool) ->
 
     Exits with status 1 if the schedule does not exist.
     """
-    if not await admin.cancel_schedule(topic, name):
-        fail(f"topic {topic} has no schedule {name}: see trimq schedule list")
-    if as_json:
-        print_json({"name": name, "cancelled": True})
-    else:
-        echo(f"{name}: cancelled")
-
-
-def _print_schedules(found: Sequence[Schedule], as_json: bool) -> None:
-    if as_json:
-        print_json([{**asdict(each), "due": each.due.isoformat()} for each in found])
-    else:
-        rows = [[s.topic, s.name, s.cron, s.zone, f"{s.due:%Y-%m-%d %H:%M:%S}", s.group] for s in found]
-        print_table(["topic", "name", "cron", "zone", "next (UTC)", "broker"], rows)
+    await schedules.delete(admin, topic, name, as_json)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from trimq.cli import OrderedGroup
-from trimq.cli.nouns.common import common_options, confirm_on_cluster, invoke
+from trimq.cli.nouns.common import call, common_options, confirm_on_cluster
 from trimq.cli.output import yes_option
+from trimq.cli.shared import schedules
 
 __all__ = ["command"]
 
@@ -24,11 +23,9 @@ def command() -> None:
 @command.command("list")
 @click.argument("topic", required=False)
 @common_options
-def list_schedules(**options: Any) -> None:
+def list_schedules(topic: str | None, namesrv: str, as_json: bool) -> None:
     """List schedules and their next due times."""
-    from trimq.cli.admin.message import schedule_list
-
-    invoke(schedule_list, **options)
+    schedules.print_schedules(call(namesrv, lambda admin: admin.schedules(topic)), as_json)
 
 
 @command.command()
@@ -39,11 +36,11 @@ def list_schedules(**options: Any) -> None:
 @click.option("--tag", help="Message tag.")
 @click.option("--zone", default="UTC", show_default=True, help="Time zone, such as Europe/Berlin.")
 @common_options
-def create(**options: Any) -> None:
+def create(
+    topic: str, name: str, cron: str, body: str, tag: str | None, zone: str, namesrv: str, as_json: bool
+) -> None:
     """Create or replace a schedule."""
-    from trimq.cli.admin.message import schedule_set
-
-    invoke(schedule_set, **options)
+    schedules.create(namesrv, topic, name, cron, body, zone, tag, as_json)
 
 
 @command.command()
@@ -51,10 +48,8 @@ def create(**options: Any) -> None:
 @click.argument("name")
 @yes_option
 @common_options
-def delete(topic: str, name: str, yes: bool, **options: Any) -> None:
+def delete(topic: str, name: str, yes: bool, namesrv: str, as_json: bool) -> None:
     """Delete a schedule."""
-    from trimq.cli.admin.message import schedule_cancel
-
     if not yes:
         confirm_on_cluster(f"Delete schedule {name} of {topic}")
-    invoke(schedule_cancel, topic=topic, name=name, **options)
+    call(namesrv, lambda admin: schedules.delete(admin, topic, name, as_json))
