@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import asdict, astuple, dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -23,7 +23,6 @@ from trimq.cli.admin.common import (
     with_admin,
 )
 from trimq.cli.output import (
-    body_fields,
     echo,
     fail,
     json_option,
@@ -33,6 +32,7 @@ from trimq.cli.output import (
     read_time,
     run_async,
 )
+from trimq.cli.shared.messages import fields, stamp
 from trimq.client.model import to_ms
 from trimq.errors import NoRoute
 from trimq.escape import safe_json
@@ -345,28 +345,3 @@ async def _measured(producer: trimq.Producer, name: str, queue: trimq.Queue, amo
         return SendTime(name, 0, failed, 0.0, 0.0, 0.0, 0.0, reason)
     p50, p99 = took[len(took) // 2], took[min(len(took) - 1, len(took) * 99 // 100)]
     return SendTime(name, len(took), failed, sum(took) / len(took), p50, p99, took[-1], reason)
-
-
-def fields(found: trimq.Received) -> dict[str, Any]:  # Any: JSON values
-    return {
-        "id": found.id,
-        "offset_id": found.offset_id,
-        "topic": found.queue.topic,
-        "broker": found.queue.group,
-        "queue": found.queue.id,
-        "offset": found.offset,
-        "tag": found.tag,
-        "keys": list(found.keys),
-        "attempt": found.attempt,
-        "born": stamp(found.born_ms),
-        "born_host": found.born_host,
-        "stored": stamp(found.stored_ms),
-        "properties": dict(found.all_properties),
-        **body_fields(found.body),
-    }
-
-
-def stamp(millis: int) -> str:
-    return (
-        datetime.fromtimestamp(millis / 1000, tz=UTC).isoformat(sep=" ", timespec="milliseconds").removesuffix("+00:00")
-    )

@@ -6,17 +6,14 @@ messages, and `schedule` cron schedules.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import asdict
 from datetime import datetime
 
 import click
 
 import trimq
 from trimq.admin.api import Admin
-from trimq.admin.messages import UNTRACKABLE, Track, known_queue
+from trimq.admin.messages import UNTRACKABLE, known_queue
 from trimq.admin.times import utc
-from trimq.cli.admin.browse import fields, stamp
 from trimq.cli.admin.common import (
     with_admin,
 )
@@ -30,10 +27,10 @@ from trimq.cli.output import (
     read_time,
     run_async,
 )
+from trimq.cli.shared import messages as shared
 from trimq.cli.shared import schedules
-from trimq.errors import NoRoute
+from trimq.cli.shared.messages import fields
 from trimq.message.trace import TRACE_TOPIC
-from trimq.plural import plural
 
 __all__ = [
     "fields",
@@ -68,11 +65,7 @@ async def show(admin: Admin, id: str, topic: str, as_json: bool) -> None:
 
     An offset id works even if the broker whose address it contains no longer exists.
     """
-    found = await _one(admin, id, topic)
-    if as_json:
-        print_json(fields(found))
-    else:
-        _print(found)
+    await shared.show(admin, id, topic, as_json)
 
 
 @message.command("find")
@@ -116,12 +109,7 @@ async def track(admin: Admin, id: str, topic: str, as_json: bool) -> None:
 
     Exits with status 1 if this is unknown for any group.
     """
-    tracks = await admin.track(await _one(admin, id, topic))
-    if as_json:
-        print_json(_plain(tracks))
-    else:
-        _print_tracks(tracks)
-    _require_known(tracks)
+    await shared.track(admin, id, topic, as_json)
 
 
 @message.command("trace")
@@ -132,17 +120,7 @@ async def track(admin: Admin, id: str, topic: str, as_json: bool) -> None:
 @with_admin
 async def trace(admin: Admin, id: str, trace_topic: str, as_json: bool) -> None:
     """Show a message's trace: sends, deliveries and latencies."""
-    found = await admin.trace(id, trace_topic)
-    if as_json:
-        print_json([asdict(each) for each in found])
-        return
-    print_table(
-        ["step", "group", "topic", "at (UTC)", "ms", "ok", "attempt", "host"],
-        [
-            [s.what, s.group, s.topic, stamp(s.at_ms) if s.at_ms else "", s.cost_ms, s.success, s.attempt, s.host]
-            for s in found
-        ],
-    )
+    await shared.trace(admin, id, trace_topic, as_json)
 
 
 @message.command("consume")
@@ -162,7 +140,7 @@ async def consume(admin: Admin, id: str, topic: str, group: str, client: str, as
 
 
 async def _consume(admin: Admin, id: str, topic: str, group: str, client: str, as_json: bool) -> None:
-    result = await admin.consume_directly(group, client, await _one(admin, id, topic))
+    result = await admin.consume_directly(group, client, await shared.existing(admin, id, topic))
     if as_json:
         print_json({"result": result.consumeResult, "ms": result.spentTimeMills, "remark": result.remark})
     else:
@@ -209,15 +187,15 @@ async def _query(admin: Admin, id: str, topic: str, group: str | None, client: s
     if group is not None and client is not None:
         await _consume(admin, id, topic, group, client, as_json)
         return
-    found = await _one(admin, id, topic)
+    found = await shared.existing(admin, id, topic)
     tracks = await admin.track(found)
     if as_json:
-        print_json({**fields(found), "tracks": _plain(tracks)})
+        print_json({**fields(found), "tracks": shared.track_rows(tracks)})
     else:
-        _print(found)
+        shared.print_message(found)
         echo()
-        _print_tracks(tracks)
-    _require_known([each for each in tracks if each.detail != UNTRACKABLE])
+        shared.print_tracks(tracks)
+    shared.require_known([each for each in tracks if each.detail != UNTRACKABLE])
 
 
 @click.command("queryMsgByKey")
@@ -258,7 +236,7 @@ async def query_by_offset(admin: Admin, topic: str, broker: str, number: int, of
     if as_json:
         print_json(fields(found))
     else:
-        _print(found)
+        shared.print_message(found)
 
 
 @click.command("sendMessage")
@@ -301,36 +279,6 @@ def send_message(
     run_async(run)
 
 
-async def _one(admin: Admin, id: str, topic: str) -> trimq.Received:
-    found = await admin.message(id, topic)
-    if found is None:
-        advice = "it may have expired" if topic else "for a unique id, pass its topic with -t"
-        raise NoRoute(f"message {id} not found", advice=advice)
-    return found
-
-
-def _plain(tracks: Sequence[Track]) -> list[dict[str, str]]:
-    return [{"group": each.group, "track": each.kind.value, "detail": each.detail} for each in tracks]
-
-
-def _require_known(tracks: Sequence[Track]) -> None:
-    if unknown := [each for each in tracks if each.kind.value == "UNKNOWN"]:
-        fail(f"cannot determine whether {', '.join(each.group for each in unknown)} consumed it: {unknown[0].detail}")
-
-
-def _print_tracks(tracks: Sequence[Track]) -> None:
-    print_table(["group", "status", "detail"], [list(each.values()) for each in _plain(tracks)])
-
-
-def _print(found: trimq.Received) -> None:
-    shown = fields(found)
-    properties = shown.pop("properties")
-    rows = [[name, " ".join(value) if isinstance(value, list) else value] for name, value in shown.items()]
-    print_table(
-        ["field", "value"], [*rows[:-1], *([f"  {name}", value] for name, value in properties.items()), rows[-1]]
-    )
-
-
 def _time(text: str | None, option: str) -> datetime | None:
     return None if text is None else read_time(text, option)
 
@@ -350,17 +298,7 @@ def timer() -> None:
 @with_admin
 async def timer_list(admin: Admin, topic: str | None, count: int, as_json: bool) -> None:
     """List pending delayed messages by due time."""
-    found = (await admin.timers(topic, limit=count))[:count]
-    if as_json:
-        print_json([{**asdict(each), "due": each.due.isoformat(), "sent": each.sent.isoformat()} for each in found])
-        return
-    print_table(
-        ["due (UTC)", "topic", "broker", "queue", "id", "keys", "bytes", "rolled"],
-        [
-            [f"{t.due:%Y-%m-%d %H:%M:%S}", t.topic, t.group, t.queue, t.id, " ".join(t.keys), t.body_bytes, t.rolled]
-            for t in found
-        ],
-    )
+    await shared.list_delayed(admin, topic, count, as_json)
 
 
 @timer.command("cancel")
@@ -374,17 +312,7 @@ async def timer_cancel(admin: Admin, topic: str, ids: tuple[str, ...], as_json: 
 
     Prints one result per message. Exits with status 1 if any was not pending.
     """
-    ids = tuple(dict.fromkeys(ids))
-    done = await admin.cancel_timers(topic, ids)
-    results = [{"id": wanted, "cancelled": cancelled} for wanted, cancelled in zip(ids, done, strict=True)]
-    if as_json:
-        print_json(results)
-    else:
-        for result in results:
-            echo(f"{result['id']}: {'cancelled' if result['cancelled'] else 'not pending'}")
-    missed = sum(not result["cancelled"] for result in results)
-    if missed:
-        fail(f"could not cancel {missed} of {plural(len(results), 'message')}: not pending")
+    await shared.cancel_delayed(admin, topic, ids, as_json)
 
 
 @click.group("schedule")

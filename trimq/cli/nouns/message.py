@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trimq.cli import OrderedGroup
-from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster, invoke
+from trimq.cli.admin.common import with_admin
+from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster
 from trimq.cli.output import echo, print_json, print_table, read_time, yes_option
+from trimq.cli.shared import messages as shared
 from trimq.plural import plural
 
 if TYPE_CHECKING:
@@ -36,10 +38,8 @@ def command() -> None:
 
 
 def _print(messages: Sequence[Received], as_json: bool) -> None:
-    from trimq.cli.admin.browse import fields
-
     if as_json:
-        print_json([fields(each) for each in messages])
+        print_json([shared.fields(each) for each in messages])
     elif messages:
         rows = [[m.id, ago(m.stored_ms), f"[{m.tag}] " * bool(m.tag) + body_preview(m.body)] for m in messages]
         print_table(["id", "stored", "[tag] body"], rows, clip=True)
@@ -96,22 +96,20 @@ def search(topic: str, key: str, since: str | None, until: str | None, limit: in
 @_id
 @_topic
 @common_options
-def show(**options: Any) -> None:
+@with_admin
+async def show(admin: Admin, id: str, topic: str, as_json: bool) -> None:
     """Show one message with its properties."""
-    from trimq.cli.admin import message
-
-    invoke(message.show, **options)
+    await shared.show(admin, id, topic, as_json)
 
 
 @command.command()
 @_id
 @_topic
 @common_options
-def track(**options: Any) -> None:
+@with_admin
+async def track(admin: Admin, id: str, topic: str, as_json: bool) -> None:
     """Show which consumer groups have consumed a message."""
-    from trimq.cli.admin import message
-
-    invoke(message.track, **options)
+    await shared.track(admin, id, topic, as_json)
 
 
 @command.command()
@@ -120,14 +118,13 @@ def track(**options: Any) -> None:
     "--trace-topic", default="RMQ_SYS_TRACE_TOPIC", show_default=True, help="Topic that clients write traces to."
 )
 @common_options
-def trace(**options: Any) -> None:
+@with_admin
+async def trace(admin: Admin, id: str, trace_topic: str, as_json: bool) -> None:
     """Show a message's trace: sends, deliveries and latencies.
 
     ID may also be a key. Only clients that have tracing enabled appear.
     """
-    from trimq.cli.admin import message
-
-    invoke(message.trace, **options)
+    await shared.trace(admin, id, trace_topic, as_json)
 
 
 @command.command()
@@ -141,11 +138,10 @@ def trace(**options: Any) -> None:
     help="Show at most N.  [default: 100]",
 )
 @common_options
-def delayed(**options: Any) -> None:
+@with_admin
+async def delayed(admin: Admin, topic: str | None, count: int, as_json: bool) -> None:
     """List delayed messages that are not due yet."""
-    from trimq.cli.admin import message
-
-    invoke(message.timer_list, **options)
+    await shared.list_delayed(admin, topic, count, as_json)
 
 
 @command.command()
@@ -153,13 +149,11 @@ def delayed(**options: Any) -> None:
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 @yes_option
 @common_options
-def cancel(topic: str, ids: tuple[str, ...], yes: bool, **options: Any) -> None:
+def cancel(topic: str, ids: tuple[str, ...], yes: bool, namesrv: str, as_json: bool) -> None:
     """Cancel delayed messages so that they are never delivered.
 
     Exits with status 1 if any was not pending.
     """
-    from trimq.cli.admin import message
-
     if not yes:
         confirm_on_cluster(f"Cancel {plural(len(set(ids)), 'delayed message')} of {topic}")
-    invoke(message.timer_cancel, topic=topic, ids=ids, **options)
+    call(namesrv, lambda admin: shared.cancel_delayed(admin, topic, ids, as_json))
