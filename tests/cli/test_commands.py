@@ -17,8 +17,8 @@ from click.testing import CliRunner
 from tests.cli.helpers.commands import commands
 from trimq.cli import main
 from trimq.cli.admin import command as admin
-from trimq.cli.admin.dlq import _content
 from trimq.cli.output import print_table, progress, run_async
+from trimq.cli.shared.dead_letters import _content
 from trimq.errors import NoRoute
 
 

@@ -28,7 +28,7 @@ from typing import Literal
 from msgspec import to_builtins
 
 from trimq.admin.base import AdminBase
-from trimq.admin.consumers import put_group, redrive_group
+from trimq.admin.consumers import GroupAdmin, put_group, redrive_group
 from trimq.admin.messages import FOREVER_MS, read_page
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, in_parallel, optional
@@ -64,6 +64,7 @@ __all__ = [
     "Reasons",
     "Redriven",
     "open_since",
+    "require_group",
 ]
 
 log = library_log(__name__)
@@ -586,3 +587,11 @@ def _dead_letter(message: Received, *, redriven: bool) -> DeadLetterMessage:
         message.all_properties.get(DLQ_ERROR_TYPE, ""),
         from_ms(int(failed_ms)) if failed_ms.isdecimal() else None,
     )
+
+
+async def require_group(admin: GroupAdmin, group: str) -> None:
+    """Raise `NoRoute` for an unknown group, so that a typo is not mistaken for a group without dead letters."""
+    if group != QUARANTINE_GROUP:
+        check_group(group)
+        with suppress(BadRequest):  # the group exists, but its policy differs between replica groups
+            await admin.retry_policy(group)

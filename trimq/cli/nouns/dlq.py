@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import asdict
 from shlex import quote
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
 from trimq.cli import OrderedGroup
-from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster, invoke, report, visible
+from trimq.cli.admin.common import with_admin
+from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster, report, visible
 from trimq.cli.output import echo, print_json, print_table, yes_option
+from trimq.cli.shared import dead_letters as shared
 from trimq.plural import plural
 
 if TYPE_CHECKING:
@@ -40,14 +42,6 @@ def command() -> None:
       trimq dlq show billing             # show why they failed
       trimq dlq redrive billing --all    # deliver them again
     """
-
-
-async def _require_group(admin: Admin, group: str) -> None:
-    """Raise for an unknown group, so that a typo is not mistaken for a group without dead letters."""
-    from trimq.message.names import QUARANTINE_GROUP
-
-    if group != QUARANTINE_GROUP:
-        await admin.group_info(group)
 
 
 def _cause(error_type: str, reason: str) -> str:
@@ -84,7 +78,7 @@ def list_letters(group: str | None, redriven: bool, limit: int | None, namesrv: 
 
 
 def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json: bool) -> None:
-    from trimq.cli.admin.dlq import letter_fields
+    from trimq.admin.dead_letters import require_group
 
     async def read(admin: Admin) -> list[DeadLetterMessage]:
         found: list[DeadLetterMessage] = []
@@ -96,12 +90,12 @@ def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json
             if not (cursor := page.cursor):
                 break
         if not found:
-            await _require_group(admin, group)
+            await require_group(admin, group)
         return found
 
     letters = call(namesrv, read)
     if as_json:
-        print_json([letter_fields(each) for each in letters[:limit]])
+        print_json([shared.letter_fields(each) for each in letters[:limit]])
     elif letters:
         rows = [
             [
@@ -125,16 +119,16 @@ def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json
 @common_options
 def show(group: str, id: str | None, namesrv: str, as_json: bool) -> None:
     """Show why a group's messages failed, or one dead letter in full."""
-    if id is not None:
-        from trimq.cli.admin.dlq import show_letter
+    from trimq.admin.dead_letters import require_group
 
-        invoke(show_letter, group=group, wanted=id, namesrv=namesrv, as_json=as_json)
+    if id is not None:
+        call(namesrv, lambda admin: shared.show(admin, group, id, as_json))
         return
 
     async def read(admin: Admin) -> Reasons:
         found = await admin.dead_letter_reasons(group)
         if not found.reasons:
-            await _require_group(admin, group)
+            await require_group(admin, group)
         return found
 
     found = call(namesrv, read)
@@ -159,16 +153,17 @@ def show(group: str, id: str | None, namesrv: str, as_json: bool) -> None:
 @click.option("-a", "--all", "everything", is_flag=True, help="Redrive all open dead letters of the group.")
 @_to
 @common_options
-def redrive(ids: tuple[str, ...], everything: bool, **options: Any) -> None:
+@with_admin
+async def redrive(
+    admin: Admin, group: str, ids: tuple[str, ...], everything: bool, to: Literal["group", "topic"], as_json: bool
+) -> None:
     """Deliver dead letters again.
 
     Their attempt count is reset. Exits with status 1 if any could not be sent.
     """
-    from trimq.cli.admin.dlq import redrive_letters
-
     if everything == bool(ids):
         raise click.UsageError("specify either dead letter IDs or --all")
-    invoke(redrive_letters, ids=ids, everything=everything, **options)
+    await shared.redrive(admin, group, ids, to, None, as_json)
 
 
 @command.command()
@@ -182,14 +177,23 @@ def redrive(ids: tuple[str, ...], everything: bool, **options: Any) -> None:
 )
 @_to
 @common_options
-def edit(**options: Any) -> None:
+@with_admin
+async def edit(
+    admin: Admin,
+    group: str,
+    wanted: str,
+    body: str | None,
+    tag: str | None,
+    keys: tuple[str, ...],
+    changes: tuple[str, ...],
+    to: Literal["group", "topic"],
+    as_json: bool,
+) -> None:
     """Redrive an edited copy of a dead letter.
 
     If the body changes, the copy gets a new id, and the property ORIGIN_MESSAGE_ID holds the old one.
     """
-    from trimq.cli.admin.dlq import edit_letter
-
-    invoke(edit_letter, **options)
+    await shared.edit(admin, group, wanted, body, tag, keys, changes, to, as_json)
 
 
 @command.command()
@@ -198,12 +202,13 @@ def edit(**options: Any) -> None:
 @common_options
 def purge(group: str, yes: bool, namesrv: str, as_json: bool) -> None:
     """Delete all dead letters of a group."""
+    from trimq.admin.dead_letters import require_group
     from trimq.message.names import dlq_topic
 
     async def totals(admin: Admin) -> tuple[int, int]:
         queues = await admin.dead_letter_queues(group)
         if not queues:
-            await _require_group(admin, group)
+            await require_group(admin, group)
         return sum(each.total for each in queues), sum(each.open for each in queues)
 
     total, still_open = call(namesrv, totals)
