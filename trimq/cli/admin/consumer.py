@@ -62,7 +62,6 @@ __all__ = [
     "delete_group",
     "group_config",
     "list_groups",
-    "read_position",
     "read_retry_delays",
     "reset_by_time",
     "savepoint",
@@ -313,7 +312,7 @@ async def reset(
 
     Running members move to the new position immediately.
     """
-    place = read_position(to)
+    place = shared.read_position(to)
     if isinstance(place, int) and queue is None:
         fail(
             f"--to {to} is an offset, which requires -q BROKER:NUMBER; for a time, use a format like 2031-05-01T12:00",
@@ -396,7 +395,7 @@ async def skip(admin: Admin, group: str, topic: str, as_json: bool) -> None:
 
     Messages in the group's retry topics, and push retries that are waiting for their delay, are still delivered.
     """
-    await _reset(admin, group, topic, read_position("last"), None, True, as_json)
+    await _reset(admin, group, topic, shared.read_position("last"), None, True, as_json)
 
 
 @consumer.command("clone")
@@ -408,11 +407,7 @@ async def skip(admin: Admin, group: str, topic: str, as_json: bool) -> None:
 @with_admin
 async def clone(admin: Admin, source: str, destination: str, topic: str, as_json: bool) -> None:
     """Copy one consumer group's offsets to another."""
-    await admin.clone(source, destination, topic)
-    if as_json:
-        print_json({"source": source, "destination": destination, "topic": topic or None})
-    else:
-        echo(f"copied the offsets of {source} to {destination}")
+    await shared.clone(admin, source, destination, topic, as_json)
 
 
 @consumer.command("where")
@@ -433,15 +428,6 @@ async def where(admin: Admin, group: str, topic: str, as_json: bool) -> None:
         for queue, offset in sorted(table.items())
     ]
     print_table(["client", "broker", "queue", "offset"], rows)
-
-
-def read_position(text: str) -> Position:
-    word = text.strip().lower()
-    if word in ("first", "last", "now"):
-        return Start.FIRST if word == "first" else Start.LAST
-    if word.isascii() and word.isdigit():
-        return int(word)
-    return read_time(text, "--to")
 
 
 def _queue(topic: str, text: str) -> Queue:

@@ -10,17 +10,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from trimq.cli import OrderedGroup
+from trimq.cli.admin.common import with_admin
 from trimq.cli.nouns.common import (
     ago,
     call,
     common_options,
     confirm_on_cluster,
     dry_run_option,
-    invoke,
     report,
     visible,
 )
-from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, yes_option
+from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
+from trimq.cli.shared import offsets
+from trimq.cli.shared.members import list_members, show_status
 from trimq.errors import BadRequest
 from trimq.message.names import is_derived
 from trimq.plural import plural
@@ -176,17 +178,16 @@ def _delays(delays: Any) -> str:  # Any: `RetryPolicy.delays`
 @click.argument("client", required=False)
 @click.option("--stacks", is_flag=True, help="Show the stack traces of each member's threads or tasks.")
 @common_options
-def members(group: str, client: str | None, stacks: bool, **options: Any) -> None:
+@with_admin
+async def members(admin: Admin, group: str, client: str | None, stacks: bool, as_json: bool) -> None:
     """List a group's connected members, or inspect one.
 
     With CLIENT (a client id), shows that member's queues and its success and failure rates.
     """
-    from trimq.cli.admin.connections import consumer_connection, consumer_status
-
     if client is None and not stacks:
-        invoke(consumer_connection, group=group, **options)
+        await list_members(admin, group, None, as_json)
     else:
-        invoke(consumer_status, group=group, client=client, stacks=stacks, **options)
+        await show_status(admin, group, client, None, stacks, as_json)
 
 
 def _settings(command: Callable[..., None]) -> Callable[..., None]:
@@ -302,10 +303,15 @@ def reset(
     Example:
       trimq group reset billing orders --to 2h
     """
-    from trimq.cli.admin.consumer import read_position
+    _reset(group, topic, to, queue, dry_run, yes, namesrv, as_json)
+
+
+def _reset(
+    group: str, topic: str, to: str, queue: str | None, dry_run: bool, yes: bool, namesrv: str, as_json: bool
+) -> None:
     from trimq.client.model import Start
 
-    position = read_position(to)
+    position = offsets.read_position(to)
     if isinstance(position, int) and queue is None:
         fail(
             f"--to {to} is an offset, which requires --queue; for a time, use a format like 2031-05-01T12:00 or 90m", 2
@@ -370,12 +376,12 @@ def _effect(moves: Collection[_Move]) -> str:
 @dry_run_option
 @yes_option
 @common_options
-def skip(**options: Any) -> None:
+def skip(group: str, topic: str, dry_run: bool, yes: bool, namesrv: str, as_json: bool) -> None:
     """Skip a group's backlog in a topic.
 
     This is `reset --to last`. Pending retries are still delivered.
     """
-    invoke(reset, to="last", **options)
+    _reset(group, topic, "last", None, dry_run, yes, namesrv, as_json)
 
 
 @command.command()
@@ -384,13 +390,11 @@ def skip(**options: Any) -> None:
 @click.option("-t", "--topic", default="", help="Only in this topic.")
 @yes_option
 @common_options
-def clone(source: str, destination: str, yes: bool, **options: Any) -> None:
+def clone(source: str, destination: str, topic: str, yes: bool, namesrv: str, as_json: bool) -> None:
     """Copy one group's offsets to another group."""
-    from trimq.cli.admin import consumer
-
     if not yes:
         confirm_on_cluster(f"Replace the offsets of {destination} with those of {source}")
-    invoke(consumer.clone, source=source, destination=destination, **options)
+    call(namesrv, lambda admin: offsets.clone(admin, source, destination, topic, as_json))
 
 
 @command.command()
@@ -399,14 +403,14 @@ def clone(source: str, destination: str, yes: bool, **options: Any) -> None:
 @click.option("--into", metavar="GROUP", help="Also start this new consumer group at those offsets.")
 @click.option("-t", "--topic", "topics", multiple=True, help="Only this topic. Repeatable.")
 @common_options
-def history(into: str | None, **options: Any) -> None:
+@with_admin
+async def history(admin: Admin, group: str, at: str, into: str | None, topics: tuple[str, ...], as_json: bool) -> None:
     """Show the offsets that a group had at a past time."""
-    from trimq.cli.admin import consumer
-
+    found = await admin.offsets_at(group, read_time(at, "--at"), *topics)
     if into is None:
-        invoke(consumer.history, **options)
+        offsets.print_offsets(found, as_json)
     else:
-        invoke(consumer.replay, into=into, **options)
+        await offsets.replay(admin, into, found, as_json)
 
 
 @command.command()

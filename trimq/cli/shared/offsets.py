@@ -11,15 +11,24 @@ from trimq.cli.output import (
     fail,
     print_json,
     print_table,
+    read_time,
 )
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
     from trimq.admin.history import Savepoint
-    from trimq.client.model import Queue
+    from trimq.client.model import Position, Queue
 
 
-__all__ = ["delete_savepoint", "list_savepoints", "print_offsets", "print_savepoints", "replay"]
+__all__ = [
+    "clone",
+    "delete_savepoint",
+    "list_savepoints",
+    "print_offsets",
+    "print_savepoints",
+    "read_position",
+    "replay",
+]
 
 
 def print_savepoints(savepoints: Sequence[Savepoint], as_json: bool) -> None:
@@ -56,3 +65,22 @@ async def delete_savepoint(admin: Admin, name: str, as_json: bool) -> None:
 async def replay(admin: Admin, into: str, offsets: Mapping[Queue, int], as_json: bool) -> None:
     await admin.replay(into, offsets)
     print_offsets(offsets, as_json)
+
+
+async def clone(admin: Admin, source: str, destination: str, topic: str, as_json: bool) -> None:
+    await admin.clone(source, destination, topic)
+    if as_json:
+        print_json({"source": source, "destination": destination, "topic": topic or None})
+    else:
+        echo(f"copied the offsets of {source} to {destination}")
+
+
+def read_position(text: str) -> Position:
+    from trimq.client.model import Start
+
+    word = text.strip().lower()
+    if word in ("first", "last", "now"):
+        return Start.FIRST if word == "first" else Start.LAST
+    if word.isascii() and word.isdigit():
+        return int(word)
+    return read_time(text, "--to")
