@@ -14,6 +14,7 @@ from tests.cli.helpers.output_values import says
 from tests.cli.site import open_site
 from trimq import bench
 from trimq.cli import output
+from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
 
 pytestmark = pytest.mark.trio
 
@@ -78,6 +79,12 @@ async def test_a_topic_is_extended_with_its_settings(monkeypatch, autojump_clock
         for line, reason in (("K", "compacted"), ("L", "topic spread L"), ("X", "not exist"), ("N --to X", "X")):
             result = await site.run(f"topic extend {line}")
             assert (result.exit_code, reason in result.stderr) == (1, True), result.output
+
+
+async def test_a_plan_with_too_many_logical_queues_is_refused(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        result = await site.run(f"topic spread L -q {LOGICAL_QUEUES_MAX + 1} --dry-run")
+        assert (result.exit_code, result.stdout, "at most" in result.stderr) == (1, "", True)
 
 
 async def test_consumer_groups(monkeypatch, autojump_clock):

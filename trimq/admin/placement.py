@@ -22,7 +22,14 @@ from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_deriv
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import ClusterInfo, MappingDetail, MappingItem
-from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, MoveQueues, TopicConfig, TopicConfigTable
+from trimq.wire.body.topic_config import (
+    CLEANUP_POLICY,
+    COMPACTION,
+    LOGICAL_QUEUES_MAX,
+    MoveQueues,
+    TopicConfig,
+    TopicConfigTable,
+)
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.group import RemoveGroupHeader
@@ -127,6 +134,37 @@ class Placement:
         if not groups or not self.leaders.keys() >= set(groups):
             unknown = ", ".join(sorted(set(groups) - self.leaders.keys())) or "for the queues"
             raise NoRoute(f"found no replica group {unknown}", advice=f"available: {', '.join(self.leaders) or 'none'}")
+
+    async def spread(
+        self, queues: int | None, groups: Sequence[str] = (), cluster: str | None = None
+    ) -> dict[int, str]:
+        """Return the owners that balance `queues` queues, by default the existing ones, with the fewest moves.
+
+        `groups` defaults to the cluster's replica groups that are not drained.
+        """
+        has = len(self.chains)
+        if not has and queues is None:
+            raise NoRoute(f"topic {self.topic} does not exist", advice="create it with --queues N")
+        if queues is not None and queues < has:
+            raise BadRequest(
+                f"topic {self.topic} has {plural(has, 'logical queue')}, and the number cannot be reduced",
+                advice="you can spread them over fewer replica groups",
+            )
+        if queues is not None and queues > LOGICAL_QUEUES_MAX:
+            raise BadRequest(f"a topic can have at most {LOGICAL_QUEUES_MAX} logical queues, not {queues}", advice="")
+        clusters = (await self.session.cluster(cluster)).clusterAddrTable
+        if not groups and cluster is None and len(clusters) > 1:
+            raise NoRoute(f"found {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
+        chosen = groups or await not_drained(self.session, clusters[cluster] if cluster else list(self.leaders))
+        self.check(chosen)
+        return even_shares(self.owners, queues or has, chosen)
+
+    def moved(self, queue: int, to: str) -> dict[int, str]:
+        """Return the owners after one queue has moved."""
+        self.check([to])
+        if queue not in self.chains:
+            raise NoRoute(f"{self.topic} has no logical queue {queue}", advice=f"see trimq topic show {self.topic}")
+        return {**self.owners, queue: to}
 
     async def change(self, wanted: Mapping[int, str]) -> None:
         """Move each queue to the given owner, creating the queues that do not exist yet."""

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import click
 import trio
 
 from trimq.admin.api import Admin
-from trimq.admin.placement import Drain, Placement, even_shares, not_drained
+from trimq.admin.placement import Drain
 from trimq.cli.admin.common import (
     cluster_option,
     with_admin,
 )
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
-from trimq.errors import BadRequest, NoRoute
-from trimq.plural import plural
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json
+from trimq.cli.shared import topics as shared
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
 
 __all__ = ["drain", "remove", "topic"]
@@ -55,21 +54,7 @@ async def spread(
 
     Rebalancing moves as few queues as possible.
     """
-    placement = await Placement.of(admin.session, name)
-    has = len(placement.chains)
-    if not has and queues is None:
-        raise NoRoute(f"topic {name} does not exist", advice="create it with --queues N")
-    if queues is not None and queues < has:
-        raise BadRequest(
-            f"topic {name} has {plural(has, 'logical queue')}, and the number cannot be reduced",
-            advice="you can spread them over fewer replica groups",
-        )
-    clusters = (await admin.session.cluster(cluster)).clusterAddrTable
-    if not groups and cluster is None and len(clusters) > 1:
-        raise NoRoute(f"found {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
-    chosen = groups or await not_drained(admin.session, clusters[cluster] if cluster else list(placement.leaders))
-    placement.check(chosen)
-    await _apply(placement, even_shares(placement.owners, queues or has, chosen), yes, as_json)
+    await shared.spread(admin, name, queues, groups, cluster, yes, as_json)
 
 
 @topic.command("move")
@@ -82,40 +67,7 @@ async def spread(
 @with_admin
 async def move(admin: Admin, name: str, queue: int, to: str, yes: bool, as_json: bool) -> None:
     """Move one logical queue to another replica group."""
-    placement = await Placement.of(admin.session, name)
-    placement.check([to])
-    if queue not in placement.chains:
-        raise NoRoute(f"{name} has no logical queue {queue}", advice=f"see trimq topic show {name}")
-    await _apply(placement, {**placement.owners, queue: to}, yes, as_json)
-
-
-async def _apply(placement: Placement, wanted: Mapping[int, str], yes: bool, as_json: bool) -> None:
-    owners, began = placement.owners, trio.current_time()
-    if yes:
-        await placement.change(wanted)
-        route = await placement.session.route(placement.topic)
-        if route is not None and not route.logical_queues:
-            fail(
-                f"the name server reports {placement.topic} as a plain topic: upgrade the name server before clients "
-                "use the topic"
-            )
-    older = {queue: sorted({each.bname for each in chain[:-1]}) for queue, chain in placement.chains.items()}
-    if as_json:
-        rows = [{"queue": q, "from": owners.get(q), "to": to, "older": older.get(q, [])} for q, to in wanted.items()]
-        print_json({"topic": placement.topic, "done": yes, "queues": rows})
-        return
-    print_table(
-        ["queue", "group", "moves to", "older messages in"],
-        [
-            [q, owners.get(q, "(new)"), "" if to == owners.get(q) else to, " ".join(older.get(q, ()))]
-            for q, to in wanted.items()
-        ],
-    )
-    new, moves = len(wanted) - len(owners), sum(wanted[queue] != owner for queue, owner in owners.items())
-    if yes:
-        echo(f"{new} created, {moves} moved, in {trio.current_time() - began:.2f} s")
-    else:
-        echo(f"{new} to create, {moves} to move" + (": pass --yes to apply" if new or moves else ""))
+    await shared.move(admin, name, queue, to, yes, as_json)
 
 
 @click.command("drain")

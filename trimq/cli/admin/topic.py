@@ -21,6 +21,7 @@ from trimq.cli.admin.common import (
     yes_option,
 )
 from trimq.cli.output import echo, json_option, namesrv_option, print_json, print_table, read_time
+from trimq.cli.shared.topics import print_retention
 from trimq.client.model import Queue, to_ms
 from trimq.message.allocation import Averagely
 from trimq.message.names import LOGICAL_GROUP
@@ -183,12 +184,7 @@ async def topic_retention(
         change = admin.set_retention(topic, age=age, queue_size=queue_size, cluster=cluster, broker=broker)
         await report_change(topic, change, as_json)
         return
-    brokers = (await admin.topic_info(topic, cluster=cluster, broker=broker)).brokers
-    rows = [[name, each.retention.age or "off", each.retention.queue_size or "off"] for name, each in brokers.items()]
-    if as_json:
-        print_json([dict(zip(("broker", "age", "queue_size"), row, strict=True)) for row in rows])
-    else:
-        print_table(["broker", "age", "queue size"], rows)
+    print_retention(await admin.topic_info(topic, cluster=cluster, broker=broker), as_json)
 
 
 @click.command("purgeTopic")

@@ -23,6 +23,7 @@ __all__ = [
     "call",
     "common_options",
     "confirm_on_cluster",
+    "confirm_plan",
     "dry_run_option",
     "invoke",
     "plan_and_apply",
@@ -93,6 +94,25 @@ def plan_and_apply(
     if not yes:
         confirm_on_cluster(action, *consequences)
     invoke(command, yes=True, **parameters)
+
+
+def confirm_plan(
+    namesrv: str,
+    change: Callable[[Admin, bool], Awaitable[None]],
+    action: str,
+    *consequences: str,
+    yes: bool,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    """Print the plan with `change(admin, False)`, confirm, and apply it with `change(admin, True)`."""
+    if dry_run or not (yes or as_json):
+        call(namesrv, lambda admin: change(admin, False))
+    if dry_run:
+        return
+    if not yes:
+        confirm_on_cluster(action, *consequences)
+    call(namesrv, lambda admin: change(admin, True))
 
 
 def report(summary: str, outcomes: Sequence[Outcome], as_json: bool) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
@@ -15,15 +15,14 @@ from trimq.cli.nouns.common import (
     call,
     common_options,
     confirm_on_cluster,
+    confirm_plan,
     dry_run_option,
-    invoke,
-    plan_and_apply,
     report,
     restriction,
     visible,
 )
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
-from trimq.errors import BadRequest
+from trimq.cli.shared import topics as shared
 from trimq.plural import plural
 
 if TYPE_CHECKING:
@@ -165,7 +164,7 @@ def create(
 
     For logical queues, which can move between replica groups, use `trimq topic spread` instead.
     """
-    from trimq.admin.placement import not_drained
+    from trimq.admin.new_topic import new_topic
     from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME
 
     if priority and lite:
@@ -175,53 +174,15 @@ def create(
     settings |= {KEEP_TIME: age, KEEP_BYTES: queue_size}
     if any("," in (value or "") for value in settings.values()):
         fail("--age and --queue-size require a number with a unit, such as 2d or 1.5GiB", 2)
-    attributes = ",".join(f"+{name}={value}" for name, value in settings.items() if value not in (None, "off"))
-
-    async def put(admin: Admin) -> list[Outcome]:
-        known = [each.name for each in (await admin.cluster()).groups]
-        holders = [name for each in await admin.list_topics(system=True) if each.name == topic for name in each.brokers]
-        if holders and not (broker or if_missing) and await _is_untouched(admin, topic, queues, settings):
-            # An interrupted run created it in these replica groups.
-            unfinished = [name for name in await not_drained(admin.session, known) if name not in holders]
-            if unfinished:
-                return await put_in(admin, unfinished)
-        if holders and broker in (None, *holders):
-            if if_missing:
-                return []
-            lacking = "" if broker else ", ".join(name for name in known if name not in holders)
-            advice = f"trimq topic extend adds it to {lacking}" if lacking else "change it with trimq topic update"
-            raise BadRequest(f"topic {topic} already exists in {', '.join(holders)}", advice=advice)
-        if holders and (info := await admin.topic_info(topic)).logical_queues:
-            raise BadRequest(f"{topic} has logical queues", advice="move them with trimq topic spread")
-        if holders and info.compacted:
-            raise BadRequest(f"topic {topic} is compacted, so its keys cannot move out of {', '.join(holders)}")
-        active = [] if broker else await not_drained(admin.session, known)
-        return await put_in(admin, active if 0 < len(active) < len(known) else [])
-
-    async def put_in(admin: Admin, groups: Sequence[str]) -> list[Outcome]:
-        return await admin.put_topic(
-            topic, read_queues=queues, write_queues=queues, attributes=attributes, broker=broker, groups=groups
-        )
-
-    outcomes = call(namesrv, put)
+    outcomes = call(
+        namesrv, lambda admin: new_topic(admin, topic, queues, settings, broker=broker, if_missing=if_missing)
+    )
     if outcomes or as_json:
         report(
             f"created topic {topic} with {plural(queues, 'queue')}{' each' * (len(outcomes) > 1)}", outcomes, as_json
         )
     else:
         echo(f"topic {topic} already exists, nothing was changed")
-
-
-async def _is_untouched(admin: Admin, topic: str, queues: int, attributes: Mapping[str, str | None]) -> bool:
-    """Return whether a topic has these settings and has never had a message, so that more queues remap no keys."""
-    info = await admin.topic_info(topic)
-    wanted = {name: None if value == "off" else value for name, value in attributes.items()}
-    for found in info.brokers.values():
-        if (found.read_queues, found.write_queues) != (queues, queues):
-            return False
-        if {name: found.attributes.get(name) for name in wanted} != wanted:
-            return False
-    return not info.logical_queues and not any(queue.end for queue in await admin.topic_queues(topic))
 
 
 @command.command()
@@ -291,9 +252,7 @@ def retention(
     fileReservedTime always applies.
     """
     if age is None and queue_size is None:
-        from trimq.cli.admin.topic import topic_retention
-
-        invoke(topic_retention, topic=topic, broker=broker, namesrv=namesrv, as_json=as_json)
+        shared.print_retention(call(namesrv, lambda admin: admin.topic_info(topic, broker=broker)), as_json)
         return
     if not yes and {age, queue_size} - {None, "off"}:
         warning = "Messages over the limit will be deleted, whether or not they were consumed."
@@ -369,14 +328,28 @@ def delete(topic: str, broker: str | None, yes: bool, namesrv: str, as_json: boo
 @dry_run_option
 @yes_option
 @common_options
-def spread(topic: str, on: tuple[str, ...], **options: Any) -> None:
+def spread(
+    topic: str,
+    queues: int | None,
+    on: tuple[str, ...],
+    cluster: str | None,
+    dry_run: bool,
+    yes: bool,
+    namesrv: str,
+    as_json: bool,
+) -> None:
     """Create logical queues, or balance them over replica groups.
 
     Logical queues move between replica groups without copying messages.
     """
-    from trimq.cli.admin import spread
-
-    plan_and_apply(spread.spread, f"Spread {topic}", name=topic, groups=on, **options)
+    confirm_plan(
+        namesrv,
+        lambda admin, apply: shared.spread(admin, topic, queues, on, cluster, apply, as_json),
+        f"Spread {topic}",
+        yes=yes,
+        dry_run=dry_run,
+        as_json=as_json,
+    )
 
 
 @command.command()
@@ -386,8 +359,13 @@ def spread(topic: str, on: tuple[str, ...], **options: Any) -> None:
 @dry_run_option
 @yes_option
 @common_options
-def move(topic: str, queue: int, **options: Any) -> None:
+def move(topic: str, queue: int, to: str, dry_run: bool, yes: bool, namesrv: str, as_json: bool) -> None:
     """Move one logical queue to another replica group."""
-    from trimq.cli.admin import spread
-
-    plan_and_apply(spread.move, f"Move queue {queue} of {topic}", name=topic, queue=queue, **options)
+    confirm_plan(
+        namesrv,
+        lambda admin, apply: shared.move(admin, topic, queue, to, apply, as_json),
+        f"Move queue {queue} of {topic}",
+        yes=yes,
+        dry_run=dry_run,
+        as_json=as_json,
+    )

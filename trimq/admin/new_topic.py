@@ -1,0 +1,65 @@
+"""Creates a topic without ever changing an existing one, unlike `Admin.create_topic` and `Admin.put_topic`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from trimq.admin.api import Admin
+from trimq.admin.session import Outcome
+from trimq.admin.topics import not_drained
+from trimq.errors import BadRequest
+
+__all__ = ["new_topic"]
+
+
+async def new_topic(
+    admin: Admin,
+    topic: str,
+    queues: int,
+    settings: Mapping[str, str | None],
+    *,
+    broker: str | None = None,
+    if_missing: bool = False,
+) -> list[Outcome]:
+    """Create a topic with the attributes `settings` in `broker`, or in all replica groups that are not drained.
+
+    An interrupted call can be repeated. Raises `BadRequest` if the topic exists, or with `if_missing` returns [].
+    """
+    attributes = ",".join(f"+{name}={value}" for name, value in settings.items() if value not in (None, "off"))
+
+    async def put_in(groups: Sequence[str]) -> list[Outcome]:
+        return await admin.put_topic(
+            topic, read_queues=queues, write_queues=queues, attributes=attributes, broker=broker, groups=groups
+        )
+
+    known = [each.name for each in (await admin.cluster()).groups]
+    holders = [name for each in await admin.list_topics(system=True) if each.name == topic for name in each.brokers]
+    if holders and not (broker or if_missing) and await _is_untouched(admin, topic, queues, settings):
+        # An interrupted run created it in these replica groups.
+        unfinished = [name for name in await not_drained(admin.session, known) if name not in holders]
+        if unfinished:
+            return await put_in(unfinished)
+    if holders and broker in (None, *holders):
+        if if_missing:
+            return []
+        lacking = "" if broker else ", ".join(name for name in known if name not in holders)
+        advice = f"trimq topic extend adds it to {lacking}" if lacking else "change it with trimq topic update"
+        raise BadRequest(f"topic {topic} already exists in {', '.join(holders)}", advice=advice)
+    if holders and (info := await admin.topic_info(topic)).logical_queues:
+        raise BadRequest(f"{topic} has logical queues", advice="move them with trimq topic spread")
+    if holders and info.compacted:
+        raise BadRequest(f"topic {topic} is compacted, so its keys cannot move out of {', '.join(holders)}")
+    active = [] if broker else await not_drained(admin.session, known)
+    return await put_in(active if 0 < len(active) < len(known) else [])
+
+
+async def _is_untouched(admin: Admin, topic: str, queues: int, attributes: Mapping[str, str | None]) -> bool:
+    """Return whether a topic has these settings and has never had a message, so that more queues remap no keys."""
+    info = await admin.topic_info(topic)
+    wanted = {name: None if value == "off" else value for name, value in attributes.items()}
+    for found in info.brokers.values():
+        if (found.read_queues, found.write_queues) != (queues, queues):
+            return False
+        if {name: found.attributes.get(name) for name in wanted} != wanted:
+            return False
+    return not info.logical_queues and not any(queue.end for queue in await admin.topic_queues(topic))
