@@ -28,8 +28,8 @@ from broker.config import FlushDiskType
 from broker.env import Env
 from namesrv.config import NamesrvConfig
 from tests.store.helpers.tier import Objects
+from trimq.admin.placement import Drain
 from trimq.cli import main
-from trimq.cli.admin.spread import Drain
 from trimq.errors import TrimqError, first_cause
 from trimq.remoting.system import TrioNetwork
 from trimq.sim import SimNode, SimSettings, Simulation

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, astuple, dataclass
 from functools import partial
 from typing import Any, Literal
@@ -12,7 +12,6 @@ import click
 from trimq.admin.api import Admin
 from trimq.admin.replica_groups import GroupReport, statuses
 from trimq.admin.session import (
-    ReplicaAddress,
     all_groups,
     in_parallel,
     leaders,
@@ -23,9 +22,9 @@ from trimq.cli.admin.common import (
     report_change,
     with_admin,
 )
-from trimq.cli.admin.group import require_observed
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
-from trimq.errors import BrokerError, TrimqError
+from trimq.cli.output import echo, json_option, namesrv_option, print_json, print_table
+from trimq.cli.shared.broker import print_tables, require_observed
+from trimq.errors import BrokerError
 from trimq.wire.body.route import BrokerData
 
 __all__ = [
@@ -59,7 +58,7 @@ async def broker_status(
     admin: Admin, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool
 ) -> None:
     """Show each replica's rates, disk usage and log position."""
-    await _tables(admin.replica_stats, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
+    await print_tables(admin.replica_stats, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
 
 
 @click.command("getBrokerConfig")
@@ -73,42 +72,7 @@ async def get_config(
     admin: Admin, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool
 ) -> None:
     """Show each replica's effective configuration."""
-    await _tables(admin.replica_config, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
-
-
-async def _tables(
-    read: Callable[[str], Awaitable[Mapping[str, str]]],
-    requested: list[ReplicaAddress],
-    keys: tuple[str, ...],
-    as_json: bool,
-) -> None:
-    """Print one table per replica. Exit with status 1 if a replica does not respond."""
-
-    async def one(replica: ReplicaAddress) -> Mapping[str, str] | TrimqError:
-        try:
-            found = await read(replica.address)
-        except TrimqError as error:
-            return error
-        return {key: value for key, value in sorted(found.items()) if not keys or key in keys}
-
-    reported = await in_parallel(requested, one)
-    responses = [
-        (replica, table)
-        for replica, table in zip(requested, reported, strict=True)
-        if not isinstance(table, TrimqError)
-    ]
-    if as_json:
-        if responses:
-            print_json([{"broker": r.broker, "id": r.id, "address": r.address, "values": t} for r, t in responses])
-    else:
-        for replica, table in responses:
-            echo(f"{replica.broker} {'' if replica.id is None else replica.id} ({replica.address})")
-            print_table(["key", "value"], table.items())
-    if failures := [str(table) for table in reported if isinstance(table, TrimqError)]:
-        fail("; ".join(failures))
-    missing = [key for key in keys if not any(key in table for _, table in responses)]
-    if missing:
-        fail(f"unknown key {', '.join(missing)}: omit -k to list all keys")
+    await print_tables(admin.replica_config, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
 
 
 @click.command("updateBrokerConfig")
@@ -178,7 +142,7 @@ async def epochs(admin: Admin, cluster: str | None, broker: str | None, as_json:
     async def read(address: str) -> Mapping[str, str]:
         return {str(term): f"{it.start} to {it.stop}" for term, it in (await admin.replica_terms(address)).items()}
 
-    await _tables(read, await admin.replicas(cluster=cluster, broker=broker), (), as_json)
+    await print_tables(read, await admin.replicas(cluster=cluster, broker=broker), (), as_json)
 
 
 def _upkeep(name: str, what: Literal["log", "queues", "topics"], text: str) -> click.Command:

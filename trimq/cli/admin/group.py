@@ -13,26 +13,19 @@ Each command finds the group's replicas through the name servers and uses the fi
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import asdict, dataclass
+from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any
 
 import click
 
 from trimq.admin.api import Admin
-from trimq.admin.replica_groups import (
-    GroupReport,
-    Membership,
-    is_unsupported,
-)
 from trimq.cli import CommandEntry, LazyGroup
 from trimq.cli.admin.common import (
     with_admin,
 )
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, progress
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.cli.shared import broker as shared
-from trimq.typed_values import name_servers
-from trimq.wire.body.group import ReplicaStatus
 
 __all__ = [
     "add_replica",
@@ -43,8 +36,6 @@ __all__ = [
     "promote",
     "promote_learner",
     "remove_replica",
-    "replica_rows",
-    "require_observed",
     "set_strategy",
     "transfer",
     "trust_log",
@@ -54,20 +45,6 @@ __all__ = [
 group_option: Callable[[Any], Any] = click.option(
     "-g", "--group", required=True, metavar="NAME", help="Replica group (brokerName)."
 )
-
-
-def require_observed(views: Iterable[GroupReport]) -> None:
-    """Exit with status 1 if the state of any replica is unknown."""
-    reasons: dict[str, list[str]] = {}
-    for view in views:
-        for address, error in view.errors.items():
-            if not is_unsupported(error):
-                reasons.setdefault(view.refusals.get(address, "no response"), []).append(f"{view.name} at {address}")
-        for node, replica in (view.replicas or {}).items():
-            if not replica.addr:
-                reasons.setdefault("its address is unknown", []).append(f"{node} of {view.name}")
-    if reasons:
-        fail("; ".join(f"the state of {', '.join(places)} is unknown: {why}" for why, places in reasons.items()))
 
 
 @click.command("create")
@@ -87,11 +64,7 @@ async def create(admin: Admin, group: str, hosts: tuple[str, ...], preferred: st
     all replicas are open. Processes on other machines accept this command only from the addresses in their
     adminAllowFrom.
     """
-    made = await admin.create_replica_group(group, name_servers(";".join(hosts)), preferred=preferred)
-    if as_json:
-        print_json({"group": group, "replicas": made})
-    else:
-        echo(*(f"{group}: {node} at {addr}" for node, addr in made.items()))
+    await shared.create(admin, group, hosts, preferred, as_json)
 
 
 @click.command("transfer")
@@ -108,31 +81,7 @@ async def transfer(admin: Admin, group: str, node: str, as_json: bool) -> None:
     The transfer takes tens of milliseconds and loses no messages.
     """
     await admin.transfer_leader(group, node)
-    if as_json:
-        print_json({"group": group, "to": node or None})
-    else:
-        echo(f"{group}: leadership transferred" + (f" to {node}" if node else ""))
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaRow:
-    """The table row of one replica."""
-
-    group: str
-    strategy: str
-    node: str
-    kind: str
-    """`voter` or `learner`."""
-    role: str
-    term: int
-    last: int
-    behind_bytes: int | None
-    """The lag behind the leader's log, or None if it is unknown."""
-    address: str
-    peer: str
-    uuid: str
-    detail: str = ""
-    """The replica's problem and its remedy, if any."""
+    shared.print_transfer(group, node or None, as_json)
 
 
 @click.command("list")
@@ -146,18 +95,18 @@ async def list_groups(admin: Admin, group: str | None, as_json: bool) -> None:
     Exits with status 1 if a replica's state is unknown.
     """
     views = await admin.replica_groups(group)
-    rows = [row for view in views for row in replica_rows(view)]
+    rows = [row for view in views for row in shared.replica_rows(view)]
     if as_json:
         print_json([asdict(row) for row in rows])
     else:
         _print_rows(rows)
-    require_observed(views)
+    shared.require_observed(views)
     if apache := [view.name for view in views if view.is_apache]:
         fail(f"the state of {', '.join(apache)} is unknown: Apache RocketMQ brokers do not report it, use clusterList")
 
 
-def _print_rows(rows: list[ReplicaRow]) -> None:
-    def progress_of(row: ReplicaRow) -> list[int | None]:
+def _print_rows(rows: list[shared.ReplicaRow]) -> None:
+    def progress_of(row: shared.ReplicaRow) -> list[int | None]:
         return [None] * 3 if row.role == "unknown" else [row.term, row.last, row.behind_bytes]
 
     print_table(
@@ -167,37 +116,6 @@ def _print_rows(rows: list[ReplicaRow]) -> None:
     for r in rows:
         if r.detail:
             echo(f"{r.group} {r.node}: {r.detail}")
-
-
-def replica_rows(view: GroupReport) -> list[ReplicaRow]:
-    if view.replicas is None:
-        return [ReplicaRow(view.name, "?", "?", "", "unknown", 0, 0, None, addr, "", "") for addr in view.addresses]
-    leader = view.replicas.get(view.leader) if view.leader else None
-    return [
-        ReplicaRow(
-            view.name,
-            view.strategy,
-            node,
-            "learner" if each.learner else "voter",
-            _role(each),
-            each.term,
-            each.last,
-            max(0, leader.lastPosition - each.lastPosition)
-            if leader and leader.lastPosition and each.lastPosition
-            else None,
-            each.addr,
-            each.peer,
-            each.uuid,
-            each.detail,
-        )
-        for node, each in sorted(view.replicas.items())
-    ]
-
-
-def _role(each: ReplicaStatus) -> str:
-    if each.role == "leader" and not each.ready:
-        return "leader (not ready)"
-    return f"{each.role} (suspect)" if each.suspect else each.role
 
 
 wait_option = click.option(
@@ -228,7 +146,7 @@ async def add_replica(admin: Admin, group: str, address: str, rank: int, wait_s:
     First start its broker with the group's brokerName, an empty store, and dLegerPeers listing itself and the current
     members. It waits to be added, then copies the log. Use promote-learner to make it a voter.
     """
-    await _report_members(group, admin.add_replica(group, address, rank=rank, wait=wait_s), as_json)
+    await shared.report_members(group, admin.add_replica(group, address, rank=rank, wait=wait_s), as_json)
 
 
 @click.command("promote-learner")
@@ -240,7 +158,7 @@ async def add_replica(admin: Admin, group: str, address: str, rank: int, wait_s:
 @with_admin
 async def promote_learner(admin: Admin, group: str, node: str, wait_s: float, as_json: bool) -> None:
     """Promote a learner to a voter once it has caught up."""
-    await _report_members(group, admin.promote_learner(group, node, wait=wait_s), as_json)
+    await shared.report_members(group, admin.promote_learner(group, node, wait=wait_s), as_json)
 
 
 @click.command("remove-replica")
@@ -257,17 +175,7 @@ async def remove_replica(admin: Admin, group: str, node: str, maintenance: bool,
     If it is the leader, it transfers leadership. Its broker can be stopped afterwards. To add the node again, give it
     an empty store and use add-replica.
     """
-    await _report_members(group, admin.remove_replica(group, node, maintenance=maintenance, wait=wait_s), as_json)
-
-
-async def _report_members(group: str, change: Awaitable[Membership], as_json: bool) -> None:
-    with progress("waiting for the replica group"):
-        members = await change
-    if as_json:
-        print_json({"group": group, **asdict(members)})
-    else:
-        learners = f", learners {','.join(members.learners)}" if members.learners else ""
-        echo(f"{group}: voters {','.join(members.voters)}{learners}")
+    await shared.report_members(group, admin.remove_replica(group, node, maintenance=maintenance, wait=wait_s), as_json)
 
 
 @click.command("set-strategy")

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import click
-import trio
 
 from trimq.admin.api import Admin
-from trimq.admin.placement import Drain
 from trimq.cli.admin.common import (
     cluster_option,
     with_admin,
 )
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json
+from trimq.cli.output import json_option, namesrv_option
+from trimq.cli.shared import broker
 from trimq.cli.shared import topics as shared
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
 
@@ -96,29 +95,7 @@ async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: b
     queues release them, and they cannot be read again. Exits with status 1 if the drain is incomplete. Run it again to
     continue.
     """
-    logged_at = -float("inf")
-
-    def notify(left: list[str]) -> None:
-        nonlocal logged_at
-        if trio.current_time() - logged_at >= 10:
-            logged_at = trio.current_time()
-            echo(f"waiting: {'; '.join(left)}", err=True)
-
-    began = trio.current_time()
-    work = await Drain.of(admin.session, group, to)
-    catalog: list[str] = []
-    steps = await work.close(preview=not yes, handed_over=catalog.extend)
-    for step in () if as_json else steps + catalog:
-        echo(step)
-    left = await (work.finish(wait, notify) if yes else work.left())
-    if as_json:
-        print_json({"group": group, "steps": steps, "catalog": catalog, "left": left, "drained": yes and not left})
-    elif not yes:
-        echo(*[*(f"remaining: {each}" for each in left), "nothing was changed: pass --yes to apply"])
-    elif not left:
-        echo(f"{group} drained in {trio.current_time() - began:.1f} s: it can now be stopped or removed")
-    if yes and left:
-        fail(f"{group} is not drained, keep it running: {'; '.join(left)}")
+    await broker.drain(admin, group, to, wait, yes, as_json)
 
 
 @click.command("remove")
@@ -139,8 +116,4 @@ async def remove(admin: Admin, group: str, force: bool, yes: bool, as_json: bool
     Its processes keep serving their other replica groups, and no files are deleted. If the group has plain topics, the
     command first waits until they have been idle for 35 s.
     """
-    stays = await admin.remove_replica_group(group, force=force, preview=not yes)
-    if as_json:
-        print_json({"group": group, "replicas": stays, "removed": yes})
-    else:
-        echo(*[*stays, f"removed replica group {group}" if yes else "nothing was changed: pass --yes to apply"])
+    await broker.remove(admin, group, force, yes, as_json)

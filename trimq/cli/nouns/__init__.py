@@ -1,5 +1,5 @@
 """`trimq NOUN VERB`: one module per noun, built on `trimq.admin`.
 
-The library is imported only when a command runs, to keep help fast. A verb that differs from a `trimq admin` command
-only in its syntax invokes that command.
+The library is imported only when a command runs, to keep help fast. What a verb has in common with a `trimq admin`
+command is in `trimq.cli.shared`: no command invokes another.
 """

@@ -10,22 +10,20 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trimq.cli import OrderedGroup
-from trimq.cli.admin.common import with_admin
+from trimq.cli.admin.common import report_change, with_admin
 from trimq.cli.nouns.common import (
     broker_option,
     call,
     common_options,
     confirm_on_cluster,
+    confirm_plan,
     dry_run_option,
-    invoke,
-    plan_and_apply,
 )
 from trimq.cli.nouns.directory import directory_option, update_targets
 from trimq.cli.output import echo, fail, json_option, print_fields, print_json, print_table, yes_option
 from trimq.cli.shared import broker as shared
 from trimq.cli.shared import diverged
 from trimq.cli.stores import recover
-from trimq.typed_values import name_servers
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -58,8 +56,6 @@ def command() -> None:
 
 
 def _summary(report: GroupReport) -> dict[str, Any]:
-    from trimq.cli.admin.group import replica_rows
-
     versions = {node: replica.version for node, replica in (report.replicas or {}).items()}
     return {
         "broker": report.name,
@@ -77,20 +73,18 @@ def _summary(report: GroupReport) -> dict[str, Any]:
                 "version": versions.get(row.node) or None,
                 "problem": row.detail or None,
             }
-            for row in replica_rows(report)
+            for row in shared.replica_rows(report)
         ],
     }
 
 
 def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
     """Print the problems that replicas report, and fail if the state of any replica is unknown."""
-    from trimq.cli.admin.group import require_observed
-
     for report in () if as_json else reports:
         for node, replica in sorted((report.replicas or {}).items()):
             if replica.detail:
                 echo(f"warning: {report.name} {node}: {replica.detail}", err=True)
-    require_observed(reports)
+    shared.require_observed(reports)
     if apache := [report.name for report in reports if report.is_apache]:
         fail(f"the state of {', '.join(apache)} is unknown: for Apache RocketMQ brokers, use trimq admin clusterList")
 
@@ -151,22 +145,20 @@ def show(group: str, namesrv: str, as_json: bool) -> None:
 @click.argument("broker", required=False)
 @_keys
 @common_options
-def stats(**options: Any) -> None:
+@with_admin
+async def stats(admin: Admin, broker: str | None, keys: tuple[str, ...], as_json: bool) -> None:
     """Show each replica's rates, disk usage and statistics."""
-    from trimq.cli.admin import broker
-
-    invoke(broker.broker_status, **options)
+    await shared.print_tables(admin.replica_stats, await admin.replicas(broker=broker), keys, as_json)
 
 
 @command.command()
 @click.argument("broker", required=False)
 @_keys
 @common_options
-def config(**options: Any) -> None:
+@with_admin
+async def config(admin: Admin, broker: str | None, keys: tuple[str, ...], as_json: bool) -> None:
     """Show each replica's configuration."""
-    from trimq.cli.admin import broker
-
-    invoke(broker.get_config, **options)
+    await shared.print_tables(admin.replica_config, await admin.replicas(broker=broker), keys, as_json)
 
 
 @command.command("set")
@@ -174,7 +166,8 @@ def config(**options: Any) -> None:
 @click.argument("value")
 @broker_option
 @common_options
-def set_config(**options: Any) -> None:
+@with_admin
+async def set_config(admin: Admin, key: str, value: str, broker: str | None, as_json: bool) -> None:
     """Change a configuration key of running brokers.
 
     The change survives restarts. An empty VALUE restores the one in the broker's file.
@@ -183,9 +176,7 @@ def set_config(**options: Any) -> None:
     Example:
       trimq broker set autoCreateTopicEnable false
     """
-    from trimq.cli.admin import broker
-
-    invoke(broker.update_config, **options)
+    await report_change(key, admin.set_broker_config(key, value, broker=broker), as_json)
 
 
 @command.command()
@@ -200,10 +191,7 @@ def transfer(group: str, node: str, namesrv: str, as_json: bool) -> None:
         return node or (await admin.replica_groups(group))[0].leader
 
     leader = call(namesrv, hand_over)
-    if as_json:
-        print_json({"group": group, "to": leader})
-    else:
-        echo(f"{group}: leadership transferred" + (f" to {leader}" if leader else ""))
+    shared.print_transfer(group, leader, as_json)
 
 
 @command.command("add-replica")
@@ -212,15 +200,14 @@ def transfer(group: str, node: str, namesrv: str, as_json: bool) -> None:
 @click.option("--rank", type=int, default=-1, metavar="N", help="Rank among the preferred leaders, 0 first.")
 @_wait
 @common_options
-def add_replica(**options: Any) -> None:
+@with_admin
+async def add_replica(admin: Admin, group: str, address: str, rank: int, wait_s: float, as_json: bool) -> None:
     """Add a replica as a non-voting learner.
 
     HOST:PORT is its client address. Start it first, with the group's brokerName, an empty store, and dLegerPeers
     listing itself and the current members. Afterwards, run promote-learner.
     """
-    from trimq.cli.admin import group
-
-    invoke(group.add_replica, **options)
+    await shared.report_members(group, admin.add_replica(group, address, rank=rank, wait=wait_s), as_json)
 
 
 @command.command("promote-learner")
@@ -228,11 +215,10 @@ def add_replica(**options: Any) -> None:
 @_node
 @_wait
 @common_options
-def promote_learner(**options: Any) -> None:
+@with_admin
+async def promote_learner(admin: Admin, group: str, node: str, wait_s: float, as_json: bool) -> None:
     """Promote a learner to a voter once it has caught up."""
-    from trimq.cli.admin import group
-
-    invoke(group.promote_learner, **options)
+    await shared.report_members(group, admin.promote_learner(group, node, wait=wait_s), as_json)
 
 
 @command.command("remove-replica")
@@ -242,14 +228,18 @@ def promote_learner(**options: Any) -> None:
 @_wait
 @yes_option
 @common_options
-def remove_replica(yes: bool, **options: Any) -> None:
+def remove_replica(
+    group: str, node: str, maintenance: bool, wait_s: float, yes: bool, namesrv: str, as_json: bool
+) -> None:
     """Remove a replica from its group."""
-    from trimq.cli.admin import group
-
     if not yes:
-        action = f"Remove {options['node']} from {options['group']}"
-        confirm_on_cluster(action, "A removed replica can rejoin only with an empty store.")
-    invoke(group.remove_replica, **options)
+        confirm_on_cluster(f"Remove {node} from {group}", "A removed replica can rejoin only with an empty store.")
+    call(
+        namesrv,
+        lambda admin: shared.report_members(
+            group, admin.remove_replica(group, node, maintenance=maintenance, wait=wait_s), as_json
+        ),
+    )
 
 
 command.add_command(recover)
@@ -319,18 +309,13 @@ def create(group: str, hosts: tuple[str, ...], preferred: str, directory: Path, 
     Its metrics ports are added to prometheus.yml in --dir, or else printed. Existing topics do not use the new group
     until you run `trimq topic extend`, or `trimq topic spread` for logical queues.
     """
-    made = call(
-        namesrv, lambda admin: admin.create_replica_group(group, name_servers(";".join(hosts)), preferred=preferred)
-    )
-    if as_json:
-        print_json({"group": group, "replicas": made})
-    else:
-        echo(*(f"{group}: {node} at {addr}" for node, addr in made.items()))
+    added = call(namesrv, lambda admin: shared.create(admin, group, hosts, preferred, as_json))
+    if not as_json:
         echo(
             f"To put an existing topic on it: trimq topic extend TOPIC --to {quote(group)}",
             "For a topic with logical queues: trimq topic spread TOPIC",
         )
-    _update_targets(namesrv, directory, added=list(made.values()))
+    _update_targets(namesrv, directory, added=added)
 
 
 def _update_targets(namesrv: str, directory: Path, *, added: Sequence[str] = (), removed: str = "") -> None:
@@ -353,16 +338,22 @@ def _update_targets(namesrv: str, directory: Path, *, added: Sequence[str] = (),
 @dry_run_option
 @yes_option
 @common_options
-def drain(**options: Any) -> None:
+def drain(group: str, to: tuple[str, ...], wait: float, dry_run: bool, yes: bool, namesrv: str, as_json: bool) -> None:
     """Drain a replica group so that it can be deleted.
 
     New messages go to the other replica groups. Once every consumer group has consumed this group's messages, logical
     queues release them. Exits with status 1 if the drain is incomplete. Run it again to continue.
     """
-    from trimq.cli.admin import spread
-
     loss = "Once they are consumed, the messages of its logical queues cannot be read again."
-    plan_and_apply(spread.drain, f"Drain {options['group']}", loss, **options)
+    confirm_plan(
+        namesrv,
+        lambda admin, apply: shared.drain(admin, group, to, wait, apply, as_json),
+        f"Drain {group}",
+        loss,
+        yes=yes,
+        dry_run=dry_run,
+        as_json=as_json,
+    )
 
 
 @command.command()
@@ -372,28 +363,33 @@ def drain(**options: Any) -> None:
 @dry_run_option
 @yes_option
 @common_options
-def delete(directory: Path, **options: Any) -> None:
+def delete(group: str, force: bool, directory: Path, dry_run: bool, yes: bool, namesrv: str, as_json: bool) -> None:
     """Remove a drained replica group from the cluster.
 
     Its files stay on disk, and its processes keep serving their other replica groups. If it has plain topics, the
     command first waits until they have been idle for 35 s. Its metrics ports are removed from prometheus.yml in --dir.
     """
-    from trimq.cli.admin import spread
-
-    loss = ["Its messages will no longer be readable, whether or not they were consumed."] * options["force"]
-    plan_and_apply(spread.remove, f"Remove {options['group']}", *loss, **options)
-    if not options["dry_run"]:
-        _update_targets(options["namesrv"], directory, removed=options["group"])
+    loss = ["Its messages will no longer be readable, whether or not they were consumed."] * force
+    confirm_plan(
+        namesrv,
+        lambda admin, apply: shared.remove(admin, group, force, apply, as_json),
+        f"Remove {group}",
+        *loss,
+        yes=yes,
+        dry_run=dry_run,
+        as_json=as_json,
+    )
+    if not dry_run:
+        _update_targets(namesrv, directory, removed=group)
 
 
 @command.command()
 @click.option("-c", "--cluster", help="Cluster name. Required if the name server has several clusters.")
 @common_options
-def sync(**options: Any) -> None:
+@with_admin
+async def sync(admin: Admin, cluster: str | None, as_json: bool) -> None:
     """Copy missing accounts and settings between groups.
 
     Nothing is overwritten or deleted. All replica groups must be up.
     """
-    from trimq.cli.admin import catalog
-
-    invoke(catalog.sync, **options)
+    await shared.sync(admin, cluster, as_json)

@@ -25,8 +25,6 @@ __all__ = [
     "confirm_on_cluster",
     "confirm_plan",
     "dry_run_option",
-    "invoke",
-    "plan_and_apply",
     "report",
     "restriction",
     "visible",
@@ -73,27 +71,9 @@ async def visible(admin: Admin, rows: list[T], what: str) -> list[T]:
     return rows
 
 
-def invoke(command: click.Command, **parameters: object) -> None:
-    """Run a `trimq admin` command, using its defaults for omitted parameters."""
-    click.get_current_context().invoke(command, **parameters)
-
-
 def confirm_on_cluster(action: str, *consequences: str) -> None:
     """Like `confirm`, but name the cluster, which is not on the command line when a context is used."""
     confirm(f"{action} on {target()}?", *consequences)
-
-
-def plan_and_apply(
-    command: click.Command, action: str, *consequences: str, yes: bool, dry_run: bool, **parameters: object
-) -> None:
-    """Run a `trimq admin` command without `--yes` to print its plan, confirm, then run it with `--yes`."""
-    if dry_run or not (yes or parameters["as_json"]):
-        invoke(command, yes=False, **parameters)
-    if dry_run:
-        return
-    if not yes:
-        confirm_on_cluster(action, *consequences)
-    invoke(command, yes=True, **parameters)
 
 
 def confirm_plan(

@@ -14,6 +14,7 @@ from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import call, common_options, confirm_on_cluster
 from trimq.cli.nouns.directory import directory_of, directory_option, update_targets
 from trimq.cli.output import echo, namesrv_option, print_json, print_table, yes_option
+from trimq.cli.shared.broker import require_observed
 from trimq.errors import BadRequest, NoRoute
 
 if TYPE_CHECKING:
@@ -125,7 +126,6 @@ def _name_servers_changed(directory: Path) -> None:
 def list_machines(namesrv: str, as_json: bool) -> None:
     """List machines, and their role in each replica group."""
     from trimq.admin.machines import Machines
-    from trimq.cli.admin.group import require_observed
 
     machines = call(namesrv, lambda admin: Machines(admin).all())
     rows = [
