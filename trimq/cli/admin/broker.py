@@ -11,17 +11,8 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.admin.replica_groups import GroupReport, statuses
-from trimq.admin.session import (
-    all_groups,
-    in_parallel,
-    leaders,
-)
-from trimq.cli.admin.common import (
-    broker_option,
-    cluster_option,
-    report_change,
-    with_admin,
-)
+from trimq.admin.session import all_groups, in_parallel, leaders
+from trimq.cli.admin.common import broker_option, cluster_option, report_change, with_admin
 from trimq.cli.output import echo, json_option, namesrv_option, print_json, print_table
 from trimq.cli.shared.broker import print_tables, require_observed
 from trimq.errors import BrokerError

@@ -5,10 +5,7 @@ from __future__ import annotations
 import click
 
 from trimq.admin.api import Admin
-from trimq.cli.admin.common import (
-    cluster_option,
-    with_admin,
-)
+from trimq.cli.admin.common import cluster_option, with_admin
 from trimq.cli.output import json_option, namesrv_option
 from trimq.cli.shared import broker as shared
 

@@ -6,11 +6,7 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.admin.times import utc
-from trimq.cli.admin.common import (
-    broker_option,
-    cluster_option,
-    with_admin,
-)
+from trimq.cli.admin.common import broker_option, cluster_option, with_admin
 from trimq.cli.output import json_option, namesrv_option, print_json, print_table
 from trimq.cli.shared import members as shared
 from trimq.errors import NoRoute

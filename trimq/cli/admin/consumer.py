@@ -15,15 +15,7 @@ import click
 from msgspec import to_builtins
 
 from trimq.admin.api import Admin
-from trimq.admin.consumers import (
-    Summary,
-    Traffic,
-    all_progress_at,
-    groups_by_broker,
-    lags_of,
-    traffic,
-    whole_progress,
-)
+from trimq.admin.consumers import Summary, Traffic, all_progress_at, groups_by_broker, lags_of, traffic, whole_progress
 from trimq.admin.session import in_parallel, leaders
 from trimq.admin.topics import topic_kind
 from trimq.cli.admin.common import (
@@ -34,22 +26,11 @@ from trimq.cli.admin.common import (
     with_admin,
     yes_option,
 )
-from trimq.cli.output import (
-    echo,
-    fail,
-    json_option,
-    namesrv_option,
-    print_json,
-    print_table,
-    progress,
-    read_time,
-)
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, progress, read_time
 from trimq.cli.shared import offsets as shared
 from trimq.client.model import Position, Queue, Start
 from trimq.errors import NoRoute, TrimqError
-from trimq.message.names import (
-    dlq_topic,
-)
+from trimq.message.names import dlq_topic
 from trimq.message.retry import Exponential, RetryPolicy
 from trimq.plural import plural
 from trimq.wire.body.retry import GroupRetryPolicy, read_policy

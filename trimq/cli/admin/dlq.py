@@ -9,15 +9,8 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.admin.dead_letters import DeadLetterMessage, require_group
-from trimq.cli.admin.common import (
-    with_admin,
-)
-from trimq.cli.output import (
-    json_option,
-    namesrv_option,
-    print_json,
-    print_table,
-)
+from trimq.cli.admin.common import with_admin
+from trimq.cli.output import json_option, namesrv_option, print_json, print_table
 from trimq.cli.shared import dead_letters as shared
 
 __all__ = ["dlq"]

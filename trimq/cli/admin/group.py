@@ -21,9 +21,7 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.cli import CommandEntry, LazyGroup
-from trimq.cli.admin.common import (
-    with_admin,
-)
+from trimq.cli.admin.common import with_admin
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.cli.shared import broker as shared
 

@@ -14,19 +14,8 @@ import trimq
 from trimq.admin.api import Admin
 from trimq.admin.messages import UNTRACKABLE, known_queue
 from trimq.admin.times import utc
-from trimq.cli.admin.common import (
-    with_admin,
-)
-from trimq.cli.output import (
-    echo,
-    fail,
-    json_option,
-    namesrv_option,
-    print_json,
-    print_table,
-    read_time,
-    run_async,
-)
+from trimq.cli.admin.common import with_admin
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, read_time, run_async
 from trimq.cli.shared import messages as shared
 from trimq.cli.shared import schedules
 from trimq.cli.shared.messages import fields

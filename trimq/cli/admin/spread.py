@@ -7,10 +7,7 @@ from collections.abc import Sequence
 import click
 
 from trimq.admin.api import Admin
-from trimq.cli.admin.common import (
-    cluster_option,
-    with_admin,
-)
+from trimq.cli.admin.common import cluster_option, with_admin
 from trimq.cli.output import json_option, namesrv_option
 from trimq.cli.shared import broker
 from trimq.cli.shared import topics as shared

@@ -11,14 +11,7 @@ import click
 
 from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import report_change, with_admin
-from trimq.cli.nouns.common import (
-    broker_option,
-    call,
-    common_options,
-    confirm_on_cluster,
-    confirm_plan,
-    dry_run_option,
-)
+from trimq.cli.nouns.common import broker_option, call, common_options, confirm_on_cluster, confirm_plan, dry_run_option
 from trimq.cli.nouns.directory import directory_option, update_targets
 from trimq.cli.output import echo, fail, json_option, print_fields, print_json, print_table, yes_option
 from trimq.cli.shared import broker as shared

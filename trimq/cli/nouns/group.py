@@ -11,15 +11,7 @@ import click
 
 from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import with_admin
-from trimq.cli.nouns.common import (
-    ago,
-    call,
-    common_options,
-    confirm_on_cluster,
-    dry_run_option,
-    report,
-    visible,
-)
+from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster, dry_run_option, report, visible
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
 from trimq.cli.shared import offsets
 from trimq.cli.shared.members import list_members, show_status

@@ -6,13 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
-from trimq.cli.output import (
-    echo,
-    fail,
-    print_json,
-    print_table,
-    progress,
-)
+from trimq.cli.output import echo, fail, print_json, print_table, progress
 from trimq.errors import TrimqError
 from trimq.typed_values import name_servers
 

@@ -10,14 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
-from trimq.cli.output import (
-    body_fields,
-    echo,
-    fail,
-    print_json,
-    progress,
-    read_properties,
-)
+from trimq.cli.output import body_fields, echo, fail, print_json, progress, read_properties
 from trimq.plural import plural
 from trimq.typed_text import decode
 

@@ -10,13 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trimq.admin.times import utc
-from trimq.cli.output import (
-    echo,
-    fail,
-    print_json,
-    print_table,
-    with_client,
-)
+from trimq.cli.output import echo, fail, print_json, print_table, with_client
 from trimq.errors import RecordError
 from trimq.plural import plural
 

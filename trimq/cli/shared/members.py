@@ -6,12 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from trimq.admin.times import utc
-from trimq.cli.output import (
-    echo,
-    fail,
-    print_json,
-    print_table,
-)
+from trimq.cli.output import echo, fail, print_json, print_table
 from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import retry_topic
 from trimq.plural import plural

@@ -7,13 +7,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from trimq.cli.output import (
-    body_fields,
-    echo,
-    fail,
-    print_json,
-    print_table,
-)
+from trimq.cli.output import body_fields, echo, fail, print_json, print_table
 from trimq.errors import NoRoute
 from trimq.plural import plural
 

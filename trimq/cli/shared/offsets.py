@@ -6,13 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from trimq.cli.output import (
-    echo,
-    fail,
-    print_json,
-    print_table,
-    read_time,
-)
+from trimq.cli.output import echo, fail, print_json, print_table, read_time
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin

@@ -6,13 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from trimq.cli.output import (
-    echo,
-    fail,
-    print_json,
-    print_table,
-    with_client,
-)
+from trimq.cli.output import echo, fail, print_json, print_table, with_client
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin

@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from trimq.cli.output import (
-    echo,
-    fail,
-    print_json,
-    print_table,
-)
+from trimq.cli.output import echo, fail, print_json, print_table
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
