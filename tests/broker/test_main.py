@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.__main__ import _defaults, main, warn_if_not_compiled
+from broker.__main__ import default_settings, main, warn_if_not_compiled
 from broker.config import load_config
 from tests.broker.helpers.main import config_file
 
@@ -56,9 +56,9 @@ def test_name_servers_come_from_the_environment_when_the_file_names_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NAMESRV_ADDR", "10.0.0.1:9876;10.0.0.2:9876")
-    found = load_config(config_file(tmp_path), defaults=_defaults()).config
+    found = load_config(config_file(tmp_path), defaults=default_settings()).config
     assert found.namesrv == ("10.0.0.1:9876", "10.0.0.2:9876")
-    found = load_config(config_file(tmp_path, namesrvAddr="10.0.0.3:9876"), defaults=_defaults()).config
+    found = load_config(config_file(tmp_path, namesrvAddr="10.0.0.3:9876"), defaults=default_settings()).config
     assert found.namesrv == ("10.0.0.3:9876",)
 
 

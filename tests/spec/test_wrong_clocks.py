@@ -181,7 +181,7 @@ async def test_a_leap_deletes_nothing(clocks, mq):
 @with_clocks
 async def test_a_leap_expires_no_lite_topic(clocks, mq):
     await mq.admin.create_topic("chat", queues=1, lite=True)
-    await clocks.cluster.command(*["admin", "updateTopic", "-t", "chat", "-r", "1", "-w", "1", "-a", "+lite.topic.expiration=1440"])
+    await clocks.cluster.command("admin", "updateTopic", "-t", "chat", "-a", "+lite.topic.expiration=1440")
     await mq.send("chat", "before", lite_topic="a")
     await clocks.set(MONTH_MS)
     await mq.send("chat", "during", lite_topic="a")
