@@ -30,6 +30,7 @@ __all__ = [
     "OverQuota",
     "Payer",
     "current_payer",
+    "lacks_room",
     "lite_charges",
     "on_behalf_of",
     "paid_alike",
@@ -190,6 +191,13 @@ def _require_room(tables: Tables, name: str, quota: str, count: int) -> None:
         if (payer := _payer.get()) is not None:
             payer.refused(name, quota)
         raise OverQuota(account, quota)
+
+
+def lacks_room(tables: Tables, quota: str, count: int) -> bool:
+    """Return whether this many more objects would exceed the quota of the request's account. It counts no refusal."""
+    account = tables.accounts.by_name.get(_paying_account())
+    limit = None if account is None else account.limit(quota)
+    return account is not None and limit is not None and tables.progress.total((account.name, quota)) + count > limit
 
 
 def _paying_account() -> str:

@@ -39,6 +39,8 @@ MESSAGE_TYPE = "message.type"
 
 RECENT_MAX = 16_384
 """The number of recent changes for which the topic's name is kept."""
+RECENT_MIN = 1_024
+"""Few topics need no more than this, because rereading them all is as cheap."""
 DELETED_MAX = 16_384
 """The limit on remembered names that were deleted and not recreated. The oldest are dropped first."""
 
@@ -374,6 +376,8 @@ class Topics:
     def _changed(self, name: str) -> None:
         self.changes += 1
         self._recent.append(name)
+        if len(self._recent) > RECENT_MIN + 2 * len(self.by_id):
+            self._recent.popleft()
 
     def put(self, op: TopicPut) -> None:
         info = topic_of(op)

@@ -153,7 +153,10 @@ class LiteConsumer(PopConsumer):
 
         async def check(group: str) -> None:
             response = await self._call([replace(self._request("PARTIAL_ADD", []), intended=names)], group)
-            if reason_of(response) == Reason.OVER_QUOTA:
+            if (
+                response.code == ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED
+                or reason_of(response) == Reason.OVER_QUOTA
+            ):
                 raise refusal(response, group)
 
         if self._instance.remoting.credentials is not None and len(groups := self._replica_groups()) > 1:

@@ -18,10 +18,11 @@ import trio
 from broker.consuming.lite.backlog import OPS_MAX, Subqueue
 from broker.consuming.silence import Silence
 from broker.log.admission import Admission
-from broker.log.charging import lite_charges
+from broker.log.charging import lacks_room, lite_charges
 from broker.log.requests import Refused
 from broker.metadata.ops import Op
 from broker.metadata.row_kinds import LITE_SILENCE, LITE_SUBSCRIPTIONS
+from trimq.wire.body.quotas import Quota
 from trimq.wire.codes import ResponseCode
 
 __all__ = ["ConnectionCounts", "LiteMembers", "Member"]
@@ -177,7 +178,8 @@ class LiteMembers:
 
         Those that are `taken` over free room only if the same account has paid for them.
         """
-        self._charges({member: more} | {each: -len(lost) for each, lost in self._lost_to(member, taken).items()})
+        if lacks_room(self._admission.view.tables, Quota.LITE_SUBSCRIPTIONS, len(member.names) + more):
+            self._charges({member: more} | {each: -len(lost) for each, lost in self._lost_to(member, taken).items()})
 
     def _charges(self, growth: Mapping[Member, int]) -> Sequence[Op]:
         counts = {each.client_id: (len(each.names), len(each.names) + more) for each, more in growth.items()}
