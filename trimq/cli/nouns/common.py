@@ -43,17 +43,24 @@ def common_options(command: Callable[..., None]) -> Any:  # Any: as in click's d
     return namesrv_option(json_option(command))
 
 
-def call(namesrv: str, request: Callable[[Admin], Awaitable[T]]) -> T:
-    """Run `request` with an `Admin` and return its result. An error exits the command."""
+def _perform(namesrv: str, work: Callable[[Admin], Awaitable[None]]) -> None:
     from trimq.admin.api import open_admin
-
-    results: list[T] = []
 
     async def run() -> None:
         async with open_admin(namesrv) as admin:
-            results.append(await request(admin))
+            await work(admin)
 
     run_async(run)
+
+
+def call(namesrv: str, request: Callable[[Admin], Awaitable[T]]) -> T:
+    """Run `request` with an `Admin` and return its result. An error exits the command."""
+    results: list[T] = []
+
+    async def keep(admin: Admin) -> None:
+        results.append(await request(admin))
+
+    _perform(namesrv, keep)
     return results[0]
 
 
@@ -87,12 +94,12 @@ def confirm_plan(
 ) -> None:
     """Print the plan with `change(admin, False)`, confirm, and apply it with `change(admin, True)`."""
     if dry_run or not (yes or as_json):
-        call(namesrv, lambda admin: change(admin, False))
+        _perform(namesrv, lambda admin: change(admin, False))
     if dry_run:
         return
     if not yes:
         confirm_on_cluster(action, *consequences)
-    call(namesrv, lambda admin: change(admin, True))
+    _perform(namesrv, lambda admin: change(admin, True))
 
 
 def report(summary: str, outcomes: Sequence[Outcome], as_json: bool) -> None:
