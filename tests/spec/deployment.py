@@ -150,6 +150,7 @@ class Deployment:
             stack.enter_context(patch.object(os, "environ", {"NAMESRV_ADDR": NAMESRV, **login}))
             stack.enter_context(patch.object(TrioNetwork, "connect", self.sim.clients().connect))
             stack.enter_context(patch.object(trimq, "connect", connect))  # first: it lazily imports the next target
+            stack.enter_context(patch("trimq.admin.api.connect", connect))
             stack.enter_context(patch.object(trimq.client.client, "connect", connect))
             try:
                 with patch.object(trio, "run", deferred.append):
