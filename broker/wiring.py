@@ -219,6 +219,7 @@ class Wiring:
         reach = ClientReach(self.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), access)
         statistics = add(Statistics(config.cluster_name, state, store.queues, counters))
         cursors = add(Cursors(admission, queues))
+        add(RecoveryRewind(admission, replicator, self.subscriptions, cursors))
         backlog = Backlog(
             state,
             store.queues,
@@ -307,7 +308,6 @@ class Wiring:
         hosted = self.hosting.hosted if self.hosting else []
         lock = add(ClusterAccounts(config, state, self.store, replicator, access, hosted, registration, feed))
         add(SystemTopics(config, admission))
-        add(RecoveryRewind(admission, replicator, self.subscriptions))
         sources = CatalogSources(config, state, self.clock, rng, access, lock, registration, self.client.invoke)
         copier = CatalogCopier(
             config, state, admission, access, self.subscriptions, catalog, kinds, lock, registration, sources

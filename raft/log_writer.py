@@ -106,6 +106,7 @@ class LogWriter:
             while self.fault is not StorageFault.FAILED:
                 await self._wake.wait()
                 while self._queue and self._busy_since is None:
+                    await trio.lowlevel.checkpoint_if_cancelled()  # saves are shielded, and more may keep coming
                     if not await self._write_next():
                         return
         finally:

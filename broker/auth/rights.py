@@ -89,7 +89,7 @@ CONSUME: Final[Right] = (_READ, _USE)
 LEAVE: Final[Right] = (_USE._replace(optional=True),)
 SEE_TOPIC: Final[Right] = (Need(TOPIC, SEE, ("topic",)),)
 SEE_ROUTE: Final[Right] = (
-    Need(TOPIC, SEE, lambda command: {command.ext.get("topic", "")} - {DEFAULT_TOPIC}, optional=True),
+    Need(TOPIC, SEE, lambda command: {command.ext.get("topic", "")} - {DEFAULT_TOPIC, ""}, optional=True),
 )
 """Anyone who may create a topic by sending needs the template's route."""
 

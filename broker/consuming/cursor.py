@@ -115,6 +115,10 @@ class Cursors(Component):
         tables = self._admission.state.tables if applied else self._admission.view.tables
         return [Cursor(self, tables, gid, key) for gid, key in sorted(tables.pop.places())]
 
+    def is_popped(self, gid: int, key: int) -> bool:
+        """Return whether a group has a pop position in a queue, by the applied state."""
+        return self._admission.state.tables.pop.queue(gid, key) is not None
+
     def has_leases(self, gid: int) -> bool:
         return bool(self._admission.view.tables.pop.places_of(gid))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker.consuming.cursor import Cursors
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
@@ -24,11 +25,14 @@ ROWS_MAX: Final = 1_000
 
 
 class RecoveryRewind(Component):
-    def __init__(self, admission: Admission, replicator: RaftReplicator, subscriptions: SubscriptionRegistry) -> None:
+    def __init__(
+        self, admission: Admission, replicator: RaftReplicator, subscriptions: SubscriptionRegistry, cursors: Cursors
+    ) -> None:
         self._admission = admission
         self._state = admission.state
         self._replicator = replicator
         self._subscriptions = subscriptions
+        self._cursors = cursors
 
     @leader_task
     async def rewind(self) -> None:
@@ -54,6 +58,6 @@ class RecoveryRewind(Component):
             for queue in topic.writable_queues if topic.renumbers else range(topic.queue_count):
                 key = key_of(topic.tid, queue)
                 offset = offsets.get(key, found.start_of(queue))
-                if offset is not None and self._state.pop.queue(group.gid, key) is None:
+                if offset is not None and not self._cursors.is_popped(group.gid, key):
                     rows.append((topic.tid, queue, offset))
         return rows

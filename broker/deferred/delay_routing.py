@@ -122,10 +122,10 @@ class Now(NamedTuple):
         return self.wall_ms + self.shift_ms
 
 
-def _stamped(raw: bytes, due_ms: int, now: Now) -> bytes:
+def _stamped(raw: bytes, due_ms: int, wall_ms: int, shift_ms: int) -> bytes:
     stamps = {b"TIMER_OUT_MS": b"%d" % due_ms}
-    if now.shift_ms:
-        stamps |= {properties.TIMER_SHIFT: b"%d" % now.shift_ms, b"TIMER_ENQUEUE_MS": b"%d" % now.wall_ms}
+    if shift_ms:
+        stamps |= {properties.TIMER_SHIFT: b"%d" % shift_ms, b"TIMER_ENQUEUE_MS": b"%d" % wall_ms}
     return properties.updated(raw, stamps)
 
 
@@ -175,7 +175,7 @@ def rolled(record: Record, now: Now, wheel: Wheel) -> PutMessage:
     """Return a copy of a timed message for its slot if it is due soon, and otherwise for the far queue again."""
     message, due_ms = copy_of(record), corrected_due(record, now)
     times = {b"TIMER_ROLL_TIMES": b"%d" % (_number(record, b"TIMER_ROLL_TIMES") + 1)}
-    message.properties = properties.annotated(_stamped(record.properties, due_ms, now), times)
+    message.properties = properties.annotated(_stamped(record.properties, due_ms, *now), times)
     message.queue_id = wheel.queue_for(due_ms, now.steady_ms)
     return message
 
@@ -221,9 +221,10 @@ class DelayRouter:
             raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this replica group is still initializing: try again")
         real, queue = message.topic.decode(), self.queue_of(message)
         # The due time must be after the steady time, which the timer's cursor may have reached (`timer.py`).
-        steady, shift = self._admission.steady_time(), self._admission.clock_shift_ms()
+        term = self._admission.leader_term.leading
+        steady, shift = term.steady_now(), term.steady.shift_ms
         due = max(due + shift, steady + 1)
-        message.properties = _stamped(message.properties, due, Now(now, shift))
+        message.properties = _stamped(message.properties, due, now, shift)
         divert(message, queue, TIMER_TOPIC, self._wheel.queue_for(due, steady))
         unique = found.get(properties.UNIQ_KEY, "")
         if unique:

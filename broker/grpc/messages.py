@@ -31,7 +31,7 @@ from msgspec import structs
 from broker.config import BrokerConfig
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import no_lite_topics
-from broker.metadata.topics import LogicalTopic, Topic
+from broker.metadata.topics import Topic
 from broker.replication.base import Gate
 from broker.server.access import Access
 from broker.topics.keys import KeyRouter, implied_key
@@ -376,7 +376,7 @@ class Sending:
                 owner, queue = "", self._in_turn(known)
             requests.append(self._request(message, owner, queue, raw, body, flags))
             keys.append(len(keys) if key is None else (topic, key))
-            is_local = is_local and not owner and not isinstance(known, LogicalTopic)
+            is_local = is_local and not owner and not (known is not None and known.renumbers)
         if len(requests) == 1 or (is_local and self._gate.admitting):
             responses = yield requests
         else:

@@ -361,7 +361,7 @@ class Term:
         )
         self._clock = clock
         self._owner = owner
-        self._steady = SteadyTime(view.tables)
+        self.steady = SteadyTime(view.tables)
 
     def now(self) -> int:
         """Return the log time: the wall clock, but no less than any earlier log time."""
@@ -373,14 +373,18 @@ class Term:
 
     def steady_now(self) -> int:
         """Return the steady time. Below level 7 it is the log time, as it is for a leader of an earlier release."""
-        log_ms = self.now()
-        return self._steady.read(self._clock.wall_ms(), log_ms) if self._may_shift else log_ms
+        view, steady, wall_ms = self.view, self.steady, self._clock.wall_ms()
+        if wall_ms >= view.log_time:
+            view.log_time = wall_ms
+            if not steady.shift_ms and steady.last_ms <= wall_ms:  # the clock has never gone back
+                return wall_ms
+        return steady.read(wall_ms, view.log_time) if self._may_shift else view.log_time
 
     def shift_ms(self) -> int:
         """Return how far steady time is ahead of the wall clock. This does not advance the log time."""
         if self._may_shift:
-            self._steady.read(self._clock.wall_ms(), self.view.log_time)
-        return self._steady.shift_ms
+            self.steady.read(self._clock.wall_ms(), self.view.log_time)
+        return self.steady.shift_ms
 
     @property
     def _may_shift(self) -> bool:
@@ -417,8 +421,8 @@ class Term:
     def _closing(self, batch: OpenBatch, capacity_bytes: int) -> None:
         """Add the steady time and the pending consumer offsets to a batch that is closing."""
         if capacity_bytes >= _SHIFT_BYTES and self._may_shift:
-            self.steady_now()
-            if (row := self._steady.to_save()) is not None:
+            self.steady.read(self._clock.wall_ms(), self.now())
+            if (row := self.steady.to_save()) is not None:
                 put = CLOCK_SHIFT.put(row)
                 self.add_ops(batch, [put], [encode_op(put)])
                 capacity_bytes -= _SHIFT_BYTES

@@ -35,23 +35,23 @@ class SteadyTime:
     def __init__(self, tables: Tables) -> None:
         self._saved = tables.rows.single(CLOCK_SHIFT) or ClockShift(0, 0, 0)
         self.shift_ms, self._log_ms, last_ms = self._saved
-        self._last_ms = max([last_ms, *(done.due_ms for done in tables.timers.queues.values())])
+        self.last_ms = max([last_ms, *(done.due_ms for done in tables.timers.queues.values())])
 
     def read(self, wall_ms: int, log_ms: int) -> int:
         """Return the steady time at these readings of the wall clock and the log time."""
         if log_ms > self._log_ms:
-            self._log_ms, self._last_ms = log_ms, max(self._last_ms, log_ms + self.shift_ms)
-        if (back_ms := self._last_ms - self.shift_ms - wall_ms) > STEP_MS:
+            self._log_ms, self.last_ms = log_ms, max(self.last_ms, log_ms + self.shift_ms)
+        if (back_ms := self.last_ms - self.shift_ms - wall_ms) > STEP_MS:
             log.warning("the clock went back, and waits continue from where they were", extra={"ms": back_ms})
             self.shift_ms += back_ms
-        self._last_ms = max(self._last_ms, wall_ms + self.shift_ms)
-        return self._last_ms
+        self.last_ms = max(self.last_ms, wall_ms + self.shift_ms)
+        return self.last_ms
 
     def to_save(self) -> ClockShift | None:
         """Return the row that the next entry must carry, if the next leader could not derive the time without it."""
         saved = self._saved
         derived_ms = max(saved.steady_ms, self._log_ms + saved.shift_ms if self._log_ms > saved.log_ms else 0)
-        if self.shift_ms == saved.shift_ms and self._last_ms - derived_ms < SAVE_MS:
+        if self.shift_ms == saved.shift_ms and self.last_ms - derived_ms < SAVE_MS:
             return None
-        self._saved = ClockShift(self.shift_ms, self._log_ms, self._last_ms)
+        self._saved = ClockShift(self.shift_ms, self._log_ms, self.last_ms)
         return self._saved

@@ -342,3 +342,6 @@ async def test_a_first_grpc_send_with_a_key_needs_no_right_to_the_template(clust
     async with GrpcCaller(cluster.sim.clients(), "client", "bank").channel(queue) as channel:
         await channel.call("SendMessage", pb.SendMessageRequest(messages=[message]))
     assert sum(each.messages for each in await root.admin.topic_queues("bank-new")) == 1
+    async with cluster.connect("bank") as bank:
+        route = Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext={"topic": "jobs"})
+        assert "may not see" in (await bank.admin.invoke(f"10.0.0.1:{CLIENT_PORT}", route)).remark

@@ -23,8 +23,8 @@ from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.helpers.tiering import BODIES, KEYS
 from tests.broker.machines import open_cluster
 from tests.broker.support import SLOW_TIMERS, LoopClock
+from tests.cli.helpers.clocks import TieredMachines
 from tests.cli.site import OPERATOR, Site, login, run_commands_in
-from tests.cli.test_doctor_cases import TieredMachines
 from tests.support.world import START_MS
 from trimq.client.client import open_client
 from trimq.console.dashboard import Dashboard

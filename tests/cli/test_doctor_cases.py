@@ -7,7 +7,7 @@ import shlex
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +17,12 @@ from click.testing import CliRunner
 
 import trimq
 from broker.admin.http_status import make_pages
-from broker.env import Env
 from broker.store.errors import TierDamaged
 from tests.broker.helpers.registration import NAMESRV, name_server
-from tests.broker.helpers.tiering import KEYS, WithTier, send_all
+from tests.broker.helpers.tiering import KEYS, send_all
 from tests.broker.machines import Cluster, open_cluster
 from tests.broker.support import SLOW_TIMERS, LoopClock, World, open_local
+from tests.cli.helpers.clocks import Machines, SetClock, TieredMachines
 from trimq.admin.doctor import Finding, examine_with
 from trimq.admin.session import Session
 from trimq.cli import main
@@ -33,23 +33,6 @@ from trimq.remoting.validity import certificate_expiry
 from trimq.version import VERSION
 
 pytestmark = pytest.mark.trio
-
-
-class SetClock(LoopClock):
-    """A wall clock that the test can step."""
-
-    ahead_ms = 0
-
-    def wall_ms(self) -> int:
-        return super().wall_ms() + self.ahead_ms
-
-
-@dataclass
-class Machines(World):
-    clocks: dict[str, SetClock] = field(default_factory=dict)
-
-    def env(self, host: str = "10.0.0.1", boot_id: str = "") -> Env:
-        return replace(super().env(host, boot_id), clock=self.clocks.setdefault(host, SetClock()), pid=7)
 
 
 class Ward:
@@ -291,11 +274,6 @@ async def test_dead_letters_are_reported_until_they_are_redriven_or_old(autojump
             assert (await here.findings())[-1].seen.startswith("2 in the last hour")
             assert [each.ok async for each in letters.redrive()] == [True, True]
         assert not [each for each in await here.findings() if "dead" in each.what]
-
-
-@dataclass
-class TieredMachines(Machines, WithTier):
-    pass
 
 
 class Single:

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from tests.spec.deployment import Deployment, Setup, simulated_tools
+from tests.support.seeds import further
 from trimq import Message, Outcome, Retry, Start
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
@@ -17,9 +18,9 @@ SETUP = Setup(nodes=3)
 
 
 class Clocks:
-    def __init__(self, sim, who, restart):
-        self.sim, self.restart, self.cluster = sim, restart, Deployment(sim, SETUP)
-        self.nodes = sim.nodes if who == "all" else [sim.leader("broker-a")]
+    def __init__(self, sim, who):
+        self.sim, self.restart, self.cluster = sim, "restarted" in who, Deployment(sim, SETUP)
+        self.nodes = [sim.leader("broker-a")] if who == "leader" else sim.nodes
 
     async def set(self, jump_ms):
         for node in self.sim.nodes if self.restart else ():
@@ -39,14 +40,14 @@ class Clocks:
 
 
 def with_clocks(scenario):
-    @pytest.mark.parametrize(("who", "restart"), [("all", True), ("all", False), ("leader", False)])
-    def test(who, restart):
+    @pytest.mark.parametrize("who", [further("all, restarted"), further("all"), "leader"])
+    def test(who):
         async def main(sim):
             await trio.sleep(1)
             async with Deployment(sim, SETUP).connect() as mq:
                 await mq.admin.create_topic("jobs", queues=1)
                 await mq.admin.create_topic("other", queues=1)
-                await scenario(Clocks(sim, who, restart), mq)
+                await scenario(Clocks(sim, who), mq)
 
         with simulated_tools():
             run_simulation(main, seed=1, settings=SETUP.settings(groups=1), limit_s=inf)

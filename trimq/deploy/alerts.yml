@@ -41,6 +41,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} lags {{ $value | humanize1024 }}B behind the leader of {{ $labels.node_id }}."
+      - alert: TrimqReplicaUnhealthy
+        expr: trimq_replica_unhealthy > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The store of {{ $labels.replica }} ({{ $labels.node_id }}) has a fault. See `trimq doctor`."
+      - alert: TrimqMessagesDiverged
+        expr: trimq_diverged_messages > 0
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.replica }} has messages that {{ $labels.node_id }} lost. See `trimq doctor`."
+      - alert: TrimqClockWrong
+        expr: abs(trimq_clock_timestamp_seconds - timestamp(trimq_clock_timestamp_seconds)) > 2
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.replica }} ({{ $labels.node_id }}) is {{ $value }} s off: check NTP."
       - alert: TrimqLeadersChange
         expr: max by (cluster, node_id) (changes(trimq_term[15m])) > 3
         labels: {severity: warning}
