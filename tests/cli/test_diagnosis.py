@@ -6,6 +6,10 @@ from pathlib import Path
 import pytest
 
 from tests.cli.diagnosis import FAULTS, diagnose
+from tests.support.seeds import further
+
+IN_CI = ("a node crashes", "a disk is replaced", "a majority is lost", "a disk hangs")
+CASES = [fault if fault.name in IN_CI else further(fault) for fault in FAULTS]
 
 
 def test_every_row_of_the_failure_table_is_covered():
@@ -16,6 +20,6 @@ def test_every_row_of_the_failure_table_is_covered():
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", CASES, ids=lambda fault: fault.name)
 async def test_the_cause_is_named_and_the_advice_repairs_it(fault, monkeypatch, autojump_clock, tmp_path):
     await diagnose(fault, monkeypatch, autojump_clock, tmp_path, alerts=False)

@@ -214,9 +214,13 @@ class Machines:
     async def _wait(self, name: str, missing: Callable[[GroupReport], str]) -> GroupReport:
         report_at = anyio.current_time() + 2 * POLL_S
         while True:
-            (group,) = await self._admin.replica_groups(name)
-            if not (reason := missing(group)):
-                return group
+            try:
+                (group,) = await self._admin.replica_groups(name)
+            except NoRoute as error:  # the name server of a machine that has just started has no routes yet
+                reason = error.message
+            else:
+                if not (reason := missing(group)):
+                    return group
             if anyio.current_time() >= report_at:
                 self._report(f"{name}: {reason}")
                 report_at += PROGRESS_S
