@@ -21,8 +21,10 @@ spec:
   replicas: 3
   # A new replica group forms only when all three are up, so the pods must start in parallel.
   podManagementPolicy: Parallel
-  # With parallel pods, a rolling update would take a healthy pod while another is down. Run rollout.sh instead.
-  updateStrategy: {type: OnDelete}
+  # Pods that are already down count only with the feature gate MaxUnavailableStatefulSet. Without it, see on-delete/.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 1}
   selector:
     matchLabels: {app: trimq}
   template:

@@ -1,5 +1,4 @@
 # kubectl apply -k deploy/kubernetes
-# deploy/kubernetes/rollout.sh     after a change: running pods keep their image and configuration until then
 #
 # Applications connect to trimq-namesrv:9876. Set your own image, storage class and resources in an overlay.
 apiVersion: kustomize.config.k8s.io/v1beta1

@@ -19,8 +19,10 @@ spec:
   serviceName: trimq-namesrv
   replicas: 2
   podManagementPolicy: Parallel
-  # With parallel pods, a rolling update would take a healthy pod while another is down. Run rollout.sh instead.
-  updateStrategy: {type: OnDelete}
+  # Pods that are already down count only with the feature gate MaxUnavailableStatefulSet. Without it, see on-delete/.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 1}
   selector:
     matchLabels: {app: trimq-namesrv}
   template:

@@ -56,11 +56,22 @@ def test_a_broker_under_systemd_can_write_to_a_tier_directory(unit: str) -> None
 
 
 @pytest.mark.parametrize("name", ["broker.yaml", "namesrv.yaml"])
-def test_only_evictions_replace_pods_and_one_at_a_time(name: str) -> None:
+def test_updates_and_evictions_take_one_pod_at_a_time(name: str) -> None:
     found = {each["kind"]: each["spec"] for each in yaml.safe_load_all((KUBERNETES / name).read_text())}
-    assert found["StatefulSet"]["updateStrategy"] == {"type": "OnDelete"}
+    assert found["StatefulSet"]["updateStrategy"] == {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1}}
     assert found["PodDisruptionBudget"]["maxUnavailable"] == 1
     assert found["PodDisruptionBudget"]["selector"] == found["StatefulSet"]["selector"]
+
+
+@pytest.mark.parametrize("name", ["trimq", "trimq-namesrv"])
+def test_the_component_leaves_restarts_to_its_script(name: str) -> None:
+    component = yaml.safe_load((KUBERNETES / "on-delete/kustomization.yaml").read_text())
+    assert component["kind"] == "Component"
+    (patch,) = component["patches"]
+    assert patch["target"]["kind"] == "StatefulSet"
+    assert re.fullmatch(patch["target"]["name"], name)
+    strategy = {"type": "OnDelete", "rollingUpdate": None}
+    assert yaml.safe_load(patch["patch"]) == [{"op": "replace", "path": "/spec/updateStrategy", "value": strategy}]
 
 
 KUBECTL = """#!/bin/sh
@@ -86,5 +97,5 @@ def test_the_rollout_repeats_refused_evictions_until_every_pod_is_new_and_ready(
     for pod in "ab":
         (tmp_path / "old" / pod).touch()
     environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}"}
-    subprocess.run([KUBERNETES / "rollout.sh", "mq"], cwd=tmp_path, env=environment, check=True)
+    subprocess.run([KUBERNETES / "on-delete/rollout.sh", "mq"], cwd=tmp_path, env=environment, check=True)
     assert (tmp_path / "log").read_text().splitlines() == ["evicted a", "refused b", "ready", "evicted b", "ready"]
