@@ -8,9 +8,12 @@ from __future__ import annotations
 import json
 import random
 import re
+import shutil
+import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
 
@@ -18,6 +21,7 @@ import trio
 
 from broker.admin.http_status import make_pages
 from broker.stopped_stores import open_stopped
+from broker.store.message_store import SWEEP_EVERY_S
 from tests.auth.helpers.quotas import RIGHTS
 from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.helpers.tiering import BODIES, KEYS
@@ -29,7 +33,9 @@ from tests.support.world import START_MS
 from trimq.client.client import open_client
 from trimq.console.dashboard import Dashboard
 from trimq.console.drills import Drills
+from trimq.deploy.certificates import issue
 from trimq.errors import TrimqError
+from trimq.remoting.validity import certificate_expiry
 from trimq.wire.signature import Credentials
 
 SCRAPE_S = 30
@@ -126,6 +132,15 @@ async def _(p):
         await node.start()
 
 
+@fault("every node is down", "broker-a is down", {"TrimqReplicaUnreachable", "TrimqGroupDown", "TrimqNoMetrics"})
+async def _(p):
+    await p.site.lose_group()
+    yield
+    p.advises("start it")
+    for node in p.nodes:
+        await node.start()
+
+
 @fault("a majority is lost", "no leader.*2 of 3 stores lost", {"TrimqReplicaUnhealthy", "TrimqNoLeader"})
 async def _(p):
     for node in p.nodes[:2]:
@@ -152,6 +167,7 @@ async def _(p):
     free, total = await p.disk(1).space()
     p.disk(1).capacity = total - free
     yield
+    await p.follow("admin deleteExpiredCommitLog")  # nothing has expired
     p.advises("free disk space")
     p.disk(1).capacity = total
 
@@ -162,6 +178,22 @@ async def _(p):
     yield
     p.advises("check its disk")
     await p.follow("broker show broker-a")
+
+
+@fault("a disk is slow", "the disk of n0 .* is slow", {"TrimqSlowDisk"}, minutes=7)
+async def _(p):
+    async def load() -> None:  # the doctor takes no median of a few writes
+        async with p.site.connect() as mq:
+            while p.disk(0).faults:
+                await mq.send("T", "load")
+                await trio.sleep(1)
+
+    p.disk(0).stall("sync", 0.3)
+    p.site.a.nursery.start_soon(load)
+    yield
+    await p.follow("broker transfer broker-a")
+    p.disk(0).heal()
+    await trio.sleep(300)  # the alert looks back that far
 
 
 @fault("a write or fsync fails", "n1 of broker-a is not responding", DOWN)
@@ -233,15 +265,102 @@ async def _(p):
     p.site.world.objects.fault = ""
 
 
-@fault("the tier is full", "the tier of n0 .* is full", {"TrimqTierRefusesWrites"}, minutes=6, **KEYS)
-async def _(p):
-    p.site.world.objects.fault = "full"
+async def _send_segments(p: Patient) -> None:
     async with p.site.connect() as mq:
         for body in BODIES:
             await mq.send("T", body)
+
+
+@fault("the tier is full", "the tier of n0 .* is full", {"TrimqTierRefusesWrites"}, minutes=6, **KEYS)
+async def _(p):
+    p.site.world.objects.fault = "full"
+    await _send_segments(p)
     yield
     p.advises("make room in the tier")
     p.site.world.objects.fault = ""
+
+
+async def _tiered_object(p: Patient) -> str:
+    """Fill the tier, and return the name of the leader's oldest segment there."""
+    await _send_segments(p)
+    await trio.sleep(5)
+    return min(name for name in p.site.world.objects.held if "/commitlog-" in name and name.endswith("@n0"))
+
+
+def _copy_another_replicas_object(p: Patient) -> None:
+    p.advises("copy another replica's over it")
+    name, objects = p.finding["seen"].split()[0], p.site.world.objects
+    objects.held[name] = objects.held[name.replace("@n0", "@n1")]
+    objects.unreadable.pop(name, None)
+
+
+DAMAGED = {"TrimqTierObjectsUnreadable"}
+
+
+@fault("an object in the tier is unreadable", "tier of n0 .* 1 unreadable object.*archived", DAMAGED, **KEYS)
+async def _(p):
+    p.site.world.objects.unreadable[await _tiered_object(p)] = "archived"
+    await p.nodes[0].stop()  # empties its cache
+    await p.nodes[0].start()
+    await trio.sleep(15)
+    assert "first message" in await p.site.succeed("consume T --no-follow")
+    yield
+    _copy_another_replicas_object(p)
+
+
+@fault("an object in the tier is missing", "tier of n0 .* 1 unreadable object.*missing", DAMAGED, **KEYS)
+async def _(p):
+    del p.site.world.objects.held[await _tiered_object(p)]
+    await trio.sleep(SWEEP_EVERY_S)  # nobody reads it
+    yield
+    _copy_another_replicas_object(p)
+
+
+HOST = "10.0.0.2"
+
+
+async def _serve_until_next_week(p: Patient, expiring: str) -> None:
+    """Give n1 the files of `trimq init`. The simulated present is in the past, so one of them gets an earlier date."""
+    issue(Path("trimq-cluster/ca"), [HOST])
+    _install("trimq-cluster/ca")
+    shutil.copy("trimq-cluster/ca/ca.pem", "ca.pem")
+    times = (certificate_expiry(expiring).at_ms, START_MS + 7 * 86_400_000)
+    old, new = (f"{datetime.fromtimestamp(ms / 1000, UTC):%y%m%d%H%M%SZ}".encode() for ms in times)
+    der = ssl.PEM_cert_to_DER_cert(await trio.Path(expiring).read_text())
+    await trio.Path(expiring).write_text(ssl.DER_cert_to_PEM_cert(der.replace(old, new)))
+    p.site.a.changes |= {"tls_certificate": f"{HOST}.pem", "tls_key": f"{HOST}.key", "tls_authority": "ca.pem"}
+    await p.nodes[1].stop()
+    await p.nodes[1].start()
+
+
+def _install(folder: str) -> None:
+    for name in (f"{HOST}.pem", f"{HOST}.key"):
+        shutil.copy(Path(folder, name), name)
+
+
+@fault("a certificate expires", f"the certificate of {HOST} expires soon", {"TrimqCertificateExpires"}, minutes=1)
+async def _(p):
+    await _serve_until_next_week(p, f"{HOST}.pem")
+    yield
+    await p.follow(f"certs trimq-cluster/ca {HOST}")
+    p.advises("copy the new certificate and key over the old ones; no restart")
+    _install("trimq-cluster/ca")
+
+
+@fault("an authority expires", f"authority of {HOST} expires soon", {"TrimqCertificateExpires"}, minutes=1)
+async def _(p):
+    await _serve_until_next_week(p, "ca.pem")
+    yield
+    await p.follow(f"certs new-ca {HOST}")
+    p.advises("append new-ca/ca.pem to the CA file of every server and client and restart them")
+    async with await trio.open_file("ca.pem", "a") as trusted:
+        await trusted.write(await trio.Path("new-ca/ca.pem").read_text())
+    await p.nodes[1].stop()
+    await p.nodes[1].start()
+    await trio.sleep(5)
+    assert p.finding["what"] in (await p.site.run("doctor")).stdout  # the old authority has still signed it
+    p.advises("then install the new certificate and key")
+    _install("new-ca")
 
 
 @fault("a registration fails", "a name server may lack the routes of n1", {"TrimqRegistrationFails"})

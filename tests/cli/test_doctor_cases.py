@@ -29,7 +29,7 @@ from trimq.cli import main
 from trimq.client.client import Client, open_client
 from trimq.deploy.certificates import issue
 from trimq.remoting.client import open_remoting_client
-from trimq.remoting.validity import certificate_expiry
+from trimq.remoting.validity import authority_expiry, certificate_expiry
 from trimq.version import VERSION
 
 pytestmark = pytest.mark.trio
@@ -368,3 +368,12 @@ async def test_an_expiring_certificate_is_reported_until_the_advised_command_has
         assert CliRunner().invoke(main, shlex.split(found.next.partition(" (")[0])[2:]).exit_code == 0
         assert await expiring(until_ms) == []
         assert (await expiring(authority_ms - day_ms))[1].what == "the certificate authority of 10.0.0.1 expires soon"
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+async def test_a_new_authority_of_the_same_name_does_not_stand_in_for_the_signer(tmp_path: Path) -> None:
+    for name in ("old", "new"):
+        issue(tmp_path / name, ["host"])
+    authority = str(tmp_path / "new/ca.pem")
+    assert authority_expiry(authority, str(tmp_path / "new/host.pem")) == certificate_expiry(authority)
+    assert authority_expiry(authority, str(tmp_path / "old/host.pem")) is None
