@@ -168,7 +168,7 @@ def up(
     starting = [name for name in cluster.processes if not cluster.running(name)]
     cluster.start()
     try:
-        observed = trio.run(_wait_until_up, cluster, not no_demo)
+        observed = trio.run(_wait_until_up, cluster, not no_demo, starting)
     except (ClusterError, TrimqError):
         if starting:
             cluster.stop(*reversed(starting))
@@ -194,10 +194,10 @@ def _check_unchanged(ctx: click.Context, cluster: LocalCluster, extra: dict[str,
         )
 
 
-async def _wait_until_up(cluster: LocalCluster, demo: bool) -> dict[str, ObservedGroup]:
+async def _wait_until_up(cluster: LocalCluster, demo: bool, starting: list[str]) -> dict[str, ObservedGroup]:
     async with open_remoting_client(AnyioNetwork(), **login_of(os.environ)) as client:
         with trio.move_on_after(START_TIMEOUT_S) as timeout:
-            await wait_ready(client, cluster, all_replicas=True)
+            await wait_ready(client, cluster, all_replicas=True, but_deleted=not {*starting} & {*cluster.nodes})
         if timeout.cancelled_caught:
             raise ClusterError(
                 f"not every replica group had a leader after {START_TIMEOUT_S:.0f} s: see {cluster.directory / 'logs'}"

@@ -7,7 +7,7 @@ The request to a dead or paused replica fails or times out.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -120,16 +120,35 @@ async def observe(
     return groups
 
 
-async def _added_groups(client: RemotingClient, cluster: LocalCluster) -> dict[str, dict[str, str]]:
+async def _registered(client: RemotingClient, cluster: LocalCluster) -> dict[str, BrokerData]:
+    """Return the replica groups that the name server knows, running or not, or none if it does not respond."""
+    with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
+        info = await Session(client, cluster.namesrv_address).cluster()
+        return {**info.missing, **info.brokerAddrTable}
+    return {}
+
+
+def _undeleted(groups: dict[str, ObservedGroup], registered: Container[str]) -> dict[str, ObservedGroup]:
+    """Omit the replica groups that `trimq broker delete` has closed.
+
+    The name server does not know such a group, and none of its replicas responds. Both also hold for a cluster that is
+    down, so the first group, which cannot be deleted, must be known and respond.
+    """
+    first = next(iter(groups))
+    responding = {name for name, it in groups.items() if any(r["role"] != "down" for r in it.replicas.values())}
+    if first not in registered or first not in responding:
+        return groups
+    return {name: group for name, group in groups.items() if name in registered or name in responding}
+
+
+async def _added_groups(
+    client: RemotingClient, cluster: LocalCluster, registered: Mapping[str, BrokerData]
+) -> dict[str, dict[str, str]]:
     """Return the client addresses, by node, of the replica groups that were created after the cluster.
 
     Only the name server knows them. If no replica of a group responds, its addresses stand in for its node ids.
     """
     session = Session(client, cluster.namesrv_address)
-    registered: dict[str, BrokerData] = {}
-    with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
-        info = await session.cluster()
-        registered = {**info.missing, **info.brokerAddrTable}
     added = {
         name: {address: address for address in each.brokerAddrs.values()}
         for name, each in sorted(registered.items())
@@ -152,29 +171,35 @@ async def _added_groups(client: RemotingClient, cluster: LocalCluster) -> dict[s
 
 
 async def observe_after_elections(client: RemotingClient, cluster: LocalCluster) -> dict[str, ObservedGroup]:
-    """Like `observe`, but include the replica groups that were added, and wait up to `ELECTION_S` for leaders.
+    """Like `observe`, but with added replica groups and without deleted ones. Waits up to `ELECTION_S` for leaders.
 
     A healthy group has no leader while it balances them.
     """
-    added = await _added_groups(client, cluster)
+    registered = await _registered(client, cluster)
+    added = await _added_groups(client, cluster, registered)
     groups = await observe(client, cluster, added=added)
     deadline = trio.current_time() + ELECTION_S
     while any(group.may_be_electing for group in groups.values()) and trio.current_time() < deadline:
         await trio.sleep(_POLL_S)
         groups = await observe(client, cluster, added=added)
-    return groups
+    return _undeleted(groups, registered)
 
 
-async def wait_ready(client: RemotingClient, cluster: LocalCluster, *, all_replicas: bool = False) -> None:
+async def wait_ready(
+    client: RemotingClient, cluster: LocalCluster, *, all_replicas: bool = False, but_deleted: bool = False
+) -> None:
     """Wait until every replica group has a ready leader and, with `all_replicas`, every replica responds.
 
     There is no timeout. Raises ClusterError, with the end of its log, if a process exits meanwhile.
+    `but_deleted` is only for nodes that were already running: a node that starts opens all its replica groups again.
     """
     while True:
         for name in cluster.processes:
             if name in cluster.pids and not cluster.running(name):
                 raise ClusterError(f"{name} exited:\n{cluster.last_words(name, lines=8)}")
         groups = await observe(client, cluster)
+        if but_deleted:
+            groups = _undeleted(groups, await _registered(client, cluster))
         if all(
             g.leader is not None
             and (not all_replicas or all(r["role"] not in _NOT_YET for r in g.replicas.values()))

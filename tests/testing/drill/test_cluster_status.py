@@ -69,6 +69,22 @@ def test_status_includes_a_replica_group_that_was_added(tmp_path: Path) -> None:
         assert (shown["state"], shown["replicas"]["n2"]["role"]) == ("unhealthy", "down")
 
 
+@pytest.mark.long
+def test_a_replica_group_that_was_deleted_is_no_longer_expected(tmp_path: Path) -> None:
+    def run(line: str) -> tuple[int, str]:
+        result = CliRunner().invoke(main, ["cluster", *line.split(), "--dir", str(cluster.directory)])
+        return result.exit_code, result.stdout
+
+    with local_cluster(tmp_path, groups=2) as cluster:
+        with blocking.connect(cluster.namesrv_address) as mq:
+            mq.admin.remove_replica_group("broker-b", force=True)
+        for line in ("status", "up --no-demo"):
+            code, shown = run(line)
+            assert (code, "broker-a" in shown, "broker-b" in shown) == (0, True, False), shown
+        cluster.kill(*cluster.nodes)
+        assert run("status")[0] == 1
+
+
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_a_cluster_starts_in_the_environment_of_another(tmp_path: Path) -> None:
     def run(line: str) -> subprocess.CompletedProcess[str]:
