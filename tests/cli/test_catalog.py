@@ -13,7 +13,9 @@ from tests.broker.helpers.registration import NAMESRV
 from tests.cli.site import Site, login, open_site
 from trimq.admin.catalog import read_catalogs
 from trimq.admin.session import open_session
-from trimq.errors import Disconnected
+from trimq.console.dashboard import Dashboard
+from trimq.console.drills import Drills
+from trimq.errors import BadRequest, Disconnected
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 
@@ -116,3 +118,34 @@ async def test_a_writable_topic_in_a_drained_replica_group_is_reported(site: Sit
     created = await site.run("admin updateTopic -t late")
     assert (created.exit_code, "broker-b is drained" in created.stderr) == (0, True)
     assert "broker-b is drained but still accepts messages for late" in await findings(site)
+
+
+async def test_an_account_that_sees_nothing_creates_its_first_topic_and_group(site: Site) -> None:
+    await site.add_accounts()
+    async with site.connect() as mq:
+        rights = [("Topic:shop-*", "Create"), ("Group:shop-*", "Create"), ("Group:shop-*", "Sub")]
+        await mq.admin.create_account("shop", secret="secret-of-shop", rights=rights)
+    await trio.sleep(1)
+    site.environment = login("shop")
+    await site.succeed("topic create shop-a")
+    assert "shop may not" in (await site.run("topic create shop-a -q 9")).stderr  # it exists, but is hidden
+    await site.succeed("group create shop-a")
+    assert "already exists" in (await site.run("group create shop-a")).stderr
+
+
+async def test_a_new_topic_avoids_a_drained_replica_group_and_keeps_to_its_kinds(site: Site) -> None:
+    async with site.connect() as mq, trio.open_nursery() as tasks:
+        drained = await mq.admin.drain_replica_group("broker-b", wait_s=0)
+        assert drained.steps
+        assert drained.left
+        await trio.sleep(1)
+        await Dashboard(mq, Drills(tasks), tasks).actions["create_topic"]({"name": "new", "perm": "4"})
+        info = await mq.admin.topic_info("new")
+        assert (list(info.brokers), info.perm) == (["broker-a"], 4)
+
+        await mq.admin.put_topic("old", broker="broker-b")
+        refused = await site.run("topic create old --compacted")
+        assert (refused.exit_code, "already exists in broker-b" in refused.stderr) == (1, True)
+        with pytest.raises(BadRequest, match="plain in replica group broker-b"):
+            await mq.admin.create_topic("old", compacted=True)
+        tasks.cancel_scope.cancel()

@@ -74,9 +74,11 @@ __all__ = [
     "groups_by_broker",
     "is_internal_group",
     "lags_of",
+    "new_group",
     "progress_at",
     "put_group",
     "redrive_group",
+    "replayed_and_skipped",
     "running_info_at",
     "settings_at",
     "summaries",
@@ -210,6 +212,16 @@ class OffsetChange:
     new: int
     moves: int
     """The number of messages that would be skipped or, if negative, redelivered."""
+
+    def ending_at(self, new: int) -> OffsetChange:
+        """Return the change with the offset that `reset` has returned, since messages may have arrived meanwhile."""
+        return OffsetChange(self.queue, self.current, new, self.moves + new - self.new)
+
+
+def replayed_and_skipped(changes: Iterable[OffsetChange]) -> tuple[int, int]:
+    """Return the numbers of messages that these changes deliver again and pass over."""
+    moves = [each.moves for each in changes]
+    return -sum(each for each in moves if each < 0), sum(each for each in moves if each > 0)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -471,7 +483,7 @@ class GroupAdmin(AdminBase):
         for name in await self._every_group():
             await _change_group(self._routed, group, wanted, name)
 
-    async def preview_reset(self, group: str, topic: str, to: datetime | Start) -> list[OffsetChange]:
+    async def preview_reset(self, group: str, topic: str, to: Position) -> list[OffsetChange]:
         """Return the effect that `reset` would have on each queue of a topic, without changing anything."""
         await self._groups_of(topic)
         api = BrokerApi(self._instance)
@@ -543,6 +555,20 @@ class GroupAdmin(AdminBase):
             elif response.code == ResponseCode.SYSTEM_ERROR and reason_of(response) != Reason.NO_CONSUMER_ONLINE:
                 raise refusal(response, name)
         return found
+
+
+async def new_group(
+    admin: GroupAdmin, group: str, max_retries: int | None, settings: Mapping[str, object]
+) -> list[Outcome]:
+    """Create a consumer group. Raises `BadRequest` if it exists, unless an interrupted call has left it unfinished."""
+    at = await admin.session.leaders()
+    if group in await groups_by_broker(admin.session, at):
+        copies = await admin.group_settings(group)
+        wanted = settings if max_retries is None else {**settings, "retryMaxTimes": max_retries}
+        same = all(copy.get(key) == value for copy in copies.values() for key, value in wanted.items())
+        if not same or len(copies) >= len(at):
+            raise BadRequest(f"consumer group {group} already exists", advice="see trimq group update")
+    return await admin.update_group(group, max_retries=max_retries, settings=settings)
 
 
 def is_internal_group(name: str) -> bool:

@@ -118,6 +118,24 @@ class Buried:
         """Return whether this dead letter is counted under the `Reason` with these fields."""
         return error_type == self.error_type and reason in (self.reason, _pattern(self.reason))
 
+    def edited(
+        self,
+        *,
+        body: bytes | None = None,
+        tag: str | None = None,
+        keys: Sequence[str] = (),
+        properties: Mapping[str, str] | None = None,
+    ) -> Buried:
+        """Return a copy for `redrive(edit=...)`. `properties` are added; an empty property or tag is removed."""
+        merged = {**self.properties, **(properties or {})}
+        return replace(
+            self,
+            body=self.body if body is None else body,
+            tag=self.tag if tag is None else tag,
+            keys=tuple(keys) or self.keys,
+            properties={name: value for name, value in merged.items() if value},
+        )
+
 
 DeadLetterMessage = Buried
 """The preferred name. The class itself keeps the name under which it was released."""

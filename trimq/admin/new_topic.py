@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from trimq.admin.api import Admin
 from trimq.admin.session import Outcome
-from trimq.admin.topics import not_drained
+from trimq.admin.topics import READ_WRITE, as_edits, not_drained, topic_table
 from trimq.errors import BadRequest
 
 __all__ = ["new_topic"]
@@ -18,22 +19,33 @@ async def new_topic(
     queues: int,
     settings: Mapping[str, str | None],
     *,
+    perm: int = READ_WRITE,
     broker: str | None = None,
     if_missing: bool = False,
 ) -> list[Outcome]:
-    """Create a topic with the attributes `settings` in `broker`, or in all replica groups that are not drained.
+    """Create a topic in `broker`, or in all replica groups that are not drained. See `topic_attributes` for `settings`.
 
     An interrupted call can be repeated. Raises `BadRequest` if the topic exists, or with `if_missing` returns [].
     """
-    attributes = ",".join(f"+{name}={value}" for name, value in settings.items() if value not in (None, "off"))
+    attributes = as_edits(settings)
 
     async def put_in(groups: Sequence[str]) -> list[Outcome]:
         return await admin.put_topic(
-            topic, read_queues=queues, write_queues=queues, attributes=attributes, broker=broker, groups=groups
+            topic,
+            read_queues=queues,
+            write_queues=queues,
+            perm=perm,
+            attributes=attributes,
+            broker=broker,
+            groups=groups,
         )
 
     known = [each.name for each in (await admin.cluster()).groups]
-    holders = [name for each in await admin.list_topics(system=True) if each.name == topic for name in each.brokers]
+    # Not `list_topics`, which refuses an account that sees no topic yet.
+    tables = await admin.session.read_each(partial(topic_table, admin.session))
+    holders = [name for name, table in tables.items() if topic in table.topicConfigTable]
+    if not holders and await admin.session.route(topic) is not None:
+        await admin.topic_queues(topic)  # raises if it exists but is hidden
     if holders and not (broker or if_missing) and await _is_untouched(admin, topic, queues, settings):
         # An interrupted run created it in these replica groups.
         unfinished = [name for name in await not_drained(admin.session, known) if name not in holders]
@@ -56,10 +68,9 @@ async def new_topic(
 async def _is_untouched(admin: Admin, topic: str, queues: int, attributes: Mapping[str, str | None]) -> bool:
     """Return whether a topic has these settings and has never had a message, so that more queues remap no keys."""
     info = await admin.topic_info(topic)
-    wanted = {name: None if value == "off" else value for name, value in attributes.items()}
     for found in info.brokers.values():
         if (found.read_queues, found.write_queues) != (queues, queues):
             return False
-        if {name: found.attributes.get(name) for name in wanted} != wanted:
+        if {name: found.attributes.get(name) for name in attributes} != attributes:
             return False
     return not info.logical_queues and not any(queue.end for queue in await admin.topic_queues(topic))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal
@@ -11,7 +11,7 @@ import anyio
 from msgspec import structs
 
 from trimq.admin.base import AdminBase
-from trimq.admin.placement import remove_group
+from trimq.admin.placement import Drain, remove_group
 from trimq.admin.session import (
     Changes,
     Outcome,
@@ -45,6 +45,7 @@ __all__ = [
     "BrokerAdmin",
     "Cluster",
     "ClusterGroup",
+    "Drained",
     "Follower",
     "GroupReport",
     "Membership",
@@ -183,6 +184,17 @@ class Replication:
     replicas: Sequence[Follower]
 
 
+@dataclass(frozen=True, slots=True)
+class Drained:
+    """What a drain has done, or would do. Each item is a line of text."""
+
+    steps: Sequence[str]
+    catalog: Sequence[str]
+    """What the other replica groups have received. A preview cannot tell."""
+    left: Sequence[str]
+    """What would be lost if the replica group were removed now."""
+
+
 class BrokerAdmin(AdminBase):
     """The methods of `Admin` for replica groups, replicas and name servers."""
 
@@ -310,6 +322,28 @@ class BrokerAdmin(AdminBase):
         if registered is not None and not await _lacks_replicas(self.session, registered, hosts):
             raise BadRequest(f"replica group {name} already exists: use add-replica to add replicas to it")
         return await create_group(self.session, name, tuple(hosts), preferred)
+
+    async def drain_replica_group(
+        self,
+        name: str,
+        to: Sequence[str] = (),
+        *,
+        wait_s: float = 600.0,
+        preview: bool = False,
+        on_step: Callable[[str], None] = lambda _: None,
+        on_wait: Callable[[list[str]], None] = lambda _: None,
+    ) -> Drained:
+        """Send a replica group's new messages to the others, or to those in `to`, and wait until it is consumed.
+
+        It is drained if nothing is `left` after at most `wait_s` seconds; otherwise, repeat the call. `on_step` gets
+        each step before the wait, and `on_wait` what is left during it.
+        """
+        work = await Drain.of(self.session, name, to)
+        catalog: list[str] = []
+        steps = await work.close(preview=preview, handed_over=catalog.extend)
+        for step in steps + catalog:
+            on_step(step)
+        return Drained(steps, catalog, await (work.left() if preview else work.finish(wait_s, on_wait)))
 
     async def remove_replica_group(self, name: str, *, force: bool = False, preview: bool = False) -> list[str]:
         """Remove a replica group, which must be drained unless `force` is true.

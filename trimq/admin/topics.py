@@ -37,6 +37,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader, PurgeTopicHeader, StatsDataHeader, TopicStatsHeader
 
 __all__ = [
+    "READ_WRITE",
     "QueueRange",
     "Rate",
     "Retention",
@@ -46,6 +47,7 @@ __all__ = [
     "TopicInfo",
     "TopicSettings",
     "TopicTotal",
+    "as_edits",
     "counted",
     "delete_at",
     "forget_topic",
@@ -57,6 +59,7 @@ __all__ = [
     "queue_ranges",
     "readers_of",
     "system_topics",
+    "topic_attributes",
     "topic_kind",
     "topic_table",
 ]
@@ -66,6 +69,7 @@ QUEUES_MAX = 65_535
 """A queue id has 16 bits in the log's tables."""
 UNREGISTER_S = 1.0
 """The time for trimq brokers to unregister a deleted topic from a name server that rejects our own request."""
+_LIMITS_EXPECTED = "retention requires an age such as 2d or a queue size such as 500MiB"
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,40 +224,34 @@ class TopicAdmin(AdminBase):
                     advice="copy it to a new topic",
                 )
             chosen = sorted(kept.intersection(groups or known))
-        if lite and priority:
-            raise BadRequest("a topic cannot have both priorities and lite topics")
-        attributes = {
-            "+message.type=PRIORITY": priority,
-            "+message.type=LITE": lite,
-            f"+{CLEANUP_POLICY}={COMPACTION}": compacted,
-        }
+        attributes = topic_attributes(priority=priority, lite=lite, compacted=compacted)
         header = CreateTopicHeader(
             topic=name,
             read_queue_nums=queues,
             write_queue_nums=queues,
             perm=READ_WRITE,
-            attributes=",".join(attribute for attribute, wanted in attributes.items() if wanted),
+            attributes=as_edits(attributes),
         )
         route = await self._routed.route(name) if len(known) > 1 else None
         holders = [] if route is None else [found.brokerName for found in route.queueDatas]
         if header.attributes:
             if not (holders or await self._routed.route(name)):
                 await self._routed.require_all(topic=name)  # it may be plain in a replica group that is down
-            await self._check_one_kind(header, [group for group in holders if group not in chosen])
+            await self._check_one_kind(name, attributes, [group for group in holders if group not in chosen])
         ext = {**header.to_ext(), catalog.CLUSTER_WIDE: "true"}
         # A replica group that has the topic refuses another kind before any other gets it.
         for group in sorted(chosen, key=lambda group: group not in holders):
             await self._routed.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
         return Topic(name, dict.fromkeys(chosen, queues))
 
-    async def _check_one_kind(self, header: CreateTopicHeader, others: Sequence[str]) -> None:
+    async def _check_one_kind(self, name: str, attributes: Mapping[str, str | None], others: Sequence[str]) -> None:
         """Raise `BadRequest` if the topic has another kind in these replica groups. Brokers miss a plain one."""
-        wanted = dict(edit.removeprefix("+").split("=") for edit in header.attributes.split(","))
+        wanted = {key: value for key, value in attributes.items() if value}
         kinds: dict[str, str] = {}
         for group in others:
-            if config := (await topic_table(self._routed, group)).topicConfigTable.get(header.topic):
+            if config := (await topic_table(self._routed, group)).topicConfigTable.get(name):
                 kinds[group] = catalog.topic_kind(config.attributes, logical=False)
-        if problem := catalog.kind_conflict(header.topic, catalog.topic_kind(wanted, logical=False), kinds):
+        if problem := catalog.kind_conflict(name, catalog.topic_kind(wanted, logical=False), kinds):
             raise BadRequest(problem, advice="")
 
     async def _groups_with_keys(self, name: str) -> set[str]:
@@ -463,7 +461,7 @@ class TopicAdmin(AdminBase):
             write_queues=settings.write_queues,
             perm=settings.perm,
             ordered=settings.ordered,
-            attributes=",".join(f"+{key}={value}" for key, value in settings.attributes.items()),
+            attributes=as_edits(settings.attributes),
             groups=lacking,
         )
 
@@ -519,9 +517,9 @@ class TopicAdmin(AdminBase):
         broker: str | None = None,
     ) -> list[Outcome]:
         """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit."""
-        wanted = {key: value for key, value in ((KEEP_TIME, age), (KEEP_BYTES, queue_size)) if value is not None}
-        if not wanted or any("," in value for value in wanted.values()):
-            raise BadRequest("retention requires an age such as 2d or a queue size such as 500MiB")
+        wanted = _limits(age, queue_size)
+        if not wanted:
+            raise BadRequest(_LIMITS_EXPECTED)
         attributes = ",".join(f"-{key}" if value == "off" else f"+{key}={value}" for key, value in wanted.items())
         await self._holders(name, cluster, broker)
         return await self.update_topic(name, attributes=attributes, cluster=cluster, broker=broker)
@@ -581,6 +579,37 @@ async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
         for group, route in routes.items()
         if route is None or not any(each.perm & READ_WRITE == PERM_READ for each in route.queueDatas)
     ]
+
+
+def topic_attributes(
+    *,
+    priority: bool = False,
+    lite: bool = False,
+    compacted: bool = False,
+    age: str | None = None,
+    queue_size: str | None = None,
+) -> dict[str, str | None]:
+    """Return the attributes of a new topic, with None for those that it must lack. Raises `BadRequest`."""
+    if lite and priority:
+        raise BadRequest("a topic cannot have both priorities and lite topics")
+    return {
+        "message.type": "PRIORITY" if priority else "LITE" if lite else None,
+        CLEANUP_POLICY: COMPACTION if compacted else None,
+        KEEP_TIME: None,
+        KEEP_BYTES: None,
+    } | {key: value for key, value in _limits(age, queue_size).items() if value != "off"}
+
+
+def _limits(age: str | None, queue_size: str | None) -> dict[str, str]:
+    limits = {key: value for key, value in ((KEEP_TIME, age), (KEEP_BYTES, queue_size)) if value is not None}
+    if any("," in value for value in limits.values()):  # it would start another attribute
+        raise BadRequest(_LIMITS_EXPECTED)
+    return limits
+
+
+def as_edits(attributes: Mapping[str, str | None]) -> str:
+    """Return the list of edits that sets these attributes, except those that are None."""
+    return ",".join(f"+{key}={value}" for key, value in attributes.items() if value is not None)
 
 
 def _no_topic(name: str) -> NoRoute:

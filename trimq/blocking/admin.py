@@ -10,7 +10,7 @@ from functools import partial
 from trimq.blocking.portal import Portal
 
 # isort: split
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import Literal
@@ -24,10 +24,10 @@ from trimq.admin.findings import Finding
 from trimq.admin.history import Savepoint, Schedule
 from trimq.admin.messages import MessagePage, QueueIndex, Track, Transactions
 from trimq.admin.quotas import QuotaUse
-from trimq.admin.replica_groups import Cluster, GroupReport, Membership, Node, Replication
+from trimq.admin.replica_groups import Cluster, Drained, GroupReport, Membership, Node, Replication
 from trimq.admin.session import Outcome, ReplicaAddress
 from trimq.admin.topics import READ_WRITE, QueueRange, Rate, Topic, TopicDetails, TopicInfo, TopicTotal
-from trimq.client.model import Message, Position, Queue, Start, Timed
+from trimq.client.model import Message, Position, Queue, Timed
 from trimq.client.model import Received as AsyncReceived
 from trimq.client.routes import Route
 from trimq.message.retry import RetryPolicy
@@ -361,7 +361,7 @@ class Admin:
         self._portal.call(partial(self._inner.set_retry_policy, group, policy), timeout)
 
     def preview_reset(
-        self, group: str, topic: str, to: datetime | Start, *, timeout: float | None = None
+        self, group: str, topic: str, to: Position, *, timeout: float | None = None
     ) -> list[OffsetChange]:
         """Return the effect that `reset` would have on each queue of a topic, without changing anything."""
         return self._portal.call(partial(self._inner.preview_reset, group, topic, to), timeout)
@@ -685,6 +685,35 @@ class Admin:
         Repeating the call adds the replicas that an interrupted one did not create.
         """
         return self._portal.call(partial(self._inner.create_replica_group, name, hosts, preferred=preferred), timeout)
+
+    def drain_replica_group(
+        self,
+        name: str,
+        to: Sequence[str] = (),
+        *,
+        wait_s: float = 600.0,
+        preview: bool = False,
+        on_step: Callable[[str], None] = lambda _: None,
+        on_wait: Callable[[list[str]], None] = lambda _: None,
+        timeout: float | None = None,
+    ) -> Drained:
+        """Send a replica group's new messages to the others, or to those in `to`, and wait until it is consumed.
+
+        It is drained if nothing is `left` after at most `wait_s` seconds; otherwise, repeat the call. `on_step` gets
+        each step before the wait, and `on_wait` what is left during it.
+        """
+        return self._portal.call(
+            partial(
+                self._inner.drain_replica_group,
+                name,
+                to,
+                wait_s=wait_s,
+                preview=preview,
+                on_step=on_step,
+                on_wait=on_wait,
+            ),
+            timeout,
+        )
 
     def remove_replica_group(
         self, name: str, *, force: bool = False, preview: bool = False, timeout: float | None = None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from contextlib import aclosing
-from dataclasses import replace
 from typing import Literal
 
 import msgspec
@@ -101,7 +100,7 @@ class DeadLetterPages:
         sent, errors = 0, list[str]()
 
         def edit(letter: DeadLetterMessage) -> DeadLetterMessage:
-            return letter if body is None else replace(letter, body=body.encode())
+            return letter if body is None else letter.edited(body=body.encode())
 
         async with self._admin.dead_letters(needed(arguments, "group")) as letters:
             chosen, more = await _chosen(letters, arguments)

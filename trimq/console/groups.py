@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from trimq.admin.consumers import Lag, Member, Members
+from trimq.admin.consumers import Lag, Member, Members, replayed_and_skipped
 from trimq.admin.session import in_parallel, optional
 from trimq.client.client import Client
 from trimq.client.model import Queue, Start
@@ -117,12 +117,13 @@ class GroupPages:
     async def preview_reset(self, arguments: Arguments) -> Row:
         group, topic = needed(arguments, "group"), needed(arguments, "topic")
         changes = await self._admin.preview_reset(group, topic, _position(needed(arguments, "to")))
+        again, skipped = replayed_and_skipped(changes)
         return {
             "rows": [
                 {"queue": queue_text(it.queue), "now": it.current, "new": it.new, "moves": it.moves} for it in changes
             ],
-            "again": sum(-each.moves for each in changes if each.moves < 0),
-            "skipped": sum(each.moves for each in changes if each.moves > 0),
+            "again": again,
+            "skipped": skipped,
         }
 
     async def reset(self, arguments: Arguments) -> Row:

@@ -8,11 +8,12 @@ from operator import itemgetter
 from typing import Any
 
 from trimq.admin.api import Admin
+from trimq.admin.new_topic import new_topic
 from trimq.admin.session import in_parallel, optional
 from trimq.admin.topics import TopicInfo
 from trimq.console.arguments import Arguments, Row, integer, matching, needed, paged, queue_text
 from trimq.console.traffic import Traffic, total
-from trimq.errors import BadRequest, Denied
+from trimq.errors import Denied
 
 __all__ = ["TopicPages"]
 
@@ -97,13 +98,10 @@ class TopicPages:
     async def create_topic(self, arguments: Arguments) -> Row:
         """Create a topic. With `replace`, update it if it already exists."""
         name = needed(arguments, "name")
-        if await self._admin.topic_queues(name):
-            if not arguments.get("replace"):
-                raise BadRequest(f"topic {name} already exists", advice="")
+        if arguments.get("replace") and await self._admin.topic_queues(name):
             return await self.update_topic(arguments)
         queues, perm = integer(arguments, "queues", 1, 65_535, default=8), integer(arguments, "perm", 0, 7, default=6)
-        attributes = f"+message.type={arguments['type']}" if arguments.get("type") else ""
-        await self._admin.put_topic(name, read_queues=queues, write_queues=queues, perm=perm, attributes=attributes)
+        await new_topic(self._admin, name, queues, {"message.type": arguments.get("type") or None}, perm=perm)
         return {"name": name}
 
     async def update_topic(self, arguments: Arguments) -> Row:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, replace
 from shlex import quote
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -21,6 +21,7 @@ from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
+    from trimq.admin.consumers import OffsetChange
     from trimq.admin.session import Outcome
     from trimq.client.model import Queue
 
@@ -215,22 +216,11 @@ def create(group: str, max_retries: int | None, retry_delays: str | None, namesr
 
     By default, brokers also create a group when its first member connects.
     """
+    from trimq.admin.consumers import new_group
+
     settings = _retry_settings(retry_delays)
-
-    async def is_unfinished(admin: Admin) -> bool:
-        """Return whether only some replica groups have the consumer group, all with the wanted settings."""
-        copies = await admin.group_settings(group)
-        wanted = settings if max_retries is None else {**settings, "retryMaxTimes": max_retries}
-        same = all(copy.get(key) == value for copy in copies.values() for key, value in wanted.items())
-        return same and len(copies) < len(await admin.session.leaders())
-
-    async def put(admin: Admin) -> list[Outcome]:
-        exists = any(info.name == group for info in await admin.list_groups(system=True))
-        if exists and not await is_unfinished(admin):
-            raise BadRequest(f"consumer group {group} already exists", advice="see trimq group update")
-        return await admin.update_group(group, max_retries=max_retries, settings=settings)
-
-    report(f"created consumer group {group}", [replace(each, changes={}) for each in call(namesrv, put)], as_json)
+    outcomes = call(namesrv, lambda admin: new_group(admin, group, max_retries, settings))
+    report(f"created consumer group {group}", [replace(each, changes={}) for each in outcomes], as_json)
 
 
 @command.command()
@@ -301,7 +291,7 @@ def reset(
 def _reset(
     group: str, topic: str, to: str, queue: str | None, dry_run: bool, yes: bool, namesrv: str, as_json: bool
 ) -> None:
-    from trimq.client.model import Start
+    from trimq.admin.consumers import OffsetChange
 
     position = offsets.read_position(to)
     if isinstance(position, int) and queue is None:
@@ -309,16 +299,16 @@ def _reset(
             f"--to {to} is an offset, which requires --queue; for a time, use a format like 2031-05-01T12:00 or 90m", 2
         )
 
-    async def preview(admin: Admin) -> dict[Queue, _Move]:
+    async def preview(admin: Admin) -> dict[Queue, OffsetChange]:
         await admin.group_info(group)
-        changes = await admin.preview_reset(group, topic, Start.FIRST if isinstance(position, int) else position)
+        changes = await admin.preview_reset(group, topic, position)
         chosen = [each for each in changes if queue is None or queue in _spellings(each.queue)]
         if queue is not None and len(chosen) != 1:
             known = ", ".join(_label(each.queue) for each in chosen or changes)
             raise BadRequest(
                 f"--queue {queue} does not match exactly one queue of {topic}", advice=f"choose from {known}"
             )
-        return {each.queue: _Move(each.current, position if isinstance(position, int) else each.new) for each in chosen}
+        return {each.queue: each for each in chosen}
 
     moves = call(namesrv, preview)
     if not dry_run:
@@ -326,18 +316,15 @@ def _reset(
             confirm_on_cluster(f"Reset the offsets of {group} in {topic}", f"{group} would {_effect(moves.values())}.")
         only = None if queue is None else next(iter(moves))
         done = call(namesrv, lambda admin: admin.reset(group, topic, to=position, queue=only))
-        moves = {each: _Move(moves[each].old if each in moves else None, new) for each, new in done.items()}
-    ordered = sorted(moves.items(), key=lambda item: item[0])
+        moves = {each: moves.get(each, OffsetChange(each, None, new, 0)).ending_at(new) for each, new in done.items()}
+    ordered = [moves[each] for each in sorted(moves)]
     if as_json:
-        print_json([{"broker": each.group, "queue": each.id, **move._asdict()} for each, move in ordered])
+        print_json(
+            [{"broker": it.queue.group, "queue": it.queue.id, "old": it.current, "new": it.new} for it in ordered]
+        )
         return
-    print_table(["queue", "old offset", "new offset"], [[_label(each), *move] for each, move in ordered])
-    echo(f"{group} {'would' if dry_run else 'will'} {_effect(moves.values())}")
-
-
-class _Move(NamedTuple):
-    old: int | None
-    new: int
+    print_table(["queue", "old offset", "new offset"], [[_label(it.queue), it.current, it.new] for it in ordered])
+    echo(f"{group} {'would' if dry_run else 'will'} {_effect(ordered)}")
 
 
 def _label(queue: Queue) -> str:
@@ -349,11 +336,13 @@ def _spellings(queue: Queue) -> tuple[str, ...]:
     return f"{queue.id}", _label(queue), f"{queue.group}:{queue.id}"
 
 
-def _effect(moves: Collection[_Move]) -> str:
-    steps = [each.new - each.old for each in moves if each.old is not None]
+def _effect(moves: Collection[OffsetChange]) -> str:
+    from trimq.admin.consumers import replayed_and_skipped
+
+    steps = [each for each in moves if each.current is not None]
     if moves and not steps:
         return "start reading this topic for the first time"
-    back, forward = -sum(step for step in steps if step < 0), sum(step for step in steps if step > 0)
+    back, forward = replayed_and_skipped(steps)
     effects = [f"replay {plural(back, 'message')}"] * bool(back) + [f"skip {plural(forward, 'message')}"] * bool(
         forward
     )

@@ -23,6 +23,7 @@ from trimq.cli.nouns.common import (
 )
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
 from trimq.cli.shared import topics as shared
+from trimq.errors import BadRequest
 from trimq.plural import plural
 
 if TYPE_CHECKING:
@@ -165,15 +166,12 @@ def create(
     For logical queues, which can move between replica groups, use `trimq topic spread` instead.
     """
     from trimq.admin.new_topic import new_topic
-    from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME
+    from trimq.admin.topics import topic_attributes
 
-    if priority and lite:
-        fail("--priority cannot be combined with --lite", 2)
-    kind = "PRIORITY" if priority else "LITE" if lite else None
-    settings = {CLEANUP_POLICY: COMPACTION if compacted else None, "message.type": kind}
-    settings |= {KEEP_TIME: age, KEEP_BYTES: queue_size}
-    if any("," in (value or "") for value in settings.values()):
-        fail("--age and --queue-size require a number with a unit, such as 2d or 1.5GiB", 2)
+    try:
+        settings = topic_attributes(priority=priority, lite=lite, compacted=compacted, age=age, queue_size=queue_size)
+    except BadRequest as error:
+        fail(error.message, 2)
     outcomes = call(
         namesrv, lambda admin: new_topic(admin, topic, queues, settings, broker=broker, if_missing=if_missing)
     )

@@ -167,8 +167,6 @@ async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: b
     """Drain a replica group, or without `yes` only show the steps."""
     import trio
 
-    from trimq.admin.placement import Drain
-
     logged_at = -float("inf")
 
     def notify(left: list[str]) -> None:
@@ -178,14 +176,11 @@ async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: b
             echo(f"waiting: {'; '.join(left)}", err=True)
 
     began = trio.current_time()
-    work = await Drain.of(admin.session, group, to)
-    catalog: list[str] = []
-    steps = await work.close(preview=not yes, handed_over=catalog.extend)
-    for step in () if as_json else steps + catalog:
-        echo(step)
-    left = await (work.finish(wait, notify) if yes else work.left())
+    show = (lambda _: None) if as_json else echo
+    done = await admin.drain_replica_group(group, to, wait_s=wait, preview=not yes, on_step=show, on_wait=notify)
+    left = done.left
     if as_json:
-        print_json({"group": group, "steps": steps, "catalog": catalog, "left": left, "drained": yes and not left})
+        print_json({"group": group, **asdict(done), "drained": yes and not left})
     elif not yes:
         echo(*[*(f"remaining: {each}" for each in left), "nothing was changed: pass --yes to apply"])
     elif not left:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -97,18 +96,9 @@ async def edit(
         raise click.UsageError("nothing to change: pass --body, --tag, --key or --set, or use redrive")
     content = None if body is None else _content(body)
     pairs = read_properties(changes, "--set")
-
-    def edited(letter: DeadLetterMessage) -> DeadLetterMessage:
-        properties = {**letter.properties, **pairs}
-        return replace(
-            letter,
-            body=letter.body if content is None else content,
-            tag=letter.tag if tag is None else tag,
-            keys=keys or letter.keys,
-            properties={name: value for name, value in properties.items() if value},
-        )
-
-    await redrive(admin, group, (wanted,), to, edited, as_json)
+    await redrive(
+        admin, group, (wanted,), to, lambda it: it.edited(body=content, tag=tag, keys=keys, properties=pairs), as_json
+    )
 
 
 async def redrive(
