@@ -6,6 +6,7 @@ so that listing some rows never scans the others.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Container, Hashable, Mapping, Sequence
 from typing import Any, TypeAlias
@@ -60,6 +61,7 @@ class ProgressTable:
 
     def put(self, kind: str, key: Key, value: Scalar) -> None:
         if (kind, key) not in self.values:
+            kind = sys.intern(kind)  # each decoded op has a copy
             for owner in self.owners_of(kind, key):
                 self._index.setdefault(owner, {}).setdefault(kind, {})[key] = None
         self._add(kind, self.values.get((kind, key)), -1)
