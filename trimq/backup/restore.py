@@ -77,6 +77,7 @@ READ_MAX = 4096
 PATIENCE_S = 600.0
 """The timeout for the destination to accept a batch."""
 _FIRST_STORED = FIRST_STORED.encode()
+_SKEW_MS = 60_000
 _STAMPS_BYTES = 512
 """Space for the properties that the destination adds."""
 
@@ -108,10 +109,11 @@ def _text(properties: bytes, id: str) -> str:
     return "\x02".join(item if item.startswith("UNIQ_KEY\x01") else item.replace("\ufffd", "?") for item in items)
 
 
-def _postponed(message: trimq.Message, properties: bytes, record: Record) -> tuple[trimq.Message, bytes]:
+def _postponed(message: trimq.Message, properties: bytes, record: Record, now_ms: int) -> tuple[trimq.Message, bytes]:
     """Restore a message's delay.
 
-    A timer message keeps its due time, or is due immediately if that is invalid. A delay level restarts from zero.
+    A timer message keeps its due time, or is due immediately if that is invalid. A delay level restarts from zero,
+    and so does a delay that seems to begin in the future, because the source's clock was ahead.
     """
     if record.topic == LEVELS_TOPIC.encode():
         level = record.queue_id + 1
@@ -121,6 +123,10 @@ def _postponed(message: trimq.Message, properties: bytes, record: Record) -> tup
         return message, properties
     if (shift := get(record.properties, TIMER_SHIFT) or b"").isdigit() and len(shift) <= 18:
         due = b"%d" % (int(due) - int(shift))
+    for name, unit_ms in (b"TIMER_DELAY_SEC", 1000), (b"TIMER_DELAY_MS", 1):
+        delay = get(record.properties, name) or b""
+        if delay.isdigit() and len(delay) <= 15 and int(due) - int(delay) * unit_ms > now_ms + _SKEW_MS:
+            return replace(message, delay=timedelta()), append(properties, name, delay)
     # `delay` only marks the message as timed. The property has the time, which may not fit in a datetime.
     return replace(message, delay=timedelta()), append(properties, b"TIMER_DELIVER_MS", due)
 
@@ -154,8 +160,8 @@ class QueueCopier:
         self.compacted = compacted
         self.queue = queue
 
-    async def put(self, records: Sequence[Record], *, delayed: bool = False) -> list[int]:
-        """Store records and return their offsets. With `delayed`, they are stored as pending delayed messages.
+    async def put(self, records: Sequence[Record], *, delayed_at_ms: int | None = None) -> list[int]:
+        """Store records and return their offsets. With the present time, they are stored as pending delayed messages.
 
         Raises `BadRequest` for the first record that is rejected, and `SendUnknown` on a timeout.
         """
@@ -167,8 +173,8 @@ class QueueCopier:
             )
             if not get(properties, b"UNIQ_KEY"):  # persist the offset id, because a resumed copy finds messages by id
                 properties = annotated(properties, {b"UNIQ_KEY": message.id.encode()})
-            if delayed:
-                message, properties = _postponed(message, properties, record)
+            if delayed_at_ms is not None:
+                message, properties = _postponed(message, properties, record, delayed_at_ms)
             elif self.compacted:  # a table uses store times to choose between a key's values in several queues
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
@@ -303,7 +309,7 @@ async def restore(
                 there[queue, unique_id(record)] -= 1
                 if there[queue, unique_id(record)] < 0:
                     new.append(record)
-            await producers.copier(queue).put(new, delayed=True)
+            await producers.copier(queue).put(new, delayed_at_ms=mq.instance.clock.wall_ms())
             moved(len(records))
     savepoint_count = 0
     for savepoint in catalog.cuts:
