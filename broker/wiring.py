@@ -86,6 +86,7 @@ from broker.logical.chain_items import ChainItems
 from broker.logical.forwarding import QueueForwarder
 from broker.logical.message_groups import MessageGroups
 from broker.logical.moves import Moves
+from broker.logical.ownership import OwnershipCheck
 from broker.logical.routes import LogicalRoutes
 from broker.logical.sends import LogicalSends
 from broker.logical.transit import TransitForwarder
@@ -211,7 +212,7 @@ class Wiring:
         replicator, counters, access, queues = self.replicator, self.counters, self.access, self.queues
         add = self._add
         peers = add(Peers(config, state, admission, replicator, self.client.invoke))
-        accounts = self._catalog(peers)
+        accounts, sources = self._catalog(peers)
         for pool in self.pools.all():
             add(pool)
 
@@ -219,7 +220,7 @@ class Wiring:
         reach = ClientReach(self.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), access)
         statistics = add(Statistics(config.cluster_name, state, store.queues, counters))
         cursors = add(Cursors(admission, queues))
-        add(RecoveryRewind(admission, replicator, self.subscriptions, cursors))
+        rewind = add(RecoveryRewind(admission, replicator, self.subscriptions, cursors))
         backlog = Backlog(
             state,
             store.queues,
@@ -232,6 +233,25 @@ class Wiring:
         consuming = self._consuming(peers, reach, statistics, cursors)
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
+        moves = add(
+            Moves(
+                config,
+                state,
+                store,
+                admission,
+                replicator,
+                self.clients,
+                self.clock,
+                queues,
+                queues.owners,
+                backlog,
+                consuming.leases,
+                cursors,
+                peers,
+                self.registration,
+            )
+        )
+        add(OwnershipCheck(config.broker_name, admission, replicator, peers, sources, queues.owners, moves, rewind))
 
         logical = add(
             LogicalSends(
@@ -297,7 +317,7 @@ class Wiring:
     def _copier(self, task: str) -> Copier:
         return Copier(self.config, self.admission, self.clock, self.counters, task)
 
-    def _catalog(self, peers: Peers) -> AccountAdmin:
+    def _catalog(self, peers: Peers) -> tuple[AccountAdmin, CatalogSources]:
         config, state, admission, replicator = self.config, self.state, self.admission, self.replicator
         access = self.access
         add, registration = self._add, self.registration
@@ -323,7 +343,7 @@ class Wiring:
         add(CatalogRequests(config, state, admission, replicator, access, feed))
         add(Reconciler(admission, replicator, access, catalog, sources, copier.may_serve))
         add(LoginGuard(state, replicator, access, sources))
-        return accounts
+        return accounts, sources
 
     def _producing(self, peers: Peers, reach: ClientReach) -> _Producing:
         config, state, store, admission = self.config, self.state, self.store, self.admission
@@ -627,24 +647,6 @@ class Wiring:
                 owners,
                 backlog,
                 peers,
-            )
-        )
-        add(
-            Moves(
-                config,
-                state,
-                store,
-                admission,
-                replicator,
-                clients,
-                clock,
-                queues,
-                owners,
-                backlog,
-                consuming.leases,
-                consuming.cursors,
-                peers,
-                registration,
             )
         )
         add(DiskReserve(config, store, replicator, peers))

@@ -16,6 +16,8 @@ _WORDS: Final = {
     Code.PURGE_TOPIC: "purged topic",
     Code.MOVE_QUEUES: "moved logical queues",
     Code.HAND_OVER_QUEUES: "handed over logical queues",
+    Code.GET_QUEUE_CHAINS: "checked the owners of logical queues",
+    Code.SHORTEN_ITEMS: "skipped lost messages of logical queues",
     Code.RELEASE_ITEMS: "released old parts of logical queues",
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: "created or changed consumer group",
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: "created or changed consumer groups",

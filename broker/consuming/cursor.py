@@ -769,9 +769,12 @@ class Cursor:
         by_offset = {offset: lease for lease, offsets in leases.rows() for offset in offsets}
         return [*LeasePut.grouped(self.gid, self.key, leases.next, by_offset)]
 
-    def forget_op(self) -> Op:
-        """Return the op that ends all leases, because the queue has left. It may advance the committed offset."""
-        return PopDone(_rows({(self.gid, self.key): list(self.offsets())}))
+    def forget_ops(self) -> list[Op]:
+        """Return the ops that end all leases of a queue that has left. Its offset stays, in case the move is lost."""
+        ops: list[Op] = [PopDone(_rows({(self.gid, self.key): list(self.offsets())}))]
+        if self.committed is not None:
+            ops.append(OffsetsPut([(self.gid, tid_of(self.key), queue_of(self.key), self.committed)]))
+        return ops
 
     # --- ops
 

@@ -1,4 +1,4 @@
-"""Sends running consumers back to their committed offsets after a forced recovery.
+"""Sends running consumers back to their committed offsets after a forced recovery, or another accepted loss.
 
 A consumer may have read messages that the surviving store lacks. New messages take those offsets, and it would skip
 them. A reset redirects it, and fences its commits. Pop consumers keep no position of their own.
@@ -6,6 +6,7 @@ them. A reset redirects it, and fences its commits. Pop consumers keep no positi
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from broker.consuming.cursor import Cursors
@@ -16,6 +17,7 @@ from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import Reset, key_of
 from broker.metadata.row_kinds import REWOUND_AT, REWOUND_FOR
+from broker.metadata.topics import LogicalTopic, Topic
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
 
@@ -36,28 +38,40 @@ class RecoveryRewind(Component):
 
     @leader_task
     async def rewind(self) -> None:
-        recovered = self._replicator.identity.recovered
+        recovered = self._replicator.accepted_loss
         if recovered <= (self._state.rows.single(REWOUND_FOR) or 0):
             return
         offsets = {gid: dict(self._state.offsets.of_group(gid)) for gid in self._state.groups.by_id}
         async for group in Sliced(self._state.groups.all(), 16):
-            rows = await self._positions(group, offsets.get(group.gid, {}))
-            for at in range(0, len(rows), ROWS_MAX):
-                await self._replicator.capacity()
-                if group.gid in self._admission.view.tables.groups.by_id:
-                    self._admission.put_ops([Reset(group.gid, rows[at : at + ROWS_MAX], "recovered")])
+            for topic in await self._subscriptions.topics(group):
+                if not isinstance(topic, LogicalTopic):
+                    queues = topic.writable_queues if topic.renumbers else range(topic.queue_count)
+                    await self._reset(group, self._positions(group, topic, queues, offsets.get(group.gid, {})))
         await self._admission.settle()
         await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
 
-    async def _positions(self, group: GroupInfo, offsets: dict[int, int]) -> list[tuple[int, int, int]]:
+    async def rewind_queues(self, topic: LogicalTopic, queues: Sequence[int]) -> None:
+        """Do the same for logical queues in doubt, before they resume."""
+        async for group in Sliced(self._state.groups.all(), 64):
+            await self._reset(group, self._positions(group, topic, queues, self._state.offsets.of_group(group.gid)))
+        await self._admission.apply([REWOUND_AT.put(self._admission.log_time())])
+
+    async def _reset(self, group: GroupInfo, rows: list[tuple[int, int, int]]) -> None:
+        for at in range(0, len(rows), ROWS_MAX):
+            await self._replicator.capacity()
+            if group.gid in self._admission.view.tables.groups.by_id:
+                self._admission.put_ops([Reset(group.gid, rows[at : at + ROWS_MAX], "recovered")])
+
+    def _positions(
+        self, group: GroupInfo, topic: Topic, queues: Sequence[int], offsets: Mapping[int, int]
+    ) -> list[tuple[int, int, int]]:
+        found = self._subscriptions.get(group, topic)
+        if (found is not None and found.mode != "pull") or bound_topic(group):
+            return []
         rows = []
-        for topic in await self._subscriptions.topics(group):
-            found = self._subscriptions.get(group, topic)
-            if found is None or found.mode != "pull" or bound_topic(group):
-                continue
-            for queue in topic.writable_queues if topic.renumbers else range(topic.queue_count):
-                key = key_of(topic.tid, queue)
-                offset = offsets.get(key, found.start_of(queue))
-                if offset is not None and not self._cursors.is_popped(group.gid, key):
-                    rows.append((topic.tid, queue, offset))
+        for queue in queues:
+            key = key_of(topic.tid, queue)
+            offset = offsets.get(key, None if found is None else found.start_of(queue))
+            if offset is not None and not self._cursors.is_popped(group.gid, key):
+                rows.append((topic.tid, queue, offset))
         return rows

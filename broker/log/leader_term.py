@@ -8,7 +8,7 @@ its response waits.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -21,7 +21,7 @@ from broker.log.metadata_ops import CreationRules
 from broker.log.offset_commits import CommitBuffer, OffsetCounters, ProvisionalOffsets
 from broker.log.requests import NO_HOST, Response, SendResponses, failure_frame
 from broker.log.resends import ResponseTracker, TermTails
-from broker.metadata.ops import queue_of, tid_of
+from broker.metadata.ops import Op, encode_op, queue_of, tid_of
 from broker.replication.base import NO_LEADER, EntryFate, NotLeading, WriteOutcome
 from broker.replication.receipts import Receipts
 from trimq.remoting.server import Replies
@@ -100,6 +100,8 @@ class LeaderTerm:
         """Called by `flush`, so that components that write periodically write now."""
         self.on_end: list[Callable[[], None]] = []
         """Called when a term ends."""
+        self.first_ops: Callable[[], Iterable[Op]] = tuple
+        """Returns the ops that precede every request of a term. They are written whatever the backlog."""
         self.readers_of: Callable[[str], Sequence[str]] = lambda _topic: ()
         """Returns the consumer groups whose connected members share a topic's messages."""
         self._queues = queues
@@ -147,7 +149,7 @@ class LeaderTerm:
         view.catch_up()
         view.forget(self.state.applied_index)
         self._tails.close()
-        self.in_flight.term = Term(
+        self.in_flight.term = begun = Term(
             term,
             view,
             last,
@@ -158,6 +160,9 @@ class LeaderTerm:
             lineage_tag=self.log.lineage,
             segment_bytes=self.log.segment_bytes,
         )
+        for op in self.first_ops():
+            encoded = encode_op(op)
+            begun.add_ops(begun.batches.reserve(len(encoded), 0), [op], [encoded])
 
     def end_term(self) -> None:
         self._scanned = None

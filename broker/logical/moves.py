@@ -52,7 +52,7 @@ from broker.metadata.queue_mapping import (
     read_chain,
     with_uid,
 )
-from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
+from broker.metadata.row_kinds import DOUBTED_FOR, EXPIRING_RETRIES, EXPIRING_TOPICS, RESOLVED_FOR
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, change_conflict, conflict
 from broker.metadata.topics import LogicalTopic, topic_of
@@ -79,7 +79,7 @@ from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.base import Header
 
-__all__ = ["Moves"]
+__all__ = ["HandOver", "Moves"]
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class _Reader(Body, frozen=True, kw_only=True):
     hold: Hold | None = None
 
 
-class _HandOver(Body, frozen=True, kw_only=True):
+class HandOver(Body, frozen=True, kw_only=True):
     """The body of a HAND_OVER_QUEUES request."""
 
     topic: str
@@ -363,7 +363,7 @@ class Moves(Component):
 
     async def _check_target(self, topic: str, group: str, highest: int) -> None:
         """Check that the target responds, authorizes this broker and has capacity, because a seal cannot be undone."""
-        nothing = _HandOver(topic=topic, chains={}, readers={}, settings={}).to_json()
+        nothing = HandOver(topic=topic, chains={}, readers={}, settings={}).to_json()
         response = await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=nothing))
         ext = succeeded(response).ext
         if int(ext["logical"]) <= highest or int(ext["physical"]) + LOGICAL_QUEUES_MAX > QUEUE_MAX:
@@ -380,7 +380,9 @@ class Moves(Component):
             while True:
                 changed = self._owners.changed
                 for info in self._state.topics.logical.values():
-                    for group in sorted({info.mapping.chains[queue][-1].group for queue in info.mapping.leaving}):
+                    for group in sorted(
+                        {info.mapping.chains[q][-1].group for q in info.mapping.leaving} - {self._name}
+                    ):
                         if (info.name, group) not in busy:
                             busy.add((info.name, group))
                             nursery.start_soon(self._keep_handing_over, info.name, group, busy)
@@ -407,9 +409,20 @@ class Moves(Component):
         chains = {queue: chain for queue, chain in leaving.items() if chain[-1].group == group}
         if not chains:
             return False
+        body = self.export(info, chains).to_json()
+        succeeded(await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=body)))
+        info = await self._owners.topic(topic)
+        arrived = {queue for queue, chain in chains.items() if info.mapping.chains.get(queue) == chain}
+        mapping = replace(info.mapping, leaving=info.mapping.leaving - arrived)
+        await self._admission.apply([info.changed(mapping), *self.forget_in_flight(info, arrived)])
+        return True
+
+    def export(self, info: LogicalTopic, chains: Mapping[int, Chain]) -> HandOver:
+        """Return the consumers' state in queues that are sealed here."""
+        topic = info.name
         tables = self._admission.view.tables
         rows, expiring = {q: list(chain) for q, chain in chains.items()}, tables.rows.get(EXPIRING_TOPICS, topic)
-        body = _HandOver(topic=topic, chains=rows, readers={}, settings={}, expiring=expiring is not None)
+        body = HandOver(topic=topic, chains=rows, readers={}, settings={}, expiring=expiring is not None)
         capacity = min(IN_FLIGHT_BYTES_MAX, self._config.segment_bytes // 4)
         for consumers in tables.groups.all():
             for queue in chains:
@@ -439,25 +452,30 @@ class Moves(Component):
             for queue in chains:
                 if (offset := tables.offsets.get(gid, key_of(info.tid, queue))) is not None:
                     body.kept.setdefault(queue, {})[name] = offset
-        succeeded(
-            await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=body.to_json()))
-        )
-        info = await self._owners.topic(topic)
-        arrived = {queue for queue, chain in chains.items() if info.mapping.chains.get(queue) == chain}
-        mapping = replace(info.mapping, leaving=info.mapping.leaving - arrived)
-        await self._admission.apply([info.changed(mapping), *self._forget_in_flight(info, arrived)])
-        return True
+        return body
 
-    def _forget_in_flight(self, info: LogicalTopic, queues: Collection[int]) -> list[Op]:
+    def forget_in_flight(self, info: LogicalTopic, queues: Collection[int]) -> list[Op]:
         keys = {key_of(info.tid, queue) for queue in queues}
-        return [cursor.forget_op() for cursor in self._cursors.leased() if cursor.key in keys]
+        return [op for cursor in self._cursors.leased() if cursor.key in keys for op in cursor.forget_ops()]
 
     # --- the new owner
 
+    @property
+    def is_unresolved(self) -> bool:
+        """Whether this replica group has lost entries, and does not know yet which queues it owns."""
+        rows = self._admission.view.tables.rows
+        return rows.single(DOUBTED_FOR) != rows.single(RESOLVED_FOR)
+
     @route(RequestCode.HAND_OVER_QUEUES)
     async def take_over(self, request: Request) -> bytes:
-        """Take over queues from their old owner. Queues that have already arrived are left unchanged."""
-        body = _HandOver.from_json(request.command.body)
+        if self.is_unresolved:
+            remark = f"{self._name} was recovered, and accepts no queues until all other replica groups have responded"
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, remark)
+        total, physical = await self.arrive(HandOver.from_json(request.command.body))
+        return request.success({"logical": str(total), "physical": str(physical)})
+
+    async def arrive(self, body: HandOver, *, in_doubt: bool = False) -> tuple[int, int]:
+        """Take over the queues that have not arrived yet. Return the numbers of logical and physical queues."""
         if any(reader.inFlight for readers in body.readers.values() for reader in readers.values()):
             with suppress(Refused):  # redelivering the in-flight messages is better than blocking the queue
                 await self._peers.raise_level(LEVEL_5, "pop on logical queues")
@@ -473,15 +491,16 @@ class Moves(Component):
             used = last.queue in mapping.items or self._admission.view.next_offset(key_of(info.tid, last.queue))
             if last.start != UNDECIDED or used or last.queue >= physical:  # otherwise mqadmin has reserved it
                 last, physical = last._replace(queue=physical), physical + 1
-            mapping = replace(mapping.with_chains({queue: (*sealed, last)}), leaving=mapping.leaving - {queue})
-            ops += self._forget_in_flight(info, [queue])  # the queue may return before its departure is recorded
+            leaving = mapping.leaving | {queue} if in_doubt else mapping.leaving - {queue}
+            mapping = replace(mapping.with_chains({queue: (*sealed, last)}), leaving=leaving)
+            ops += self.forget_in_flight(info, [queue])  # the queue may return before its departure is recorded
             ops += self._readers(info, queue, body)
         if mapping is not info.mapping:
             if body.expiring:
                 ops += [EXPIRING_TOPICS.put(info.name, True), EXPIRING_RETRIES.put(True)]
             await self._admission.apply([info.changed(mapping, physical), *ops])
             log.info("logical queues taken over", extra={"topic": info.name, "queues": sorted(body.chains)})
-        return request.success({"logical": str(mapping.total), "physical": str(physical)})
+        return mapping.total, physical
 
     def _arriving(self, info: LogicalTopic, queue: int, rows: list[Any]) -> Chain:
         try:
@@ -492,7 +511,7 @@ class Moves(Component):
             raise _bad(f"queue {queue} of topic {info.name} does not exist or is not assigned to {self._name}")
         return chain
 
-    def _readers(self, info: LogicalTopic, queue: int, body: _HandOver) -> list[Op]:
+    def _readers(self, info: LogicalTopic, queue: int, body: HandOver) -> list[Op]:
         """Return the ops that store a queue's offsets, leases and locks. Create missing consumer groups immediately."""
         ops: list[Op] = [
             OffsetsPut([(self._kept_id(name), info.tid, queue, offset)])

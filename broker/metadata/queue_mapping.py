@@ -27,6 +27,7 @@ __all__ = [
     "continued",
     "decided",
     "read_chain",
+    "shortened",
     "uid_of",
     "with_uid",
 ]
@@ -92,6 +93,15 @@ def continued(chain: Chain, size: int, now_ms: int, group: str, queue: int, *, g
     return (*before, sealed, following) if size or gap else (*before, following)
 
 
+def shortened(chain: Chain, sizes: Mapping[int, int]) -> Chain:
+    """Return the chain with some sealed items, by generation, cut to the given sizes. The rest of each is a gap."""
+    if not sizes:
+        return chain
+    *sealed, last = decided(chain)
+    kept = (item for item in sealed if sizes.get(item.generation) != 0)
+    return (*(item._replace(size=min(item.size, sizes.get(item.generation, item.size))) for item in kept), last)
+
+
 def uid_of(chain: Chain) -> int:
     """Return the identity that a queue has kept from its first owner, or 0 if it has none."""
     return chain[-1].sealed_ms
@@ -111,12 +121,18 @@ class QueueMapping:
     total: int
     chains: Mapping[int, Chain] = field(default_factory=dict)
     leaving: frozenset[int] = frozenset()
-    """Queues that are sealed here, and whose new owner has not confirmed the handover."""
+    """Queues that are sealed here, and whose new owner has not confirmed the handover, and those in doubt."""
 
     @cached_property
     def owned(self) -> Mapping[int, Chain]:
         """The chains of the queues that this replica group owns."""
-        return {queue: chain for queue, chain in sorted(self.chains.items()) if chain[-1].group == self.group}
+        chains = sorted(self.chains.items())
+        return {queue: chain for queue, chain in chains if chain[-1].group == self.group and queue not in self.leaving}
+
+    @property
+    def doubted(self) -> frozenset[int]:
+        """The queues that this replica group owns unless it has lost their move (`broker.logical.ownership`)."""
+        return frozenset(queue for queue in self.leaving if self.chains[queue][-1].group == self.group)
 
     @cached_property
     def open(self) -> frozenset[int]:

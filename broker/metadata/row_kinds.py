@@ -28,6 +28,7 @@ __all__ = [
     "CATALOG_STATE",
     "CLOCK_SHIFT",
     "DELAY_OFFSETS",
+    "DOUBTED_FOR",
     "EXPIRING_RETRIES",
     "EXPIRING_TOPICS",
     "HIGHEST_OLD_TOPIC",
@@ -40,6 +41,7 @@ __all__ = [
     "LOCK_SILENCE",
     "MEMBER_SILENCE",
     "REDRIVEN",
+    "RESOLVED_FOR",
     "REWOUND_AT",
     "REWOUND_FOR",
     "SAVEPOINTS",
@@ -176,9 +178,13 @@ KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,)
 """Topic name → replica group → the topic's kind there. A local topic of that name does not own the row."""
 
 REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
-"""The term of the last forced recovery after which the consumers were sent back to their committed offsets."""
+"""The term of the last accepted loss after which the consumers were sent back to their committed offsets."""
 REWOUND_AT: Final = SingleRow("recovery", "rewound at", NUMBER)
 """The log time by which that was done. Fences up to then do not expire, because an old position would skip messages."""
+DOUBTED_FOR: Final = SingleRow("recovery", "doubted", NUMBER)
+"""The term of the last accepted loss after which the logical queues were put in doubt."""
+RESOLVED_FOR: Final = SingleRow("recovery", "resolved", NUMBER)
+"""The same term, once their owners are known."""
 
 
 class ClockShift(NamedTuple):
@@ -218,7 +224,16 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     VERSIONS,
     WRITABLE_UNTIL,
 )
-SINGLE_ROWS: Final = (CATALOG_STATE, CLOCK_SHIFT, EXPIRING_RETRIES, HIGHEST_OLD_TOPIC, REWOUND_AT, REWOUND_FOR)
+SINGLE_ROWS: Final = (
+    CATALOG_STATE,
+    CLOCK_SHIFT,
+    DOUBTED_FOR,
+    EXPIRING_RETRIES,
+    HIGHEST_OLD_TOPIC,
+    RESOLVED_FOR,
+    REWOUND_AT,
+    REWOUND_FOR,
+)
 
 _BY_NAME: Final = {kind.name: kind for kind in KINDS}
 _SINGLE_KEYS: Final = {(row.name, row.key) for row in SINGLE_ROWS}

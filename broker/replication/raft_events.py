@@ -208,6 +208,7 @@ class GroupTurns:
         if leads and not self.leads:
             assert self._nursery is not None, "roles change only while the group runs"
             assert group.core is not None, "a leader has a core"
+            self.trust.lead(change.term)
             self.master.begin(group, group.core, trio.current_time())
             self.leading.begin(self._nursery, group, change.term, change.noop_index)
         silent_ms = group.core.silence_ms if group.core is not None and not change.leader else None

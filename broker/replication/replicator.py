@@ -299,6 +299,11 @@ class RaftReplicator:
     def identity(self) -> Introduction:
         return self._group.introduction if self._group is not None else Introduction(self.node_id, "", "", 0, 0)
 
+    @property
+    def accepted_loss(self) -> int:
+        """The last term that began with a log of which an operator accepted that it may lack entries, or 0."""
+        return max(self.identity.recovered, self._turns.trust.accepted_in)
+
     def learn_of_recovery(self, lineage: int, term: int) -> None:
         if self._group is not None and self.identity.predates(lineage, term):
             self._group.fail(Fenced(term))

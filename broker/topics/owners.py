@@ -86,8 +86,11 @@ class Owners:
 
     async def after_handover(self, name: str, queue: int) -> LogicalTopic:
         """Like `topic`, but also wait for any handover of this queue to finish."""
+        why = "is being moved"
         with trio.move_on_after(WAIT_S):
             while queue in (info := await self.topic(name)).mapping.leaving:
+                if queue in info.mapping.doubted:
+                    why = f"may have moved before {self._name} was recovered, and waits for all other replica groups"
                 await self.changed.wait()
             if not 0 <= queue < info.mapping.total:
                 raise Refused(
@@ -96,7 +99,7 @@ class Owners:
                     Reason.NO_SUCH_QUEUE.ext,
                 )
             return info
-        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of topic {name} is being moved: try again")
+        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of topic {name} {why}: try again")
 
     async def route(self, topic: str, max_age_s: float = ROUTE_S) -> TopicRouteData:
         """Return the topic's route, cached for `max_age_s`. If the lookup fails, return the last known route."""

@@ -37,8 +37,8 @@ def env_of(node: SimNode) -> Env:
     )
 
 
-async def recover(node: SimNode) -> None:
-    async with open_stopped(node.config(GROUP), env_of(node)) as survivor:
+async def recover(node: SimNode, group: str = GROUP) -> None:
+    async with open_stopped(node.config(group), env_of(node)) as survivor:
         await survivor.recover(random.Random(node.name))
 
 
@@ -197,8 +197,8 @@ def explore(seed: int, reached: Counter[str]) -> str:
     return violation
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.spec.recovery", description=__doc__)
+def campaign(explore, module: str, description: str) -> int:
+    parser = argparse.ArgumentParser(prog=f"python -m tests.spec.{module}", description=description)
     parser.add_argument("--seeds", type=int, default=300, help="number of disasters")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()
@@ -214,4 +214,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(campaign(explore, "recovery", __doc__))

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import replace
+from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
@@ -12,9 +13,13 @@ from broker.stopped_stores import listening, open_stopped, read_only
 from broker.store.fs_memory import MemoryDisk
 from broker.supervisor import StartError
 from raft.introduction import Introduction
+from tests.spec import lost_moves
+from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.spec.recovery import GROUP, SETTINGS, add_again, env_of, explore, is_fenced, recover, stored
 from trimq import Start
-from trimq.sim import SimNode, SimSettings, simulate
+from trimq.admin.placement import Placement
+from trimq.errors import TrimqError
+from trimq.sim import SimNode, SimSettings, run_simulation, simulate
 from trimq.sim.cluster import PEER_PORT
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
@@ -35,7 +40,7 @@ def test_random_disasters(seed):
 
 def test_the_disasters_notice_consumers_that_are_not_sent_back():
     with patch("broker.consuming.rewinding.RecoveryRewind._positions", return_value=[]):
-        assert "subscribe skipped" in explore(10, Counter())
+        assert "subscribe skipped" in explore(21, Counter())
 
 
 def test_the_disasters_notice_a_member_that_is_not_fenced():
@@ -155,3 +160,68 @@ async def test_a_consumer_that_is_ahead_is_sent_back_however_late_it_returns(sim
         }
         response = await mq.admin.invoke("10.0.0.1:10911", Command(code=RequestCode.PULL_MESSAGE, ext=pull))
         assert response.ext["nextBeginOffset"] == "1"
+
+
+def test_random_lost_moves():
+    assert lost_moves.explore(1, Counter()) == ""
+
+
+def with_logical_queues(test):
+    async def scenario(sim):
+        cluster = Deployment(sim, Setup())
+        await cluster.wait_ready(sim.groups)
+        async with cluster.connect(timeout=5) as mq:
+
+            async def place(group):
+                await (await Placement.of(mq.admin.session, "t")).change({0: group})
+
+            await place("broker-a")
+            await test(cluster, mq, place)
+
+    def run():
+        with simulated_tools():
+            run_simulation(scenario, seed=1, settings=Setup().settings())
+
+    return run
+
+
+@with_logical_queues
+async def test_a_queue_that_may_have_moved_accepts_nothing_until_its_owner_is_known(cluster, mq, place):
+    await mq.send("t", "kept")
+    await mq.send("t", "delayed", delay=timedelta(seconds=5))
+    copy = lost_moves.copy_of(cluster.sim, "broker-a")
+    await mq.send("t", "lost")
+    await place("broker-b")
+    await mq.send("t", "moved")
+    await lost_moves.recover_from(cluster.sim, {"broker-a": copy})
+    await cluster.wait_ready(cluster.sim.groups)
+    with pytest.raises(TrimqError, match="broker-a was recovered"):
+        await place("broker-a")
+    await trio.sleep(15)
+    async with mq.subscribe("t", group="g", start=Start.FIRST) as messages:
+        assert [(await anext(messages)).text for _ in range(3)] == ["kept", "moved", "delayed"]
+
+
+@with_logical_queues
+async def test_messages_in_flight_are_delivered_again_when_the_arrival_of_their_queue_is_lost(cluster, mq, place):
+    copy = lost_moves.copy_of(cluster.sim, "broker-b")
+    await mq.send("t", "unfinished")
+    pop = {"consumerGroup": "g", "topic": "t", "queueId": -1, "maxMsgNums": 1, "invisibleTime": 600_000, "initMode": 0}
+    ext = {name: str(value) for name, value in pop.items()} | {"pollTime": "0"}
+    assert (await mq.admin.session.request("broker-a", RequestCode.POP_MESSAGE, ext)).body
+    await place("broker-b")
+    await lost_moves.recover_from(cluster.sim, {"broker-b": copy})
+    await trio.sleep(15)
+    async with mq.pop("t", group="g") as messages:
+        with trio.fail_after(30):
+            assert (await anext(messages)).text == "unfinished"
+
+
+@with_logical_queues
+async def test_doctor_names_the_queues_that_wait_after_a_recovery(cluster, mq, place):
+    await lost_moves.recover_from(cluster.sim, {"broker-a": lost_moves.copy_of(cluster.sim, "broker-a")})
+    await cluster.wait_ready(cluster.sim.groups)
+    assert "t has logical queues without an owner" in (await cluster.command("doctor")).stdout
+    await trio.sleep(10)
+    assert "logical queues" not in (await cluster.command("doctor")).stdout
+    await mq.send("t", "accepted")

@@ -13,6 +13,8 @@ from dataclasses import replace
 from functools import partial
 from shlex import quote
 
+import anyio
+
 from trimq.admin.accounts import accounts_at, rules_in_force
 from trimq.admin.catalog import (
     NAMED_MAX,
@@ -27,7 +29,7 @@ from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of
 from trimq.admin.dead_letters import open_since
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.machine_checks import Machine, of_hosts, of_machines
-from trimq.admin.placement import reopened_topics
+from trimq.admin.placement import reopened_topics, unclear_owners
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
@@ -58,6 +60,8 @@ UNCOMMITTED_S = 10
 """Consumers commit every 5 s, so messages that arrived within twice that time do not count as lag."""
 GROWING_RATIO = 1.1
 """For the same reason, a healthy group's one-minute rates may differ by this factor."""
+MOVE_S = 1.0
+"""Longer than a logical queue is without an owner while it moves."""
 NEW_MS = 3_600_000
 """A dead letter counts as new for this long."""
 
@@ -114,6 +118,8 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
             found += await _checked("rights", _of_grants(session, members))
             if len(members) > 1:
                 found += await _checked("the catalog", _of_catalogs(session, clock, cluster, members))
+        if len(leaders) == len(groups) and not info.missing:
+            found += await _checked("logical queues", _of_logical_queues(session, leaders))
         addresses = [address for group in trimq_groups for address in group.addresses]
         found += await _checked("accounts", _of_listeners(session, addresses, trimq_groups[0].addresses[0]))
     return found
@@ -181,6 +187,34 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
         else:
             again = "repeat the last change while all replica groups are up"
             found.append(Finding(f"replica groups disagree on {named}", f"{others} differs from {groups}", again))
+    return found
+
+
+async def _of_logical_queues(session: Session, leaders: Mapping[str, str]) -> list[Finding]:
+    """Check that each logical queue has one owner. One that has none twice in a row is not just being moved."""
+    if not (before := unclear_owners(await topic_tables(session, leaders))):
+        return []
+    await anyio.sleep(MOVE_S)
+    found = []
+    for topic, queues in unclear_owners(await topic_tables(session, leaders)).items():
+        lasting = {queue: owners for queue, owners in queues.items() if before.get(topic, {}).get(queue) == owners}
+        if unowned := [str(queue) for queue, owners in lasting.items() if not owners]:
+            found.append(
+                Finding(
+                    f"{topic} has logical queues without an owner",
+                    f"no replica group serves queue {', '.join(unowned[:NAMED_MAX])}",
+                    "start any replica group that is stopped. After a recovery, wait 15 s; the recovered group logs "
+                    "what it waits for",
+                )
+            )
+        if shared := [f"queue {queue} in {' and '.join(owners)}" for queue, owners in lasting.items() if owners]:
+            found.append(
+                Finding(
+                    f"{topic} has logical queues with several owners",
+                    "; ".join(shared[:NAMED_MAX]),
+                    "stop its producers, save each store with trimq backup --store, and create the topic again",
+                )
+            )
     return found
 
 

@@ -35,7 +35,7 @@ from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.group import RemoveGroupHeader
 from trimq.wire.headers.route import ClusterInfoHeader
 
-__all__ = ["Drain", "Placement", "even_shares", "not_drained", "remove_group", "reopened_topics"]
+__all__ = ["Drain", "Placement", "even_shares", "not_drained", "remove_group", "reopened_topics", "unclear_owners"]
 
 log = library_log(__name__)
 
@@ -77,6 +77,17 @@ def reopened_topics(table: TopicConfigTable, cluster: str, group: str) -> list[s
         for name, config in sorted(table.topicConfigTable.items())
         if config.perm & _WRITE and holds_work(name, cluster, group) and not is_derived(name) and name not in logical
     ]
+
+
+def unclear_owners(tables: Mapping[str, TopicConfigTable]) -> dict[str, dict[int, list[str]]]:
+    """Return topic → logical queue → the replica groups that serve it, for the queues without exactly one."""
+    owners: dict[str, dict[int, list[str]]] = {}
+    for group, table in sorted(tables.items()):
+        for topic, info in (table.topicQueueMappingInfoMap or {}).items():
+            for queue in range(info.totalQueues):
+                owners.setdefault(topic, {}).setdefault(queue, []).extend([group] * (queue in info.currIdMap))
+    unclear = {topic: {q: each for q, each in queues.items() if len(each) != 1} for topic, queues in owners.items()}
+    return {topic: queues for topic, queues in unclear.items() if queues}
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,7 @@ BODY_LIMITS: Final[Mapping[int, BodyLimit]] = {
     Code.MERGE_CATALOG: BodyLimit(8 * MIB, 500_000),
     Code.RESTORE_CUT: BodyLimit(8 * MIB, 500_000),
     Code.MOVE_QUEUES: _SETTINGS,
+    Code.SHORTEN_ITEMS: _SETTINGS,
     Code.UPDATE_AND_CREATE_STATIC_TOPIC: BodyLimit(4 * MIB, 200_000, 200_000),
     Code.HAND_OVER_QUEUES: BodyLimit(MAX_FRAME_BYTES, 2_000_000),
     # Name servers. A compressed registration is not JSON, so its parser enforces the limits.

@@ -239,6 +239,10 @@ class RequestCode(IntEnum):
     """trimq extension: take, keep or release the queues of a push consumer. Body: `trimq.wire.body.holds`."""
     LIST_DELETED_RETRIES = 9095
     """List the popped messages that may still be retried although their topic has deleted them."""
+    GET_QUEUE_CHAINS = 9096
+    """trimq extension: list a topic's logical queues for a replica group that has lost the end of its log."""
+    SHORTEN_ITEMS = 9097
+    """trimq extension: make a logical queue's owner skip the messages that such a replica group has lost."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -165,6 +165,10 @@ class CatalogSources:
         page = decode_body(self._opened(response, challenge), ChangePage)
         return structs.replace(page, changes=list(map(skew.change, page.changes)))
 
+    async def request(self, address: str, request: Command) -> Command:
+        """Send any other request to a replica group. Raises `TrimqError`."""
+        return await self._request(address, _Skew(), request)
+
     def _opened(self, response: Command, challenge: str) -> bytes:
         """Return the body of a response. With accounts, only its seal proves that the sender belongs to the cluster."""
         if self.login is not None and "sealed" in response.ext:

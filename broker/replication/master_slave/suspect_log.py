@@ -71,6 +71,8 @@ class Trust:
         self._rules = rules
         self._one_at_a_time = trio.Lock()
         self._diverged_at: StoredEntryId | None = None
+        self.accepted_in = 0
+        """The last term in which this replica began to lead with a log that an operator had accepted."""
 
     async def validate(self, commit_log: CommitLog) -> None:
         """Determine the belief at startup, from the last shutdown and the belief recorded before it."""
@@ -89,6 +91,10 @@ class Trust:
         """Record that an operator accepts this log although it may be incomplete. It never overrides another log."""
         await self._note(LogTrust.ACCEPTED)
         self._rules.belief = LogTrust.ACCEPTED
+
+    def lead(self, term: int) -> None:
+        if self._rules.belief is LogTrust.ACCEPTED:
+            self.accepted_in = term
 
     @property
     def whole(self) -> bool:

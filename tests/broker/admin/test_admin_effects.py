@@ -83,6 +83,7 @@ drills.
 
 OF_LOGICAL_QUEUES = {
     Code.UPDATE_AND_CREATE_STATIC_TOPIC, Code.MOVE_QUEUES, Code.HAND_OVER_QUEUES, Code.RELEASE_ITEMS,
+    Code.GET_QUEUE_CHAINS, Code.SHORTEN_ITEMS,
     Code.LIST_LEFTOVERS,
 }  # fmt: skip
 """Requests that need several replica groups. See `test_logical_queues.py`."""

@@ -1,0 +1,322 @@
+"""Finds out who owns the logical queues after this replica group has lost the end of its log.
+
+The lost entries may have moved a queue away, taken one over, or created one. So the first leader after an accepted loss
+puts its queues *in doubt*, which stops them like a move, and asks every other replica group for its chains:
+
+- A queue that has moved on is given up. Its owner shortens this group's items to the messages that have survived.
+- A queue that was handed to this group is taken over again, with the offsets that its old owner has kept.
+- A new queue that nobody has is created again.
+- The other queues resume, with their consumers at their committed offsets.
+
+Every step can be repeated by a later leader. No queue may arrive in the meantime, so a chain in doubt does not change.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Iterator, Mapping
+from dataclasses import replace
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+import trio
+
+from broker.cluster.catalog.sources import CatalogSources
+from broker.consuming.rewinding import RecoveryRewind
+from broker.hooks import Component, leader_task
+from broker.log.admission import Admission
+from broker.logical.moves import HandOver, Moves
+from broker.metadata.ops import LEVEL_OF, LogicalTopicPut, Op, TopicPut, key_of
+from broker.metadata.queue_mapping import OPEN, Chain, ChainItem, QueueMapping, read_chain, shortened
+from broker.metadata.row_kinds import DOUBTED_FOR, RESOLVED_FOR
+from broker.metadata.topics import LogicalTopic, Topic
+from broker.peers import Peers
+from broker.replication.base import ReplicatorError
+from broker.replication.replicator import RaftReplicator
+from broker.server.request import Refused, Request
+from broker.server.routes import route
+from broker.topics.owners import Owners, succeeded
+from trimq.errors import TrimqError
+from trimq.wire.body.base import Body
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.base import Header
+
+__all__ = ["OwnershipCheck"]
+
+log = logging.getLogger(__name__)
+
+REGISTER_S: Final = 10.0
+"""How long the other replica groups get to register, because the name servers may have restarted too."""
+RETRY_S: Final = 1.0
+
+
+class _ChainsHeader(Header, frozen=True, kw_only=True):
+    """The header of a GET_QUEUE_CHAINS request. Without a topic, the response has only the totals of all topics."""
+
+    group: str
+    topic: str = ""
+
+
+class _Report(Body, frozen=True, kw_only=True):
+    """What a replica group knows of the logical queues."""
+
+    totals: dict[str, int]
+    """The number of logical queues, by topic."""
+    unresolved: bool
+    """Whether it has lost entries too, and has not finished its own check."""
+    settings: list[Any] | None = None  # validated by `TopicPut.read`
+    epoch: int = 0
+    chains: dict[int, list[Any]] = msgspec.field(default_factory=dict)  # validated by `read_chain`
+    owned: frozenset[int] = frozenset()
+    handed: HandOver | None = None
+    """The consumers' state in the queues whose last item belongs to the group that asks."""
+
+
+class _Shorten(Body, frozen=True, kw_only=True):
+    """The body of a SHORTEN_ITEMS request."""
+
+    topic: str
+    queue: int
+    sizes: dict[int, Annotated[int, msgspec.Meta(ge=0)]]
+    """By generation, how many messages an item still has."""
+
+
+class _Claim(NamedTuple):
+    """One replica group's chain of a queue. The greatest claim is the best informed."""
+
+    is_owner: bool
+    generation: int
+    is_previous_owner: bool
+    group: str
+    chain: Chain
+
+
+def _unavailable(remark: str) -> Refused:
+    return Refused(ResponseCode.SERVICE_NOT_AVAILABLE, remark)
+
+
+def _best_claims(reports: Mapping[str, _Report]) -> dict[int, _Claim]:
+    best: dict[int, _Claim] = {}
+    for group, report in reports.items():
+        for queue, rows in report.chains.items():
+            chain = read_chain(rows)
+            is_previous = len(chain) > 1 and chain[-2].group == group
+            claim = _Claim(queue in report.owned, chain[-1].generation, is_previous, group, chain)
+            best[queue] = max(claim, best.get(queue, claim))
+    return best
+
+
+class OwnershipCheck(Component):
+    def __init__(
+        self,
+        name: str,
+        admission: Admission,
+        replicator: RaftReplicator,
+        peers: Peers,
+        sources: CatalogSources,
+        owners: Owners,
+        moves: Moves,
+        rewind: RecoveryRewind,
+    ) -> None:
+        self._name = name
+        self._admission = admission
+        self._state = admission.state
+        self._replicator = replicator
+        self._peers = peers
+        self._sources = sources
+        self._owners = owners
+        self._moves = moves
+        self._rewind = rewind
+        admission.leader_term.first_ops = self._doubt
+
+    def _doubt(self) -> Iterator[Op]:
+        """Yield the first ops of a term. Not even a delayed message may reach a queue that has another owner."""
+        tables, loss = self._admission.view.tables, self._replicator.accepted_loss
+        if loss > (tables.rows.single(DOUBTED_FOR) or 0):
+            for info in list(tables.topics.all()):
+                if isinstance(info, LogicalTopic) and (mapping := info.mapping).owned:
+                    yield info.changed(replace(mapping, leaving=mapping.leaving.union(mapping.owned)))
+            yield DOUBTED_FOR.put(loss)
+
+    # --- the other replica groups
+
+    @route(RequestCode.GET_QUEUE_CHAINS)
+    async def report(self, request: Request) -> bytes:
+        header = _ChainsHeader.from_ext(request.ext)
+        await self._replicator.barrier()
+        logical, unresolved = self._state.topics.logical, self._moves.is_unresolved
+        if header.topic not in logical:
+            totals = {} if header.topic else {name: info.mapping.total for name, info in logical.items()}
+            return request.success(body=_Report(totals=totals, unresolved=unresolved).to_json())
+        info = await self._owners.topic(header.topic)
+        chains = info.mapping.chains
+        report = _Report(
+            totals={info.name: info.mapping.total},
+            unresolved=unresolved,
+            settings=TopicPut.fields(info.op),
+            epoch=info.mapping.epoch,
+            chains={queue: list(chain) for queue, chain in chains.items()},
+            owned=frozenset(info.mapping.owned),
+            handed=self._moves.export(
+                info, {q: chain for q, chain in chains.items() if chain[-1].group == header.group}
+            ),
+        )
+        return request.success(body=report.to_json())
+
+    @route(RequestCode.SHORTEN_ITEMS)
+    async def shorten(self, request: Request) -> bytes:
+        """Skip the messages that another replica group has lost from a queue's sealed items."""
+        body = _Shorten.from_json(request.command.body)
+        await self._replicator.barrier()
+        info = await self._owners.topic(body.topic)
+        chain = info.mapping.chains.get(body.queue)
+        if chain is None or chain[-1].group != self._name:
+            raise _unavailable(f"{self._name} does not own queue {body.queue} of topic {body.topic}")
+        mapping = info.mapping.with_chains({body.queue: shortened(chain, body.sizes)})
+        await self._admission.apply([info.changed(mapping)])
+        return request.success()
+
+    # --- the replica group that has lost entries
+
+    @leader_task
+    async def run_term(self) -> None:
+        if not self._moves.is_unresolved:
+            return
+        resolved: set[str] = set()  # membership only
+        logged = ""
+        while await self._sources.groups() is None:  # noqa: ASYNC110  (polls another process)
+            await trio.sleep(RETRY_S)
+        await trio.sleep(REGISTER_S)
+        while problem := await self._problem_of(self._resolve_all(resolved)):
+            if problem != logged:
+                log.warning("cannot check the owners of logical queues yet, retrying", extra={"error": problem})
+            logged = problem
+            await trio.sleep(RETRY_S)
+
+    @staticmethod
+    async def _problem_of(step: Awaitable[None]) -> str:
+        try:
+            await step
+        except (Refused, ReplicatorError, TrimqError) as error:
+            return str(error)
+        return ""
+
+    async def _resolve_all(self, resolved: set[str]) -> None:
+        addresses = await self._sources.groups()
+        if addresses is None:
+            raise _unavailable("no name server responds")
+        # The totals are read before the chains, so a queue that is created meanwhile does not look lost.
+        totals = dict.fromkeys(self._state.topics.logical, 0)
+        for report in (await self._reports(addresses, "")).values():
+            totals |= {topic: max(total, totals.get(topic, 0)) for topic, total in report.totals.items()}
+        problems = []
+        for topic in sorted(totals.keys() - resolved):
+            if problem := await self._problem_of(self._resolve(addresses, topic, totals[topic])):
+                problems.append(problem)
+            else:
+                resolved.add(topic)
+        if problems:
+            raise _unavailable(problems[0])
+        await self._admission.apply([RESOLVED_FOR.put(self._admission.view.tables.rows.single(DOUBTED_FOR) or 0)])
+
+    async def _reports(self, addresses: Mapping[str, str], topic: str) -> dict[str, _Report]:
+        reports = {}
+        ext = _ChainsHeader(group=self._name, topic=topic).to_ext()
+        for group, address in sorted(addresses.items()):
+            if not address:
+                raise _unavailable(f"{group} is down or has no leader")
+            response = await self._sources.request(address, Command(code=RequestCode.GET_QUEUE_CHAINS, ext=dict(ext)))
+            if response.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                reports[group] = _Report.from_json(succeeded(response).body)
+            elif topic and group in ((await self._owners.route(topic, max_age_s=0)).topicQueueMappingByBroker or ()):
+                raise _unavailable(f"{group} runs a release that cannot report its queues of {topic}: upgrade it")
+        return reports
+
+    async def _resolve(self, addresses: Mapping[str, str], topic: str, total: int) -> None:
+        reports = await self._reports(addresses, topic)
+        claims = _best_claims(reports)
+        await self._grow(topic, total, reports, claims)
+        if topic not in self._state.topics.logical:
+            return
+        waiting = {
+            queue: problem
+            for queue, claim in sorted(claims.items())
+            if (problem := await self._problem_of(self._adopt(addresses, topic, queue, claim, reports[claim.group])))
+        }
+        if resuming := sorted((await self._owners.topic(topic)).mapping.doubted - waiting.keys()):
+            await self._rewind.rewind_queues(await self._owners.topic(topic), resuming)
+            info = await self._owners.topic(topic)
+            mapping = replace(info.mapping, leaving=info.mapping.leaving.difference(resuming))
+            await self._admission.apply([info.changed(mapping)])
+            log.info("logical queues resumed", extra={"topic": topic, "queues": resuming})
+        for problem in waiting.values():
+            raise _unavailable(problem)
+
+    async def _grow(self, topic: str, total: int, reports: Mapping[str, _Report], claims: Mapping[int, _Claim]) -> None:
+        """Restore the topic and its number of queues, and create those of the new queues that nobody has."""
+        like = next((report for report in reports.values() if report.settings is not None), None)
+        known = self._state.topics.get(topic.encode())
+        if like is None or not isinstance(known, LogicalTopic | None):
+            return
+        had = 0 if known is None else known.mapping.total
+        # Of the replica groups that have all lost a queue's creation, the first creates it.
+        rivals = [
+            each.totals.get(topic, 0) for group, each in reports.items() if each.unresolved and group < self._name
+        ]
+        lost = [queue for queue in range(had, min([total, *rivals])) if queue not in claims]
+        is_named = any(item.group == self._name for claim in claims.values() for item in claim.chain)
+        if had >= total or (known is None and not lost and not is_named):
+            return
+        await self._peers.raise_level(LEVEL_OF[LogicalTopicPut.code], "logical queues")
+        view = self._admission.view
+        if view.topic(topic.encode()) is not known:
+            raise _unavailable(f"topic {topic} has just changed")
+        if known is None:
+            _, *settings = TopicPut.read(like.settings or ()).fields()
+            op = LogicalTopicPut(view.tables.topics.highest + 1, *settings, mapping=QueueMapping(self._name, 0, 0))
+            op = replace(op, read_queues=0, write_queues=0)
+        else:
+            op = known.op
+        created = {queue: (ChainItem(0, self._name, op.write_queues + at, 0),) for at, queue in enumerate(lost)}
+        mapping = op.mapping.with_chains(created)
+        mapping = replace(mapping, epoch=like.epoch, total=total, leaving=mapping.leaving.union(created))
+        physical = op.write_queues + len(created)
+        await self._admission.apply([replace(op, read_queues=physical, write_queues=physical, mapping=mapping)])
+
+    async def _adopt(self, addresses: Mapping[str, str], topic: str, queue: int, claim: _Claim, of: _Report) -> None:
+        """Replace this group's chain of a queue, if another group's is newer."""
+        info = await self._owners.topic(topic)
+        known = info.mapping.chains.get(queue, ())
+        if known and known[-1].generation >= claim.generation:
+            if not (claim.is_owner and queue in info.mapping.doubted):
+                return
+            known = ()  # the topic was deleted and created again
+        sizes = self._surviving(info, known, claim.chain)
+        chain = shortened(claim.chain, sizes)
+        if chain[-1].group == self._name and of.handed is not None:
+            await self._moves.arrive(msgspec.structs.replace(of.handed, chains={queue: list(chain)}), in_doubt=True)
+            return
+        if sizes:
+            if not (address := addresses.get(chain[-1].group)):
+                raise _unavailable(f"{chain[-1].group}, the owner of queue {queue} of topic {topic}, is down")
+            body = _Shorten(topic=topic, queue=queue, sizes=sizes).to_json()
+            succeeded(await self._sources.request(address, Command(code=RequestCode.SHORTEN_ITEMS, body=body)))
+        info = await self._owners.topic(topic)
+        if queue in info.mapping.chains:
+            mapping = replace(info.mapping.with_chains({queue: chain}), leaving=info.mapping.leaving - {queue})
+            await self._admission.apply([info.changed(mapping), *self._moves.forget_in_flight(info, [queue])])
+            log.info("logical queue given up", extra={"topic": topic, "queue": queue, "to": chain[-1].group})
+
+    def _surviving(self, info: Topic, known: Chain, newer: Chain) -> dict[int, int]:
+        """Return the sizes, by generation, of this group's items in a newer chain that have lost messages."""
+        stored = {
+            item.generation: self._admission.view.next_offset(key_of(info.tid, item.queue))
+            for item in known
+            if item.group == self._name
+        }
+        return {
+            item.generation: stored.get(item.generation, 0)
+            for item in newer
+            if item.group == self._name and item.size != OPEN and stored.get(item.generation, -1) < item.size
+        }
