@@ -17,7 +17,7 @@ from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import Reset, key_of
 from broker.metadata.row_kinds import REWOUND_AT, REWOUND_FOR
-from broker.metadata.topics import LogicalTopic, Topic
+from broker.metadata.topics import Topic
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
 
@@ -44,13 +44,13 @@ class RecoveryRewind(Component):
         offsets = {gid: dict(self._state.offsets.of_group(gid)) for gid in self._state.groups.by_id}
         async for group in Sliced(self._state.groups.all(), 16):
             for topic in await self._subscriptions.topics(group):
-                if not isinstance(topic, LogicalTopic):
-                    queues = topic.writable_queues if topic.renumbers else range(topic.queue_count)
+                if not topic.renumbers:
+                    queues = range(topic.queue_count)
                     await self._reset(group, self._positions(group, topic, queues, offsets.get(group.gid, {})))
         await self._admission.settle()
         await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
 
-    async def rewind_queues(self, topic: LogicalTopic, queues: Sequence[int]) -> None:
+    async def rewind_queues(self, topic: Topic, queues: Sequence[int]) -> None:
         """Do the same for logical queues in doubt, before they resume."""
         async for group in Sliced(self._state.groups.all(), 64):
             await self._reset(group, self._positions(group, topic, queues, self._state.offsets.of_group(group.gid)))

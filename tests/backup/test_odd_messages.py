@@ -13,6 +13,7 @@ from tests.backup.support import record, run
 from trimq.backup import archive
 from trimq.backup.cluster import BrokerLayout, QueueSpan
 from trimq.message.sysflag import COMPRESSED
+from trimq.remoting.system import SystemClock
 from trimq.wire.body.topic_config import TopicConfig
 
 TIMER, LEVELS = b"rmq_sys_wheel_timer", b"SCHEDULE_TOPIC_XXXX"
@@ -72,6 +73,15 @@ def test_a_delayed_message_without_a_valid_time_is_due_at_once(new: str, tmp_pat
         assert "5 delayed messages" in run("restore", tmp_path, "-n", new).stdout
         assert [message[1] for message in trio.run(everything, new, "T", [])[0]] == [b"0", b"1", b"2", b"3"]
         assert [(each[0], each[4]) for each in trio.run(waiting, new, "new", "T")] == [(b"4", b"18")]
+
+
+def test_a_delay_that_began_under_a_clock_that_was_ahead_begins_again(new: str, tmp_path: Path) -> None:
+    now_ms = SystemClock().wall_ms()
+    due = b"TIMER_DELAY_SEC\x01600\x02TIMER_OUT_MS\x01%d" % (now_ms + 86_400_000)
+    write_backup(tmp_path, [], [record(0, topic=TIMER, properties=b"UNIQ_KEY\x01D\x02REAL_TOPIC\x01T\x02" + due)])
+    run("restore", tmp_path, "-n", new)
+    ((*_, due_ms, _),) = trio.run(waiting, new, "new", "T")
+    assert now_ms + 600_000 <= int(due_ms) <= SystemClock().wall_ms() + 600_000
 
 
 def test_a_time_that_the_destination_does_not_take_is_a_clear_error(new: str, tmp_path: Path) -> None:

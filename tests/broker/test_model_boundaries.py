@@ -17,6 +17,7 @@ MODEL = (
 )
 MOVE_PROTOCOL = (
     "logical/moves.py",
+    "logical/ownership.py",
     "logical/chain_items.py",
     "logical/routes.py",
     "logical/sends.py",

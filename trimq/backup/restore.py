@@ -49,6 +49,7 @@ from trimq.backup.save import check
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
 from trimq.client.timing import map_concurrently
+from trimq.env import Clock
 from trimq.errors import BadRequest, BrokerError, Denied, NotStored, RecordError, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
@@ -56,6 +57,7 @@ from trimq.message.imports import COPY_GROUP, properties_for
 from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX, retry_topic
 from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, TIMER_SHIFT, annotated, append, get
 from trimq.message.record import Record, unpack_record, unpack_records
+from trimq.remoting.system import SystemClock
 from trimq.wire.reasons import Reason
 
 __all__ = [
@@ -137,10 +139,11 @@ class CopyProducers:
 
     batching: Producer
     single: Producer
+    clock: Clock
 
     def copier(self, queue: trimq.Queue, *, compacted: bool = False) -> QueueCopier:
         producer = self.single if queue.topic.startswith(RETRY_PREFIX) else self.batching
-        return QueueCopier(producer, queue, compacted=compacted)
+        return QueueCopier(producer, queue, compacted=compacted, clock=self.clock)
 
 
 @asynccontextmanager
@@ -149,19 +152,22 @@ async def open_copy_producers(mq: trimq.Client) -> AsyncIterator[CopyProducers]:
         open_producer(mq.instance, OPTIONS) as batching,
         open_producer(mq.instance, replace(OPTIONS, auto_batch=False)) as single,
     ):
-        yield CopyProducers(batching, single)
+        yield CopyProducers(batching, single, mq.instance.clock)
 
 
 class QueueCopier:
     """A writer of stored messages to one destination queue."""
 
-    def __init__(self, producer: trimq.Producer, queue: trimq.Queue, *, compacted: bool = False) -> None:
+    def __init__(
+        self, producer: trimq.Producer, queue: trimq.Queue, *, compacted: bool = False, clock: Clock | None = None
+    ) -> None:
+        self._clock = clock or SystemClock()
         self._producer = producer
         self.compacted = compacted
         self.queue = queue
 
-    async def put(self, records: Sequence[Record], *, delayed_at_ms: int | None = None) -> list[int]:
-        """Store records and return their offsets. With the present time, they are stored as pending delayed messages.
+    async def put(self, records: Sequence[Record], *, delayed: bool = False) -> list[int]:
+        """Store records and return their offsets. With `delayed`, they are stored as pending delayed messages.
 
         Raises `BadRequest` for the first record that is rejected, and `SendUnknown` on a timeout.
         """
@@ -173,8 +179,8 @@ class QueueCopier:
             )
             if not get(properties, b"UNIQ_KEY"):  # persist the offset id, because a resumed copy finds messages by id
                 properties = annotated(properties, {b"UNIQ_KEY": message.id.encode()})
-            if delayed_at_ms is not None:
-                message, properties = _postponed(message, properties, record, delayed_at_ms)
+            if delayed:
+                message, properties = _postponed(message, properties, record, self._clock.wall_ms())
             elif self.compacted:  # a table uses store times to choose between a key's values in several queues
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
@@ -309,7 +315,7 @@ async def restore(
                 there[queue, unique_id(record)] -= 1
                 if there[queue, unique_id(record)] < 0:
                     new.append(record)
-            await producers.copier(queue).put(new, delayed_at_ms=mq.instance.clock.wall_ms())
+            await producers.copier(queue).put(new, delayed=True)
             moved(len(records))
     savepoint_count = 0
     for savepoint in catalog.cuts:
