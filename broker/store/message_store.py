@@ -7,16 +7,6 @@ entries, write the marks every second, take periodic snapshots and remove old se
 A dispatch failure (`StoreBroken`, a failed disk, an op of a newer version) is final for this replica, and is reported
 through `on_failure`. What was already dispatched can still be read.
 
-**Scrubbing** (`scrub`) reads old segments in the background, so that corruption is found while a peer still has a good
-copy. Startup checks only the bodies of the most recent entries. Everything older is read here, slowly, once after each
-start and then once per period. A failed check sets the log's `fault`, and is repaired from a peer like any other
-damage.
-
-**Rebuilding an index** (`rebuild_index`) recreates index files from the log. This is needed after an installation,
-which does not transfer them, and when one is damaged. A scan knows only the current topics, not their history, so it
-skips the records of deleted topics. If a topic was deleted and recreated, its queues restart at offset 0 in the middle
-of the log. Their earlier records belong to the deleted topic and are dropped.
-
 **With a tier** (`tier.py`), `move_oldest` keeps the log and the indexes within their local disk budget. Retention is
 unchanged, except that a full disk deletes nothing early. Scrubbing skips moved files, because every read from the tier
 is verified.
@@ -26,7 +16,6 @@ from __future__ import annotations
 
 import errno
 import logging
-from array import array
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -38,54 +27,35 @@ import trio
 from broker.store.age_clock import AgeClock
 from broker.store.commit_log import COLD_BYTES, RECENT_BYTES, CommitLog, LogCondition, open_commit_log
 from broker.store.dispatch import EntryDispatcher, StateMachine
-from broker.store.entry import EntryKind
 from broker.store.errors import EntryDamaged, LogUnusable, StoreBroken, StoreError, StoreRefused, TierDamaged, TierError
 from broker.store.fs import FileSystem, offload
 from broker.store.identity import check_identity
+from broker.store.index_rebuild import REBUILD_READ_BYTES, rebuild_index, scan_range
 from broker.store.install import finish_install
-from broker.store.key_index import KEY_DIR, TIMER_TOPIC, KeyIndex, KeySealing, due_time, index_values, key_hash
+from broker.store.key_index import KEY_DIR, KeyIndex
 from broker.store.log_files import STRIP_BYTES
 from broker.store.log_reader import SegmentInfo
 from broker.store.pulls import Found, NeedDisk, PropertyTest, Pulls
-from broker.store.queue_index import UNIT_WORDS, IndexDamaged, IndexFile, IndexSegment, QueueIndex, UnitRun
+from broker.store.queue_index import IndexDamaged, IndexFile, IndexSegment, QueueIndex
 from broker.store.retention import RetentionConfig, SealedSegment, expired
+from broker.store.scrub import SCRUB_BYTES_PER_S, scrub
 from broker.store.segment import LOG_DIR, segment_path
 from broker.store.snapshot import Snapshot, list_snapshots, read_snapshot, remove_old, write_snapshot
 from broker.store.tier import TierConfig, TieredFiles
 from trimq.env import Clock
-from trimq.message.record import iter_records, unpack_record
-from trimq.message.tags import tags_code
+from trimq.message.record import unpack_record
 
 __all__ = [
-    "SCRUB_BYTES_PER_S",
-    "SCRUB_PERIOD_S",
     "Found",
     "MessageStore",
     "NeedDisk",
-    "RangeScan",
     "StoreConfig",
     "open_message_store",
     "prepare_files",
-    "rebuild_index",
-    "scan_range",
-    "scrub",
-    "scrub_once",
 ]
 
 
 log = logging.getLogger(__name__)
-
-SCRUB_BYTES_PER_S: Final = 8 * 1024 * 1024
-"""A terabyte in a day and a half, or a hundredth of a disk's throughput."""
-
-SCRUB_PERIOD_S: Final = 7 * 86_400.0
-SCRUB_FIRST_S: Final = 60.0
-"""The delay before the first pass, since startup has more urgent work."""
-READ_BYTES: Final = 256 * 1024
-
-REBUILD_READ_BYTES: Final = 1024 * 1024
-RANGE_UNITS: Final = 1 << 17
-"""The number of units per file in a rebuild."""
 
 MARKS_EVERY_S: Final = 1.0
 SNAPSHOT_EVERY_S: Final = 60.0
@@ -109,152 +79,6 @@ PROBE_EVERY_S: Final = 30.0
 SWEEP_EVERY_S: Final = 600.0
 MOVED_INDEX_BYTES: Final = 1024 * 1024
 """A smaller index file stays on the local disk, so that it can be merged."""
-
-
-async def scrub(
-    commit_log: CommitLog,
-    *,
-    bytes_per_s: int = SCRUB_BYTES_PER_S,
-    period_s: float = SCRUB_PERIOD_S,
-    moved: Container[str] = (),
-) -> None:
-    """Verify all entries periodically until cancelled. At damage, the pass waits for the repair and continues."""
-    await trio.sleep(SCRUB_FIRST_S)
-    while True:
-        try:
-            checked = await scrub_once(commit_log, bytes_per_s=bytes_per_s, moved=moved)
-            log.info("log scrub finished", extra={"bytes": checked})
-        except OSError as error:
-            log.warning("log scrub failed", extra={"detail": str(error)})
-        await trio.sleep(period_s)
-
-
-async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PER_S, moved: Container[str] = ()) -> int:
-    """Verify the entries that are on the local disk now, and return the bytes checked. Raises `OSError`."""
-    index, last, checked = commit_log.first_index, commit_log.last.index, 0
-    while index <= min(last, commit_log.last.index):
-        if commit_log.fault is not None:
-            await trio.sleep(1.0)
-            continue
-        index = max(index, commit_log.first_index)
-        try:
-            base = commit_log.position_of(index) // commit_log.segment_bytes * commit_log.segment_bytes
-            if segment_path(base) in moved:
-                index = commit_log.index_at(base + commit_log.segment_bytes - 1) + 1
-                continue
-            entries = await commit_log.check(index, READ_BYTES)
-        except (EntryDamaged, LookupError):
-            await trio.sleep(1.0)  # `fault` is now set, or retention removed the entry
-            continue
-        size = sum(len(entry.data) for entry in entries)
-        checked += size
-        index = entries[-1].index + 1
-        await trio.sleep(size / bytes_per_s)
-    return checked
-
-
-@dataclass(slots=True)
-class RangeScan:
-    """The index data of a range of entries."""
-
-    first: int
-    last: int
-    """The last entry covered, inclusive."""
-    starts: dict[int, int] = field(default_factory=dict)
-    words: dict[int, array[int]] = field(default_factory=dict)
-    restarted: set[int] = field(default_factory=set)
-    """The queues whose offsets restarted in this range."""
-    units: int = 0
-    hashes: array[int] = field(default_factory=lambda: array("I"))
-    seconds: array[int] = field(default_factory=lambda: array("I"))
-    positions: array[int] = field(default_factory=lambda: array("Q"))
-
-    def unit(self, key: int, offset: int, position: int, size: int, tags: int) -> None:
-        words = self.words.get(key)
-        if words is None:
-            words = self.words[key] = array("q")
-            self.starts[key] = offset
-        elif offset != self.starts[key] + len(words) // UNIT_WORDS:
-            del words[:]
-            self.starts[key] = offset
-            self.restarted.add(key)
-        words.extend((position, size, tags))
-        self.units += 1
-
-    def key(self, tid: int, key: bytes, store_ms: int, position: int) -> None:
-        self.hashes.append(key_hash(tid, key))
-        self.seconds.append(store_ms // 1000 & 0xFFFFFFFF)
-        self.positions.append(position)
-
-    @property
-    def runs(self) -> list[UnitRun]:
-        return [UnitRun(key, self.starts[key], self.words[key]) for key in sorted(self.words)]
-
-    @property
-    def keys(self) -> KeySealing:
-        return KeySealing(self.first, self.last, self.hashes, self.seconds, self.positions)
-
-
-async def scan_range(
-    log: CommitLog, first: int, last: int, topic_id: Callable[[bytes], int], *, units_max: int = 1 << 60
-) -> RangeScan:
-    """Scan entries from `first` to `last`, or until `units_max` units are found. Raises like `CommitLog.read`."""
-    found = RangeScan(first, first - 1)
-    while found.last < last and found.units < units_max:
-        for entry in await log.read(found.last + 1, REBUILD_READ_BYTES):
-            if entry.index > last:
-                break
-            if entry.kind == EntryKind.MESSAGES:
-                _scan_records(entry.records, found, topic_id)
-            found.last = entry.index
-            await trio.lowlevel.checkpoint()
-    return found
-
-
-def _scan_records(records: memoryview, found: RangeScan, topic_id: Callable[[bytes], int]) -> None:
-    for head in iter_records(records):
-        try:
-            tid = topic_id(head.topic)
-        except KeyError:
-            continue
-        tag, uniq, words = index_values(head.properties)
-        code = due_time(head.properties) if head.topic == TIMER_TOPIC else tags_code(tag) if tag else 0
-        found.unit(tid << 16 | head.queue_id, head.queue_offset, head.position, head.size, code)
-        if uniq:
-            found.key(tid, uniq, head.store_ms, head.position)
-        for word in (words or b"").split(b" "):
-            if word:
-                found.key(tid, word, head.store_ms, head.position)
-
-
-async def rebuild_index(
-    log: CommitLog,
-    queues: QueueIndex,
-    keys: KeyIndex,
-    snapshot: Snapshot,
-    topic_id: Callable[[bytes], int],
-    free_space: Callable[[], Awaitable[None]],
-) -> None:
-    """Rebuild both indexes from the log's first entry up to a snapshot, discarding their current content.
-
-    Raises `StoreBroken` if the log and the snapshot disagree, and the errors of `CommitLog.read`.
-    """
-    await queues.clear()
-    await keys.clear()
-    firsts: dict[int, int] = {}
-    index = log.first_index
-    while index <= snapshot.at.index:
-        found = await scan_range(log, index, snapshot.at.index, topic_id, units_max=RANGE_UNITS)
-        for key, start in found.starts.items():
-            end = firsts.get(key)
-            if end is None or key in found.restarted or start == 0:
-                firsts[key] = start
-        await queues.add_rebuilt(found.runs, found.first, found.last, log.lineage)
-        await keys.seal(found.keys, log.lineage)
-        await free_space()
-        index = found.last + 1
-    queues.finish_rebuilt(snapshot.keys, snapshot.lows, snapshot.ends, snapshot.at.index, firsts)
-    keys.finish_rebuilt(snapshot.at.index)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,7 @@ import trio
 from broker.store.commit_log import open_commit_log
 from broker.store.errors import StoreRefused
 from broker.store.identity import check_identity
-from broker.store.message_store import scrub, scrub_once
+from broker.store.scrub import scrub, scrub_once
 from broker.store.segment import HEADER_BLOCK_BYTES
 from tests.store.support import data, fill, memory, whole
 

@@ -13,6 +13,7 @@ from broker.store import identity, message_store, queue_index
 from broker.store.errors import EntryDamaged, StoreRefused, TierDamaged, TierError
 from broker.store.fs_memory import MemoryFileSystem, PowerLost
 from broker.store.install import Staging, open_export
+from broker.store.scrub import scrub_once
 from broker.store.segment import segment_path
 from broker.store.tier import TierConfig, TieredFiles
 from tests.store.helpers.install import ship
@@ -73,7 +74,7 @@ async def test_log_and_indexes_stay_within_the_local_size_limit(autojump_clock: 
             await trio.sleep(3)
         assert 2 * SEGMENT < writer.store.local_bytes(tier_of(writer)) <= 3 * SEGMENT
         assert {path.partition("/")[0] for path in tier_of(writer).moved} == {"commitlog", "queues", "keys"}
-        assert await message_store.scrub_once(writer.store.log, moved=tier_of(writer).moved) < 3 * SEGMENT
+        assert await scrub_once(writer.store.log, moved=tier_of(writer).moved) < 3 * SEGMENT
         assert tier_of(writer).read_bytes < SEGMENT
         await all_there(writer)
 
