@@ -462,6 +462,7 @@ def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callab
         "set_broker_config": partial(admin.set_broker_config, "fileReservedTime", "48"),
         "set_strategy": partial(admin.set_strategy, "broker-a", "sync"),
         "create_replica_group": partial(admin.create_replica_group, "broker-c", [leader]),
+        "drain_replica_group": partial(admin.drain_replica_group, "broker-a", wait_s=0),
         "add_replica": partial(admin.add_replica, "broker-a", leader),
         "create_account": partial(admin.create_account, "new"),
         "grant": partial(admin.grant, "idle", rights),
