@@ -46,7 +46,9 @@ async def run_all(site: Site, *lines: str) -> None:
         await trio.sleep(0.1)
 
 
-async def test_doctor_reports_each_kind_of_difference_and_sync_adds_what_is_missing(site: Site) -> None:
+async def test_doctor_reports_each_kind_of_difference_and_sync_adds_what_is_missing(
+    site: Site, autojump_clock: MockClock
+) -> None:
     await site.add_accounts()
     await run_all(site, "account add watcher --look --secret secret-of-watcher")
     assert await findings(site) == await findings(site, login("watcher")) == ["g has new dead letters"]
@@ -78,7 +80,9 @@ async def test_doctor_reports_each_kind_of_difference_and_sync_adds_what_is_miss
     assert (await site.run("admin sendMessage -t T -p x -b broker-b -i 0", login("shop"))).exit_code == 0
 
 
-async def test_a_drained_replica_group_hands_over_entries_that_were_not_deleted(site: Site) -> None:
+async def test_a_drained_replica_group_hands_over_entries_that_were_not_deleted(
+    site: Site, autojump_clock: MockClock
+) -> None:
     await run_all(
         site,
         "admin updateSubGroup -g billing -r 3 -b broker-b",
@@ -93,7 +97,9 @@ async def test_a_drained_replica_group_hands_over_entries_that_were_not_deleted(
     assert [name for name in ("billing", "gone") if groups.get(name)] == ["billing"]
 
 
-async def test_a_catalog_that_cannot_be_read_is_an_error_that_a_drain_retries(site: Site) -> None:
+async def test_a_catalog_that_cannot_be_read_is_an_error_that_a_drain_retries(
+    site: Site, autojump_clock: MockClock
+) -> None:
     async with open_session(NAMESRV) as session:
         leaders = await session.leaders()
         await site.lose_group()
@@ -101,7 +107,7 @@ async def test_a_catalog_that_cannot_be_read_is_an_error_that_a_drain_retries(si
             await read_catalogs(session, leaders)
 
 
-async def test_a_permission_is_changed_wherever_the_topic_is(site: Site) -> None:
+async def test_a_permission_is_changed_wherever_the_topic_is(site: Site, autojump_clock: MockClock) -> None:
     await run_all(site, "admin updateTopic -t single -b broker-b")
     assert [row["broker"] for row in json.loads(await site.succeed("admin updateTopicPerm -t single -p 4 --json"))] == [
         "broker-b"
@@ -110,7 +116,7 @@ async def test_a_permission_is_changed_wherever_the_topic_is(site: Site) -> None
     assert (await site.run("admin updateTopicPerm -t nowhere -p 4")).exit_code == 1
 
 
-async def test_a_writable_topic_in_a_drained_replica_group_is_reported(site: Site) -> None:
+async def test_a_writable_topic_in_a_drained_replica_group_is_reported(site: Site, autojump_clock: MockClock) -> None:
     assert (await site.run("admin updateTopic -t early")).stderr == ""
     await site.run("admin group drain -g broker-b --yes --wait 0")
     await trio.sleep(1)
@@ -120,7 +126,9 @@ async def test_a_writable_topic_in_a_drained_replica_group_is_reported(site: Sit
     assert "broker-b is drained but still accepts messages for late" in await findings(site)
 
 
-async def test_an_account_that_sees_nothing_creates_its_first_topic_and_group(site: Site) -> None:
+async def test_an_account_that_sees_nothing_creates_its_first_topic_and_group(
+    site: Site, autojump_clock: MockClock
+) -> None:
     await site.add_accounts()
     async with site.connect() as mq:
         rights = [("Topic:shop-*", "Create"), ("Group:shop-*", "Create"), ("Group:shop-*", "Sub")]
@@ -133,7 +141,9 @@ async def test_an_account_that_sees_nothing_creates_its_first_topic_and_group(si
     assert "already exists" in (await site.run("group create shop-a")).stderr
 
 
-async def test_a_new_topic_avoids_a_drained_replica_group_and_keeps_to_its_kinds(site: Site) -> None:
+async def test_a_new_topic_avoids_a_drained_replica_group_and_keeps_to_its_kinds(
+    site: Site, autojump_clock: MockClock
+) -> None:
     async with site.connect() as mq, trio.open_nursery() as tasks:
         drained = await mq.admin.drain_replica_group("broker-b", wait_s=0)
         assert drained.steps
