@@ -16,7 +16,6 @@ The same `RemotingServer` may serve two more ports (`Listeners`):
 from __future__ import annotations
 
 import logging
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -46,7 +45,7 @@ from trimq.remoting.client import open_remoting_client
 from trimq.remoting.gateway import Gateway, GatewayStatistics
 from trimq.remoting.proxy_protocol import ProxiedNetwork
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
-from trimq.remoting.tls import peer_context
+from trimq.remoting.tls import ServerTls, dialing
 from trimq.remoting.websocket import PORT_OFFSET
 
 if TYPE_CHECKING:
@@ -224,11 +223,11 @@ async def open_replica(
         listeners.cancel_scope.cancel()
 
 
-def client_tls(config: BrokerConfig) -> ssl.SSLContext | None:
-    """Return the TLS context for outgoing connections, with the broker's certificate for servers that require one."""
+def client_tls(config: BrokerConfig) -> ServerTls | None:
+    """Return the TLS settings for outgoing connections, with the broker's certificate for servers that require one."""
     if not config.tls_trusted:
         return None
-    return peer_context(config.tls_trusted, config.tls_certificate, config.tls_key, config.tls_password)
+    return dialing(config.tls_trusted, config.tls_certificate, config.tls_key, config.tls_password)
 
 
 def _name_server_fetcher(config: BrokerConfig, env: Env) -> Callable[[], Awaitable[tuple[str, ...]]] | None:

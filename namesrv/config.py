@@ -15,7 +15,6 @@ same way.
 from __future__ import annotations
 
 import re
-import ssl
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
@@ -25,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from trimq import typed_values as values
 from trimq.remoting.listening import host_of
 from trimq.remoting.self_signed import SelfSignedTls
-from trimq.remoting.tls import ServerTls, peer_context
+from trimq.remoting.tls import ServerTls, dialing
 from trimq.security_keys import TLS_DISABLED, Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_properties, read_settings, real_path
 from trimq.typed_values import ConfigError, InvalidValue, Parser, parts
@@ -148,11 +147,11 @@ class NamesrvConfig:
         """TLS for the client port. It uses a self-signed certificate if none is configured."""
         return None if self.tls_server_mode == "disabled" else self.tls or SelfSignedTls()
 
-    def broker_tls(self) -> ssl.SSLContext | None:
-        """Return the TLS context for connections to brokers, or None for plain text. Raises `OSError`."""
+    def broker_tls(self) -> ServerTls | None:
+        """Return the TLS settings for connections to brokers, or None for plain text. Raises `OSError`."""
         if not self.tls_client_trust_cert_path:
             return None
-        return peer_context(self.tls_client_trust_cert_path, self.tls_server_cert_path, self.tls_server_key_path)
+        return dialing(self.tls_client_trust_cert_path, self.tls_server_cert_path, self.tls_server_key_path)
 
 
 def _key_of(field: str) -> str:

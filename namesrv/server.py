@@ -11,7 +11,6 @@ Name servers are independent of each other, and every broker registers with all 
 from __future__ import annotations
 
 import logging
-import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -39,6 +38,7 @@ from trimq.remoting.gateway import Gateway
 from trimq.remoting.proxy_protocol import ProxiedNetwork
 from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
+from trimq.remoting.tls import ServerTls
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command, decode, response_to
@@ -194,7 +194,7 @@ class GrpcRequests:
         return response
 
 
-def _broker_tls(config: NamesrvConfig) -> ssl.SSLContext | None:
+def _broker_tls(config: NamesrvConfig) -> ServerTls | None:
     try:
         return config.broker_tls()
     except OSError as error:  # release 0.3 ignored the key, so it must not prevent the start

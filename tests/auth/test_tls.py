@@ -26,11 +26,14 @@ from tests.support.ports import free_port
 from trimq.cli import main
 from trimq.errors import NoRoute, TrimqError
 from trimq.remoting import self_signed
+from trimq.remoting.client import open_remoting_client
 from trimq.remoting.server import RemotingServer
 from trimq.remoting.system import TrioNetwork
-from trimq.remoting.tls import ServerTls, client_context, open_tls
+from trimq.remoting.tls import ServerTls, client_context, dialing, open_tls
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.standalone import open_standalone, standalone_config
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
 
 pytestmark = [pytest.mark.trio, pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")]
 
@@ -89,6 +92,19 @@ async def test_client_certificates_are_required_when_an_authority_is_configured(
         context = client_context(f"{files}/ca.pem")
         context.load_cert_chain(f"{files}/127.0.0.1.pem", f"{files}/127.0.0.1.key")
         assert await requested(address, context) == 0
+
+
+async def test_a_server_presents_its_renewed_certificate_in_outgoing_connections(files: Path, tmp_path: Path) -> None:
+    own = [str(shutil.copy(files / "other" / name, tmp_path)) for name in ("127.0.0.1.pem", "127.0.0.1.key")]
+    async with (
+        name_server(files, f"tls.server.trustCertPath={files}/ca.pem") as address,
+        open_remoting_client(TrioNetwork(), tls=dialing(f"{files}/ca.pem", *own)) as client,
+    ):
+        with pytest.raises(TrimqError):
+            await client.invoke(address, Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))
+        for path in own:
+            shutil.copy(files / Path(path).name, path)
+        assert (await client.invoke(address, Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))).code == 0
 
 
 async def test_a_valid_new_certificate_is_reloaded_and_a_mismatched_one_is_not(

@@ -195,6 +195,16 @@ class Placement:
             body = MoveQueues(topic=self.topic, queues=queues, to=to).to_json()
             await self.session.request(self.leaders[old], RequestCode.MOVE_QUEUES, {"topic": self.topic}, body)
 
+    async def check_route(self) -> None:
+        """Raise `BadRequest` if the name server is too old to give clients the logical queues."""
+        route = await self.session.route(self.topic)
+        if route is not None and not route.logical_queues:
+            raise BadRequest(
+                f"the name server reports {self.topic} as a plain topic: upgrade the name server before clients use "
+                "the topic",
+                advice="",
+            )
+
     async def _check_logins(self, groups: set[str]) -> None:
         """Raise `BadRequest` if one of these replica groups cannot authenticate to the others."""
         for group in sorted(groups) if self.session.logged_in else ():

@@ -30,7 +30,7 @@ import anyio.abc
 from trimq.env import Network, Stream
 from trimq.errors import ConnectFailed, Disconnected, ProtocolError
 from trimq.remoting.outbox import Outbox
-from trimq.remoting.tls import open_tls, tls_of
+from trimq.remoting.tls import ServerTls, open_tls, tls_of
 from trimq.wire.command import MAX_RESPONSE_HEADER_BYTES, Command, decode, encode
 from trimq.wire.frame import FrameDecoder
 from trimq.wire.signature import Credentials, credentials_of
@@ -312,7 +312,7 @@ class RemotingClient:
         on_request: RequestHandler | None,
         through_gateways: bool = False,
         credentials: Credentials | None = None,
-        tls: ssl.SSLContext | None = None,
+        tls: ssl.SSLContext | ServerTls | None = None,
     ) -> None:
         self.detours: dict[str, str] = {}
         """Maps a possibly unreachable host to a fallback host that forwards its ports."""
@@ -429,7 +429,8 @@ class RemotingClient:
             with anyio.fail_after(CONNECT_S):
                 stream, host = await self._reach(host, port)
                 if self._tls is not None:
-                    stream = await open_tls(stream, self._tls, host)
+                    context = self._tls.context() if isinstance(self._tls, ServerTls) else self._tls
+                    stream = await open_tls(stream, context, host)
                 if websocket:
                     from trimq.remoting.websocket import open_websocket
 
@@ -495,7 +496,7 @@ async def open_remoting_client(
     on_request: RequestHandler | None = None,
     through_gateways: bool = False,
     credentials: Credentials | None = None,
-    tls: ssl.SSLContext | None = None,
+    tls: ssl.SSLContext | ServerTls | None = None,
 ) -> AsyncIterator[RemotingClient]:
     """Open a client whose connections close when the block exits. Works under Trio and asyncio.
 

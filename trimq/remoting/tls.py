@@ -30,8 +30,8 @@ __all__ = [
     "TlsNetwork",
     "TlsStream",
     "client_context",
+    "dialing",
     "open_tls",
-    "peer_context",
     "tls_of",
 ]
 
@@ -168,13 +168,11 @@ def client_context(ca: str = "") -> ssl.SSLContext:
     return ssl.create_default_context(cafile=ca or None)
 
 
-def peer_context(ca: str, certificate: str, key: str, password: str = "") -> ssl.SSLContext:
-    """Return a server's context for outgoing connections, with its certificate if it has one. Raises `OSError`."""
-    open(ca, "rb").close()  # OpenSSL's errors do not name the file
-    context = client_context(ca)
-    if certificate:
-        _load_key(context, certificate, key, password)
-    return context
+def dialing(ca: str, certificate: str, key: str, password: str = "") -> ServerTls:
+    """Return a server's settings for outgoing connections, with its certificate if it has one. Raises like `load`."""
+    tls = ServerTls(certificate, key if certificate else "", password, ca, dials=True)
+    tls.context()
+    return tls
 
 
 def _load_key(context: ssl.SSLContext, certificate: str, key: str, password: str) -> None:
@@ -230,7 +228,8 @@ class ServerTls:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION
         try:
-            _load_key(context, self.certificate, self.key, self.password or "")
+            if self.certificate or not self.dials:
+                _load_key(context, self.certificate, self.key, self.password or "")
         except ssl.SSLError as error:
             raise CertificateError(
                 f"cannot load certificate {self.certificate} with key {self.key}: they must be matching PEM files"
@@ -264,7 +263,7 @@ class ServerTls:
             self._seen = seen
             try:
                 self._context = self.load()
-                self._expiry = certificate_expiry(self.certificate)
+                self._expiry = certificate_expiry(self.certificate) if self.certificate else None
             except (OSError, ValueError) as error:
                 if self._context is None:
                     raise

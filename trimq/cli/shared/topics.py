@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from trimq.cli.output import echo, fail, print_json, print_table
+from trimq.cli.output import echo, print_json, print_table
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -38,12 +38,7 @@ async def _apply(placement: Placement, wanted: Mapping[int, str], yes: bool, as_
     owners, began = placement.owners, trio.current_time()
     if yes:
         await placement.change(wanted)
-        route = await placement.session.route(placement.topic)
-        if route is not None and not route.logical_queues:
-            fail(
-                f"the name server reports {placement.topic} as a plain topic: upgrade the name server before clients "
-                "use the topic"
-            )
+        await placement.check_route()
     older = {queue: sorted({each.bname for each in chain[:-1]}) for queue, chain in placement.chains.items()}
     if as_json:
         rows = [{"queue": q, "from": owners.get(q), "to": to, "older": older.get(q, [])} for q, to in wanted.items()]
