@@ -47,6 +47,8 @@ class Env:
     """The process id reported to operators, or 0 if not applicable."""
     version: str = VERSION
     """The version reported to operators. A real process appends its commit; a simulation must not depend on it."""
+    copied_groups: tuple[str, ...] = ()
+    """If the process runs on private copies of stores, their replica groups. It cannot reach any others."""
 
     def rng(self, node: str, purpose: str) -> random.Random:
         """Return a reproducible random stream for one purpose on one node, independent of all other streams."""

@@ -14,7 +14,9 @@ from broker.config import BrokerConfig, BrokerRole, Strategy, TlsMode
 from broker.dynamic_groups import load_added, save_added
 from broker.env import Env
 from broker.factories import group_config, store_config, tier_config
+from broker.metadata.row_kinds import RESOLVED_FOR
 from broker.process import open_broker
+from broker.replica import Replica
 from broker.replication.recovery import Survivor, open_survivor
 from broker.store.errors import StoreError
 from broker.store.fs import FileSystem
@@ -28,6 +30,7 @@ from trimq.errors import first_cause
 __all__ = ["listening", "open_copies", "open_stopped", "read_only", "with_added"]
 
 PROBE_S = 1.0
+RESOLVE_S = 30.0
 
 
 async def with_added(configs: Sequence[BrokerConfig], env: Env) -> list[BrokerConfig]:
@@ -108,9 +111,20 @@ async def open_copies(configs: Sequence[BrokerConfig], env: Env, namesrv: str) -
             await survivor.recover(env.rng(config.node_id, "recovery"))
     async with env.open_fs(alone[0].store_dir) as fs:
         await save_added(fs, [])  # they are among the configurations
-    async with open_broker(alone, replace(env, network=_PrivateNetwork(env.network, namesrv))) as broker:
+    names = tuple(config.broker_name for config in alone)
+    async with open_broker(
+        alone, replace(env, network=_PrivateNetwork(env.network, namesrv), copied_groups=names)
+    ) as broker:
         await broker.wait_ready()
+        with trio.move_on_after(RESOLVE_S):  # a reader then finds logical queues without an owner, and reports them
+            while any(map(_is_resolving, broker.replicas)):  # noqa: ASYNC110
+                await trio.sleep(0.05)
         yield broker
+
+
+def _is_resolving(replica: Replica) -> bool:
+    state = replica.state
+    return bool(state.topics.logical) and state.rows.single(RESOLVED_FOR) != replica.replicator.accepted_loss
 
 
 class _PrivateNetwork:

@@ -251,7 +251,19 @@ class Wiring:
                 self.registration,
             )
         )
-        add(OwnershipCheck(config.broker_name, admission, replicator, peers, sources, queues.owners, moves, rewind))
+        add(
+            OwnershipCheck(
+                config.broker_name,
+                self.env.copied_groups,
+                admission,
+                replicator,
+                peers,
+                sources,
+                queues.owners,
+                moves,
+                rewind,
+            )
+        )
 
         logical = add(
             LogicalSends(

@@ -460,6 +460,9 @@ class Moves(Component):
 
     # --- the new owner
 
+    async def published(self) -> None:
+        await self._registration.published()
+
     @property
     def is_unresolved(self) -> bool:
         """Whether this replica group has lost entries, and does not know yet which queues it owns."""

@@ -9,12 +9,14 @@ puts its queues *in doubt*, which stops them like a move, and asks every other r
 - The other queues resume, with their consumers at their committed offsets.
 
 Every step can be repeated by a later leader. No queue may arrive in the meantime, so a chain in doubt does not change.
+
+The copies that `trimq backup --store` reads do the same among themselves, as if all other replica groups were lost.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Iterator, Mapping
+from collections.abc import Awaitable, Collection, Iterator, Mapping
 from dataclasses import replace
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -27,7 +29,7 @@ from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.moves import HandOver, Moves
 from broker.metadata.ops import LEVEL_OF, LogicalTopicPut, Op, TopicPut, key_of
-from broker.metadata.queue_mapping import OPEN, Chain, ChainItem, QueueMapping, read_chain, shortened
+from broker.metadata.queue_mapping import OPEN, Chain, ChainItem, QueueMapping, decided, read_chain, shortened
 from broker.metadata.row_kinds import DOUBTED_FOR, RESOLVED_FOR
 from broker.metadata.topics import LogicalTopic, Topic
 from broker.peers import Peers
@@ -111,6 +113,7 @@ class OwnershipCheck(Component):
     def __init__(
         self,
         name: str,
+        copied_groups: Collection[str],
         admission: Admission,
         replicator: RaftReplicator,
         peers: Peers,
@@ -120,6 +123,7 @@ class OwnershipCheck(Component):
         rewind: RecoveryRewind,
     ) -> None:
         self._name = name
+        self._copied = copied_groups
         self._admission = admission
         self._state = admission.state
         self._replicator = replicator
@@ -135,9 +139,21 @@ class OwnershipCheck(Component):
         tables, loss = self._admission.view.tables, self._replicator.accepted_loss
         if loss > (tables.rows.single(DOUBTED_FOR) or 0):
             for info in list(tables.topics.all()):
-                if isinstance(info, LogicalTopic) and (mapping := info.mapping).owned:
-                    yield info.changed(replace(mapping, leaving=mapping.leaving.union(mapping.owned)))
+                if isinstance(info, LogicalTopic):
+                    mapping, physical = self._within_copies(info) if self._copied else (info.mapping, 0)
+                    ending_here = {queue for queue, chain in mapping.chains.items() if chain[-1].group == self._name}
+                    yield info.changed(replace(mapping, leaving=mapping.leaving | ending_here), physical)
             yield DOUBTED_FOR.put(loss)
+
+    def _within_copies(self, info: LogicalTopic) -> tuple[QueueMapping, int]:
+        """Return the mapping without absent groups, and its physical queues. A queue that left for one ends here."""
+        chains, physical = {}, info.write_queues
+        for queue, chain in info.mapping.chains.items():
+            *sealed, last = decided(chain)
+            if last.group not in self._copied:
+                last, physical = last._replace(group=self._name, queue=physical), physical + 1
+            chains[queue] = (*(item for item in sealed if item.group in self._copied), last)
+        return info.mapping.with_chains(chains), physical
 
     # --- the other replica groups
 
@@ -187,7 +203,7 @@ class OwnershipCheck(Component):
         logged = ""
         while await self._sources.groups() is None:  # noqa: ASYNC110  (polls another process)
             await trio.sleep(RETRY_S)
-        await trio.sleep(REGISTER_S)
+        await trio.sleep(0 if self._copied else REGISTER_S)
         while problem := await self._problem_of(self._resolve_all(resolved)):
             if problem != logged:
                 log.warning("cannot check the owners of logical queues yet, retrying", extra={"error": problem})
@@ -206,8 +222,9 @@ class OwnershipCheck(Component):
         addresses = await self._sources.groups()
         if addresses is None:
             raise _unavailable("no name server responds")
+        addresses = {group: "" for group in self._copied if group != self._name} | addresses
         # The totals are read before the chains, so a queue that is created meanwhile does not look lost.
-        totals = dict.fromkeys(self._state.topics.logical, 0)
+        totals = {name: info.mapping.total for name, info in self._state.topics.logical.items()}
         for report in (await self._reports(addresses, "")).values():
             totals |= {topic: max(total, totals.get(topic, 0)) for topic, total in report.totals.items()}
         problems = []
@@ -218,6 +235,7 @@ class OwnershipCheck(Component):
                 resolved.add(topic)
         if problems:
             raise _unavailable(problems[0])
+        await self._moves.published()
         await self._admission.apply([RESOLVED_FOR.put(self._admission.view.tables.rows.single(DOUBTED_FOR) or 0)])
 
     async def _reports(self, addresses: Mapping[str, str], topic: str) -> dict[str, _Report]:
@@ -255,32 +273,35 @@ class OwnershipCheck(Component):
 
     async def _grow(self, topic: str, total: int, reports: Mapping[str, _Report], claims: Mapping[int, _Claim]) -> None:
         """Restore the topic and its number of queues, and create those of the new queues that nobody has."""
-        like = next((report for report in reports.values() if report.settings is not None), None)
         known = self._state.topics.get(topic.encode())
-        if like is None or not isinstance(known, LogicalTopic | None):
+        like = next((report.settings for report in reports.values() if report.settings is not None), None)
+        if not isinstance(known, LogicalTopic | None) or (known is None and like is None):
             return
         had = 0 if known is None else known.mapping.total
         # Of the replica groups that have all lost a queue's creation, the first creates it.
-        rivals = [
-            each.totals.get(topic, 0) for group, each in reports.items() if each.unresolved and group < self._name
-        ]
-        lost = [queue for queue in range(had, min([total, *rivals])) if queue not in claims]
+        rivals = [it.totals.get(topic, 0) for group, it in reports.items() if it.unresolved and group < self._name]
+        new = range(had, min([total, *rivals]))
+        if self._copied:
+            new = range(total if self._name == min(self._copied) else 0)
+        chains = {} if known is None else known.mapping.chains
+        lost = [queue for queue in new if queue not in claims and queue not in chains]
         is_named = any(item.group == self._name for claim in claims.values() for item in claim.chain)
-        if had >= total or (known is None and not lost and not is_named):
+        if not lost and (had >= total or (known is None and not is_named)):
             return
         await self._peers.raise_level(LEVEL_OF[LogicalTopicPut.code], "logical queues")
         view = self._admission.view
         if view.topic(topic.encode()) is not known:
             raise _unavailable(f"topic {topic} has just changed")
         if known is None:
-            _, *settings = TopicPut.read(like.settings or ()).fields()
+            _, *settings = TopicPut.read(like or ()).fields()
             op = LogicalTopicPut(view.tables.topics.highest + 1, *settings, mapping=QueueMapping(self._name, 0, 0))
             op = replace(op, read_queues=0, write_queues=0)
         else:
             op = known.op
         created = {queue: (ChainItem(0, self._name, op.write_queues + at, 0),) for at, queue in enumerate(lost)}
         mapping = op.mapping.with_chains(created)
-        mapping = replace(mapping, epoch=like.epoch, total=total, leaving=mapping.leaving.union(created))
+        epoch = max([mapping.epoch, *(report.epoch for report in reports.values())])
+        mapping = replace(mapping, epoch=epoch, total=total, leaving=mapping.leaving.union(created))
         physical = op.write_queues + len(created)
         await self._admission.apply([replace(op, read_queues=physical, write_queues=physical, mapping=mapping)])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -64,6 +65,22 @@ async def compare(namesrv: str, delayed: list[trimq.Queue]) -> None:
         assert [each.name for each in await mq.admin.schedules()] == ["leap"]
         waiting = Waiting(mq, LOGICAL_GROUP).read(reader, ["T"])
         assert [destination(unpack_record(raw), LOGICAL_GROUP) async for raw in waiting] == delayed
+
+
+@pytest.mark.slow
+def test_stopped_stores_are_backed_up_with_the_parts_that_they_have(new: str, tmp_path: Path) -> None:
+    with local_cluster(tmp_path / "cluster", groups=2, nodes=1) as cluster:
+        trio.run(fill, cluster.namesrv_address)
+    node = tmp_path / "node"
+    node.mkdir()
+    for group in A, B:
+        shutil.copy(tmp_path / "cluster" / "conf" / f"n0-{group}.conf", node / f"{group}.conf")
+    for group in A, B:
+        saved = run("backup", tmp_path / group, "--store", node / f"{group}.conf", "-t", "T")
+        assert "2 messages in 1 topic" in saved.stdout
+    run("backup", tmp_path / "both", "--store", node)
+    run("restore", tmp_path / "both", "-n", new, "-t", "T")
+    trio.run(compare, new, [MOVES])
 
 
 def test_a_backup_has_all_mapping_items_offsets_and_pending_messages(moved: str, new: str, tmp_path: Path) -> None:

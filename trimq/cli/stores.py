@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 from collections.abc import AsyncIterator, Iterator
@@ -38,8 +39,11 @@ def _in_node(path: Path) -> Iterator[tuple[list[BrokerConfig], Env]]:
     files = sorted(path.resolve().glob("broker*.conf")) if path.is_dir() else [path.resolve()]
     if not files:
         raise BadRequest(f"{path} has no broker.conf: specify a node's directory, or a broker's configuration file")
+    logging.getLogger("broker").addHandler(logging.NullHandler())  # its repairs of a copy are no news for the operator
+    # A node runs in its directory, and a broker with one file wherever it was started.
+    is_node = path.is_dir() or (files[0].parent / "trimq.service").is_file()
     try:
-        with chdir(path if path.is_dir() else "."):
+        with chdir(files[0].parent if is_node else "."):
             configs = [load_config(file, defaults=default_settings(), environment=os.environ).config for file in files]
             if missing := [config.store_dir for config in configs if not Path(config.store_dir).is_dir()]:
                 raise BadRequest(f"there is no store in {Path(missing[0]).resolve()}")
@@ -82,7 +86,7 @@ def recover(path: Path, broker: str | None, dry_run: bool, others_stopped: bool,
         print_json(plans)
     elif not dry_run:
         names = ", ".join(plan["broker"] for plan in plans)
-        echo(f"recovered {names}: start this node, then add others with empty stores")
+        echo(f"recovered {names}: start this node, then add others with empty stores (trimq machine add)")
 
 
 async def _plan(path: Path, broker: str | None, plans: list[dict[str, Any]]) -> None:
