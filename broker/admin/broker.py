@@ -293,6 +293,8 @@ class BrokerAdmin(Component):
         }
         for kind, expiry in parts.expiries().items():
             figures |= {f"{kind}File": expiry.path, f"{kind}ExpiresMs": str(expiry.at_ms)}
+        if parts.tls is not None and parts.tls.problem:
+            figures["certificateProblem"] = parts.tls.problem
         if (tier := parts.store.tier) is not None:
             damaged = tier.damaged
             figures["tierUnavailable"] = tier.unavailable
@@ -371,6 +373,7 @@ def group_status(parts: Parts) -> dict[str, object]:
         group=parts.config.broker_name,
         leader=status.leader.leader_id or None,
         answeredBy=status.node_id,
+        configured=len(parts.config.peers),
         maintenance=parts.replicator.avoided,
         strategy=status.strategy,
         term=status.term,

@@ -202,7 +202,7 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
             *_timings(parts.timings),
             *_latencies(parts.timings, parts.counters.latencies),
             *more(),
-            *_of_followers(replicator),
+            *_of_followers(replicator, len(parts.config.peers)),
             *_of_group(parts),
             *await quota_metrics(parts.state, parts.access.throttle),
         ]
@@ -397,10 +397,10 @@ def _latencies(timings: Timings, latencies: Latencies) -> list[Family]:
     ]
 
 
-def _of_followers(replicator: Replicator) -> list[Family]:
+def _of_followers(replicator: Replicator, configured: int) -> list[Family]:
     """Return the followers' replication metrics, which only the leader has."""
     status = replicator.status()
-    if not status.peers:
+    if not (status.peers or (status.ready and configured > 1)):
         return []
     voters = {node for node, _ in replicator.replicas.voters}
     others = [peer for peer in status.peers if peer.node_id in voters]

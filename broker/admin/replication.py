@@ -189,6 +189,9 @@ class ReplicationAdmin(Component):
         """Transfer leadership, to the given node if the request has one."""
         header = TransferLeaderHeader.from_ext(request.ext)
         self._check_group(header.group)
+        if header.node and header.node == self._replicator.avoided:
+            remark = f"{header.node} is in maintenance: run trimq machine maintenance {header.node} --end first"
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, remark)
         try:
             await self._replicator.transfer(header.node or None)
         except TransferFailed as error:

@@ -280,7 +280,7 @@ class GroupTurns:
         return index
 
     def _introduced(self, core: RaftCore, membership: Membership) -> Membership:
-        """Update a sole voter's peer address, which may be outdated or missing in the log, for joining replicas."""
+        """Update a sole voter's addresses, which may be outdated or missing in the log, for joining replicas."""
         me = membership.member(core.id)
         if core.membership is None or core.membership.voter_ids != (core.id,) or me is None:
             return membership
@@ -293,7 +293,8 @@ class GroupTurns:
                 "listing all intended members, then restart it and try again"
             )
         others = [member for member in membership.voters if member is not me]
-        return replace(membership, voters=by_id(*others, replace(me, address=address, uuid=uuid)))
+        me = replace(me, address=address, client_address=self._running.settings.client_address, uuid=uuid)
+        return replace(membership, voters=by_id(*others, me))
 
     def rewind_needed(self, to: EntryId) -> None:
         if self._nursery is not None and not self.rewinding.begun:

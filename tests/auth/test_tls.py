@@ -23,12 +23,13 @@ from namesrv.config import NamesrvConfig, parse
 from namesrv.server import serve_namesrv
 from tests.remoting.helpers.server import Echo, read_frames, request
 from tests.support.ports import free_port
+from trimq.admin.doctor import examine_with
 from trimq.cli import main
 from trimq.errors import NoRoute, TrimqError
 from trimq.remoting import self_signed
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.server import RemotingServer
-from trimq.remoting.system import TrioNetwork
+from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.remoting.tls import ServerTls, client_context, dialing, open_tls
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.standalone import open_standalone, standalone_config
@@ -76,6 +77,16 @@ async def test_a_server_certificate_of_another_authority_is_not_trusted(files: P
         for trusted in (True, f"{files}/other/ca.pem"):
             with pytest.raises(NoRoute, match=r"certificate|self.signed"):
                 await requested(address, trusted)
+
+
+async def test_doctor_tells_an_untrusted_certificate_from_a_silent_server(files: Path) -> None:
+    async with (
+        name_server(files) as untrusted,
+        name_server(files / "other") as trusted,
+        trimq.connect(f"{trusted};{untrusted}", tls=f"{files}/other/ca.pem") as mq,
+    ):
+        found = await examine_with(mq.admin.session, SystemClock())
+    assert found[0].what == "the TLS handshake with 127.0.0.1 fails"
 
 
 async def test_plain_text_is_refused_where_tls_is_required(files: Path) -> None:

@@ -367,6 +367,9 @@ async def test_an_expiring_certificate_is_reported_until_the_advised_command_has
         assert found.what == "the certificate of 10.0.0.1 expires soon"
         assert CliRunner().invoke(main, shlex.split(found.next.partition(" (")[0])[2:]).exit_code == 0
         assert await expiring(until_ms) == []
+        await trio.Path(key).rename(f"{key}.away")
+        assert [each.what for each in await expiring(until_ms)] == ["the new certificate of 10.0.0.1 cannot be loaded"]
+        await trio.Path(f"{key}.away").rename(key)
         assert (await expiring(authority_ms - day_ms))[1].what == "the certificate authority of 10.0.0.1 expires soon"
 
 

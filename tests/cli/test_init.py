@@ -15,6 +15,9 @@ from click.testing import CliRunner
 import namesrv.config
 from broker.config import ConfigError, Strategy, load_config, parse_settings
 from trimq.cli import main
+from trimq.deploy.certificates import issue
+from trimq.deploy.directory import ClusterDirectory
+from trimq.remoting.validity import authority_expiry
 
 ROOT = Path(__file__).resolve().parents[2]
 LONG = f"trimq-0.{'a-long-namespace-' * 3}x.svc.cluster.example"
@@ -167,3 +170,15 @@ def test_a_node_names_the_key_that_it_cannot_use(content, message, tmp_path):
     assert done.returncode == 1
     assert message in done.stderr
     assert "kvConfig" not in done.stderr
+
+
+def test_a_directory_from_before_a_new_authority_gets_a_new_certificate(tmp_path):
+    folder = tmp_path / "cluster"
+    assert CliRunner().invoke(main, ["init", "10.0.0.1", "10.0.0.2", "10.0.0.3", "--dir", str(folder)]).exit_code == 0
+    directory = ClusterDirectory(folder)
+    directory.add("10.0.0.4", directory.hosts, [])
+    shutil.rmtree(folder / "ca")
+    issue(folder / "ca", ["10.0.0.1"])
+    shutil.copy(folder / "ca" / "10.0.0.1.pem", folder / "10.0.0.1")
+    directory.add("10.0.0.4", directory.hosts, [])
+    assert authority_expiry(str(folder / "ca" / "ca.pem"), str(folder / "10.0.0.4" / "10.0.0.4.pem"))

@@ -1,6 +1,7 @@
 """`trimq machine` on two replica groups in memory. `tests.drills.machines` does the same with processes and TLS."""
 
 import json
+import random
 import shutil
 from contextlib import asynccontextmanager
 from functools import partial
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from broker.stopped_stores import open_stopped
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.broker.machines import Node, node_ip, open_cluster
@@ -86,12 +88,39 @@ async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path)
         assert await voters(site) == ["n1", "n2", "n3"]
 
 
+async def test_the_survivor_of_a_recovery_is_reported_as_alone_and_can_be_replaced_by_its_host(
+    monkeypatch, autojump_clock, tmp_path
+):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        *lost, survivor = site.a.nodes
+        for node in site.a.nodes:
+            await node.kill()
+        for group in range(2):
+            async with open_stopped(site.a.config(2, group), site.world.env(survivor.ip, "1")) as store:
+                await store.recover(random.Random(1))
+        for node in lost:
+            node.wipe()
+        for node in site.a.nodes:
+            await node.start()
+        await trio.sleep(10)
+        assert "has too few voters" in await refusal(site, "doctor")
+        await site.succeed("machine add 10.0.0.1 10.0.0.2")
+        await survivor.kill()
+        await trio.sleep(10)
+        assert "10.0.0.3" in await refusal(site, "machine list")
+        assert "one failure would stop" in await refusal(site, "machine remove 10.0.0.3 --yes")
+        await start_another(site)
+        await site.succeed("machine replace 10.0.0.3 --with 10.0.0.4")
+        assert await voters(site) == ["n0", "n1", "n3"]
+
+
 async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await site.succeed("machine maintenance n0")
         await trio.sleep(90)  # n0 is the preferred leader
         assert site.a.leader().name != "n0"
         assert "n0 is in maintenance" in await refusal(site, "machine maintenance n1")
+        assert "n0 is in maintenance" in await refusal(site, "broker transfer broker-a --to n0")
         await site.a.nodes[0].stop()
         assert "n0 is not responding" in await refusal(site, "machine maintenance n0 --end --wait 10")
         await site.a.nodes[0].start()

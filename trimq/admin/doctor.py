@@ -27,8 +27,9 @@ from trimq.admin.catalog import (
 )
 from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of, progress_at, summaries, whole_progress
 from trimq.admin.dead_letters import open_since
-from trimq.admin.findings import Finding, unchecked
+from trimq.admin.findings import Finding, unchecked, untrusted
 from trimq.admin.machine_checks import Machine, of_hosts, of_machines
+from trimq.admin.machines import VOTERS_MIN
 from trimq.admin.placement import reopened_topics, unclear_owners
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
@@ -83,7 +84,7 @@ async def examine(namesrv: str) -> list[Finding]:
 
 async def examine_with(session: Session, clock: Clock) -> list[Finding]:
     """Run all checks using the given session and clock."""
-    return await _checked("the cluster", _examine(session, clock))
+    return list(dict.fromkeys(await _checked("the cluster", _examine(session, clock))))
 
 
 async def _examine(session: Session, clock: Clock) -> list[Finding]:
@@ -141,7 +142,8 @@ async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding
     for address, table in tables.items():
         if isinstance(table, TrimqError):
             advice = "start it, or remove it from the list of name servers"
-            found.append(Finding(f"name server {address} is not responding", table.message, advice))
+            silent = Finding(f"name server {address} is not responding", table.message, advice)
+            found.append(untrusted(address, table) or silent)
         elif lacking := ", ".join(sorted(known - table)):
             seen = "other name servers list it, so clients get inconsistent routes"
             advice = "list every name server in the namesrvAddr of every broker"
@@ -291,14 +293,24 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
     emptied = [node for node, replica in sorted(group.replicas.items()) if replica.is_empty and group.has_data]
     if group.leader is None:
         yield _leaderless(group, silent, emptied)
+    elif group.strategy == "raft" and len(group.voters) < VOTERS_MIN and max(len(group.replicas), group.configured) > 1:
+        yield Finding(
+            f"{group.name} has too few voters to survive a failure",
+            f"it has {plural(len(group.voters), 'voter')}: {', '.join(group.voters)}",
+            f"run trimq machine add HOST, or trimq broker add-replica {group.name}, until it has {VOTERS_MIN}",
+        )
     if group.maintenance:
         seen = "it is down" if group.maintenance in silent else "it is up, and leads nothing"
         advice = f"when it is running again, run trimq machine maintenance {group.maintenance} --end"
         yield Finding(f"{group.maintenance} of {group.name} is in maintenance", seen, advice)
     for node in silent:
         if node != group.maintenance:
-            seen = f"its client address is {group.replicas[node].addr or 'unknown'}"
-            yield Finding(f"{node} of {group.name} is not responding", seen, _for_silent(group, node))
+            address = group.replicas[node].addr
+            yield untrusted(address, group.errors.get(address)) or Finding(
+                f"{node} of {group.name} is not responding",
+                f"its client address is {address or 'unknown'}",
+                _for_silent(group, node),
+            )
     leader = group.replicas.get(group.leader or "")
     for node, replica in sorted(group.replicas.items()):
         if node in emptied and not replica.learner and group.strategy == "raft":

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from shlex import quote
 from typing import Literal
 
-from trimq.errors import BrokerError, Denied
+from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.wire.codes import ResponseCode
 
-__all__ = ["Finding", "unchecked"]
+__all__ = ["Finding", "unchecked", "untrusted"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,3 +29,16 @@ def unchecked(subject: str, error: BaseException) -> Finding:
     advice = "set TRIMQ_USER and TRIMQ_SECRET to an account with the --look right"
     retry = "fix the cause, then run trimq doctor again"
     return Finding(f"{subject} could not be checked", str(error), advice if denied else retry, "unknown")
+
+
+def untrusted(address: str, error: TrimqError | None) -> Finding | None:
+    """Return the finding for a server that is running, if the error is that of its TLS handshake."""
+    if error is None or not (reason := error.message.partition(": TLS: ")[2]):
+        return None
+    host = address.rpartition(":")[0].strip("[]")
+    return Finding(
+        f"the TLS handshake with {host} fails",
+        reason,
+        f"run trimq certs trimq-cluster/ca {quote(host)} (or ask your own authority), and copy the new certificate "
+        "and key over the old ones; if they are right, check TRIMQ_CA",
+    )

@@ -161,6 +161,9 @@ def _of_tier(machine: Machine) -> Iterator[Finding]:
 def _of_certificates(machine: Machine) -> Iterator[Finding]:
     """Name the host and not the replica, because the replicas of a machine share its files."""
     figures, host = machine.figures, machine.host
+    if problem := figures.get("certificateProblem"):
+        advice = "copy the certificate and its key together, for the node's user to read; it cannot restart until then"
+        yield Finding(f"the new certificate of {host} cannot be loaded", problem, advice)
     for kind in ("certificate", "authority"):
         if f"{kind}ExpiresMs" not in figures:
             continue

@@ -6,7 +6,6 @@ Each step first looks at the cluster and does only what is missing, so an interr
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,7 +18,7 @@ from trimq.wire.body.group import ReplicaStatus
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
 
-__all__ = ["Machine", "Machines"]
+__all__ = ["VOTERS_MIN", "Machine", "Machines"]
 
 POLL_S: Final = 0.5
 PROGRESS_S: Final = 5.0
@@ -79,12 +78,23 @@ class Machines:
 
     async def wait_for_start(self, *addresses: str) -> str:
         """Wait until a broker responds at one of these client addresses, and return the first that does."""
+        report_at, reported = anyio.current_time() + SETTLE_S, ""
         while True:
-            for address in addresses:
-                with suppress(Disconnected):
-                    await own_status(self._admin.session, address)
-                    return address
+            errors = [await self.error_at(address) for address in addresses]
+            if None in errors:
+                return addresses[errors.index(None)]
+            if errors and anyio.current_time() >= report_at and str(errors[0]) != reported:
+                reported = str(errors[0])
+                self._report(f"still waiting: {reported}. If its node is running, see its log")
             await anyio.sleep(POLL_S)
+
+    async def error_at(self, address: str) -> Disconnected | None:
+        """Return why no broker responds at a client address, or None if one does."""
+        try:
+            await own_status(self._admin.session, address)
+        except Disconnected as error:
+            return error
+        return None
 
     async def join(self, address: str, groups: Sequence[str]) -> None:
         """Make the process at a client address a voter of these replica groups, with new replicas where it has none.

@@ -118,6 +118,8 @@ class GroupReport:
     """The error for each address whose status could not be read."""
     maintenance: str = ""
     """The node that is in maintenance, if any."""
+    configured: int = 0
+    """The number of members in the leader's configuration, or 0 if that is unknown."""
 
     @property
     def voters(self) -> list[str]:
@@ -512,6 +514,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         replicas,
         errors,
         newest.maintenance,
+        newest.configured,
     )
 
 

@@ -22,12 +22,15 @@ def certs(directory: Path, hosts: tuple[str, ...]) -> None:
     Each HOST is a name or address that clients use to reach a server. Writes HOST.pem and HOST.key for each to
     DIRECTORY, and creates a certificate authority (ca.pem, ca.key) there if none exists.
     """
+    authority = directory / "ca.pem"
+    is_new = not authority.exists()
     try:
         issue(directory, list(hosts))
     except BadRequest as error:
         fail(str(error), 2)
     except OSError as error:
         fail(str(error))
-    authority = directory / "ca.pem"
+    if is_new:
+        echo(f"created a new certificate authority in {directory}: nothing trusts it yet")
     echo(f"servers: tls.server.certPath={directory}/HOST.pem  tls.server.keyPath={directory}/HOST.key")
     echo(f"clients: trimq.connect(..., tls='{authority}'), or TRIMQ_CA={authority}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,6 +17,7 @@ from tempfile import TemporaryDirectory
 from trimq.deploy.certificates import issue
 from trimq.deploy.files import BROKER_PORT, NAMESRV_PORT, PEER_PORT, address_of, bind_address, write_private
 from trimq.errors import BadRequest
+from trimq.remoting.validity import authority_expiry
 
 __all__ = ["ClusterDirectory"]
 
@@ -51,8 +53,11 @@ class ClusterDirectory:
 
     def add(self, host: str, peers: Sequence[str], taken: Collection[str]) -> None:
         """Write a machine's directory unless it exists. `peers` are the hosts that it joins, and `taken` their ids."""
-        if not self.node_of(host):
-            model = next((each for each in self.hosts if self.node_of(each)), None)
+        model = next((each for each in self.hosts if self.node_of(each)), None)
+        if self.node_of(host):
+            if model is not None and host not in self.hosts and self._is_signed(model) and not self._is_signed(host):
+                self._certify(model, host, self.path / host)  # the authority was replaced after it was written
+        else:
             if model is None:
                 raise BadRequest(f"{self.path} has no machine's directory to take the settings from: copy one back")
             if not (self.path / "ca" / "ca.key").is_file():
@@ -70,16 +75,23 @@ class ClusterDirectory:
             "tls.server.certPath": f"{host}.pem",
             "tls.server.keyPath": f"{host}.key",
         }
-        files = {name: _read(self.path / model / name) for name in ("ca.pem", "trimq.service")}
+        files = {"trimq.service": _read(self.path / model / "trimq.service")}
         for path in sorted((self.path / model).glob("*.conf")):
             files[path.name] = _with(_read(path), own).replace(f" on {model}. ", f" on {host}. ", 1)
         with TemporaryDirectory(dir=self.path) as temporary:
             work = Path(temporary, host)
             write_private(work, files)
-            issue(self.path / "ca", [host])
-            for name in (f"{host}.pem", f"{host}.key"):
-                (self.path / "ca" / name).rename(work / name)
+            self._certify(model, host, work)
             work.rename(self.path / host)
+
+    def _certify(self, model: str, host: str, folder: Path) -> None:
+        issue(self.path / "ca", [host])
+        shutil.copy(self.path / model / "ca.pem", folder)
+        for name in (f"{host}.key", f"{host}.pem"):
+            (self.path / "ca" / name).replace(folder / name)
+
+    def _is_signed(self, host: str) -> bool:
+        return authority_expiry(str(self.path / "ca" / "ca.pem"), str(self.path / host / f"{host}.pem")) is not None
 
     def _point(self, host: str, hosts: Sequence[str]) -> None:
         """Make a machine's brokers list these machines as their peers and name servers."""

@@ -219,6 +219,8 @@ class ServerTls:
     _context: ssl.SSLContext | None = None
     _seen: tuple[tuple[int, int], ...] = ()
     _expiry: Expiry | None = None
+    problem: str = field(default="", init=False)
+    """Why the current files cannot be loaded, while the previous ones stay in use."""
 
     def load(self) -> ssl.SSLContext:
         """Create a context from the current contents of the files."""
@@ -262,11 +264,12 @@ class ServerTls:
         if seen != self._seen or self._context is None:
             self._seen = seen
             try:
-                self._context = self.load()
+                self._context, self.problem = self.load(), ""
                 self._expiry = certificate_expiry(self.certificate) if self.certificate else None
             except (OSError, ValueError) as error:
                 if self._context is None:
                     raise
+                self.problem = str(error)
                 log.warning("cannot load the new certificate, keeping the current one", extra={"error": str(error)})
         return self._context
 

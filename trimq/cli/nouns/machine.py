@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -51,9 +52,27 @@ class _Change:
         self.admin = admin
         self.machines: Machines = Machines(admin, echo)
         self._path = path
+        self.has_new_servers = False
 
     def directory(self) -> ClusterDirectory:
         return directory_of(self.admin, self._path)
+
+    async def find(self, name: str) -> Machine | None:
+        """Return a member. The directory says where it is, because the log's address may be old or missing."""
+        directory, found = self.directory(), await self.machines.find(name)
+        node = directory.node_of(name) if found is None else found.node
+        if host := next((each for each in directory.hosts if node and directory.node_of(each) == node), None):
+            found = found or await self.machines.find(node)
+            return found and dataclasses.replace(found, host=host)
+        return found
+
+    async def shared_groups(self, but: Sequence[str]) -> list[str]:
+        """Return the replica groups that are on all machines, except perhaps these hosts."""
+        machines = await self.machines.all()
+        others = [machine for machine in machines if machine.host not in but] or machines
+        if not (shared := set.intersection(*({group.name for group in machine.groups} for machine in others))):
+            raise BadRequest("no replica group is on all machines: use trimq broker add-replica for each one")
+        return sorted(shared)
 
     async def existing(self, name: str) -> Machine:
         if (machine := await self.machines.find(name)) is None:
@@ -65,7 +84,9 @@ class _Change:
         for host in hosts:
             directory.add(host, directory.hosts, [member.node for member in members])
         for host in hosts:
-            if all(member.host != host for member in members):
+            if all(member.host != host for member in members) and await self.machines.error_at(
+                directory.client_address(host)
+            ):
                 folder = shlex.quote(str(self._path / host))
                 echo(f"copy {folder} to {host}, and start it there: trimq node {folder}")
         for host in hosts:
@@ -81,20 +102,23 @@ class _Change:
 
     async def remove(self, name: str) -> None:
         directory = self.directory()
-        if (machine := await self.machines.find(name)) is not None:
+        if (machine := await self.find(name)) is not None:
             await self.machines.remove(machine)
         host = machine.host if machine is not None else self.listed(name)
         await self._record(directory, [each for each in directory.hosts if each != host])
-        echo(f"removed {host}: stop its node")
+        echo(f"removed {host or name}: stop its node")
 
     def listed(self, name: str) -> str:
-        """Return the host of a machine that is in no replica group any more, but is still in the directory."""
+        """Return the host of a machine that is in no replica group any more, but still has its directory."""
         directory = self.directory()
         if host := next((each for each in directory.hosts if name in (each, directory.node_of(each))), None):
             return host
+        if directory.node_of(name):
+            return name
         raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
 
     async def _record(self, directory: ClusterDirectory, hosts: Sequence[str]) -> None:
+        self.has_new_servers |= list(hosts) != directory.hosts
         await self.machines.register_with(directory.name_servers_of(hosts))
         await update_targets(self.admin, self._path)
         directory.set_hosts(hosts)
@@ -104,8 +128,11 @@ def _change(namesrv: str, directory: Path, wait_s: float | None, work: Callable[
     async def run(admin: Admin) -> None:
         import anyio
 
+        change = _Change(admin, directory)
         with anyio.move_on_after(wait_s) as limit:
-            await work(_Change(admin, directory))
+            await work(change)
+        if change.has_new_servers:
+            _name_servers_changed(directory)
         if limit.cancelled_caught:
             raise NoRoute(f"not done after {wait_s:g} s", advice="run the command again to continue")
 
@@ -167,16 +194,9 @@ def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: 
         new = checked_hosts(hosts)
         if len({*change.directory().hosts, *new}) > HOSTS_MAX:
             raise BadRequest(f"a cluster can have at most {HOSTS_MAX} machines")
-        others = [machine for machine in await change.machines.all() if machine.host not in new]
-        common = set.intersection(
-            *({group.name for group in machine.groups} for machine in others or await change.machines.all())
-        )
-        if not common:
-            raise BadRequest("no replica group is on all machines: use trimq broker add-replica for each one")
-        await change.add(new, sorted(common))
+        await change.add(new, await change.shared_groups(but=new))
 
     _change(namesrv, directory, wait_s, work)
-    _name_servers_changed(directory)
 
 
 @command.command()
@@ -199,16 +219,17 @@ def replace(machine: str, host: str | None, directory: Path, wait_s: float | Non
         from trimq.deploy.files import checked_hosts
 
         (new,) = checked_hosts([new])
-        if (old := await change.machines.find(machine)) is not None:
+        if (old := await change.find(machine)) is not None:
             if new == old.host:
                 raise BadRequest(f"{new} is that machine: to refill its disk, leave out --with")
             change.machines.check_removal(old, replaced=True)
             await change.add([new], [group.name for group in old.groups])
+        else:  # an earlier run has removed it, or a recovery
+            change.listed(machine)
+            await change.add([new], await change.shared_groups(but=[new]))
         await change.remove(machine)
 
     _change(namesrv, directory, wait_s, refill if host is None else partial(exchange, host))
-    if host is not None:
-        _name_servers_changed(directory)
 
 
 @command.command()
@@ -224,7 +245,7 @@ def remove(machines: tuple[str, ...], directory: Path, wait_s: float | None, yes
         change.directory()
         leaving = {}
         for name in machines:
-            if (found := await change.machines.find(name)) is None:
+            if (found := await change.find(name)) is None:
                 change.listed(name)
             else:
                 leaving[found.node] = found
@@ -239,7 +260,6 @@ def remove(machines: tuple[str, ...], directory: Path, wait_s: float | None, yes
     if not yes:
         confirm_on_cluster(f"Remove {', '.join(machines)}")
     _change(namesrv, directory, wait_s, work)
-    _name_servers_changed(directory)
 
 
 @command.command()

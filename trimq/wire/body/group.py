@@ -139,6 +139,8 @@ class GroupStatus(Body, frozen=True, kw_only=True):
     answeredBy: str = ""
     """The node id of the responding replica."""
     cluster: str = ""
+    configured: I32 = 0
+    """The number of members in its configuration."""
     group: str
     leader: str | None = None
     """The node id of the leader, or None if no leader is known."""
