@@ -209,6 +209,7 @@ class BrokerAdmin(Component):
             except (ConfigError, ValueError) as problem:
                 raise Refused(ResponseCode.NO_PERMISSION, f"configuration not changed: {problem}") from None
             changes.append(ConfigPut(key, value, request.reply.peer))
+        self._check_maintenance(wanted.get("maintenanceNode", ""))
         if (queues := wanted.get("defaultTopicQueueNums")) is not None:
             changes += resized_template(self._admission, int(queues or config.default_topic_queues))
         await self._admission.apply(changes)
@@ -216,6 +217,12 @@ class BrokerAdmin(Component):
         summary = " ".join(f"{key}={value}" for key, value in wanted.items())
         log.info("replica group settings changed", extra={"by": request.reply.peer, "settings": summary})
         return request.success({key: _text(self._live.value(key)) for key in wanted})
+
+    def _check_maintenance(self, node: str) -> None:
+        """Raise `Refused` if another voter is in maintenance, so that only one of two concurrent commands succeeds."""
+        other = self._admission.view.tables.settings.get("maintenanceNode")
+        if node and other != node and other in dict(self._parts.replicator.replicas.voters):
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"configuration not changed: {other} is in maintenance")
 
     @route(RequestCode.GROUP_STATUS, needs=Needs.NOTHING, right=INSPECT)
     async def status(self, request: Request) -> bytes:

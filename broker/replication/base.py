@@ -299,6 +299,8 @@ class ReplicatorStatus:
     """The latest commit index that this replica received from a leader."""
     diverged: tuple[tuple[str, int], ...] = ()
     """(path, message count) of each file in the store with messages that only this replica had."""
+    removed: bool = False
+    """Whether it is no longer a member of its group."""
 
 
 @dataclass(frozen=True, slots=True)

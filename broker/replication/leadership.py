@@ -465,6 +465,7 @@ def replica_status(
         history=history,
         leader_commit=core.leader_commit if core is not None else 0,
         diverged=tuple(sorted(diverged.items())),
+        removed=group is not None and group.members.removed,
     )
 
 

@@ -15,7 +15,7 @@ def why_not_ready(status: ReplicatorStatus, log_end: int) -> str:
     """Return the reason why the replica is not ready, or "". `log_end` is the byte position at which its log ends."""
     if status.ready:
         return ""
-    if status.health is not StorageHealth.OK:
+    if status.health is not StorageHealth.OK or status.removed:
         return status.detail or f"the replica is {status.health.value}"
     if status.role is ReplicaRole.LEADER:
         return "elected, but still applying its log"

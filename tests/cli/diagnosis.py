@@ -122,6 +122,15 @@ async def _(p):
     await p.follow("machine replace n1")
 
 
+@fault("a follower cannot reach the leader", "n2 of broker-a has no contact", {"TrimqNextFailureStopsWrites"})
+async def _(p):
+    p.site.world.network.partition("10.0.0.3", ["10.0.0.1", "10.0.0.2"])
+    yield
+    p.advises("check the network")
+    assert "no healthy majority" in (await p.site.run("machine maintenance n1")).output
+    p.site.world.network.heal()
+
+
 @fault("a majority is down", "no leader.*2 of 3 replicas not responding", {"TrimqReplicaUnreachable", "TrimqNoLeader"})
 async def _(p):
     for node in p.nodes[:2]:

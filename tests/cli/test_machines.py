@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from broker.admin.http_status import make_pages
 from broker.stopped_stores import open_stopped
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
@@ -128,6 +129,26 @@ async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeyp
         await site.a.nodes[2].kill()
         await trio.sleep(10)
         assert "no healthy majority" in await refusal(site, "machine maintenance n0")
+
+
+async def test_maintenance_counts_against_a_removal_and_ends_with_the_membership(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await start_another(site)
+        await start_another(site)
+        await site.succeed("machine add 10.0.0.4 10.0.0.5")
+        await site.succeed("machine maintenance n0")
+        assert "n0 is in maintenance" in await refusal(site, "broker set maintenanceNode n1")
+        assert "n0 at 10.0.0.1:10911 is in maintenance" in await refusal(site, "broker create new --on 10.0.0.1:10911")
+        await site.a.nodes[4].kill()
+        await trio.sleep(10)
+        assert "n0 is in maintenance" in await refusal(site, "machine remove n1 --yes")
+        await site.a.nodes[4].start()
+        await trio.sleep(10)
+        for group in "broker-a", "broker-b":
+            await site.succeed(f"broker remove-replica {group} n0 --yes")
+        await trio.sleep(5)
+        assert (await make_pages(site.a.nodes[0].replica().parts)["/readyz"]({}))[0] == 503
+        await site.succeed("machine maintenance n1")
 
 
 async def test_prometheus_follows_the_replica_groups(monkeypatch, autojump_clock, tmp_path):

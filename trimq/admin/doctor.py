@@ -300,7 +300,7 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             f"run trimq machine add HOST, or trimq broker add-replica {group.name}, until it has {VOTERS_MIN}",
         )
     if group.maintenance:
-        seen = "it is down" if group.maintenance in silent else "it is up, and leads nothing"
+        seen = "it is down" if group.maintenance in silent else "it is up"
         advice = f"when it is running again, run trimq machine maintenance {group.maintenance} --end"
         yield Finding(f"{group.maintenance} of {group.name} is in maintenance", seen, advice)
     for node in silent:
@@ -324,6 +324,13 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         elif replica.detail:
             advice = f"check its disk and its log, and watch it with {command}"
             yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, advice)
+        elif replica.pid and not replica.connected:
+            yield Finding(
+                f"{node} of {group.name} has no contact with the leader",
+                f"it is running, but {group.leader} has no connection to it at {replica.peer}",
+                "check the network and the certificates between them; both logs give the reason. If its store is a "
+                f"copy from before a replacement, start it without a store, and run trimq machine replace {node}",
+            )
         lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
         if lacks > LAG_BYTES:
             yield Finding(

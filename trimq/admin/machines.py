@@ -152,6 +152,7 @@ class Machines:
                     raise
                 (now,) = await self._admin.replica_groups(group)
                 self._report(f"{group}: {_shortcoming(now, node) or error.remark}")
+        await self._wait(group, lambda now: _shortcoming(now, node))
         self._report(f"{group}: {node} is a voter")
 
     # --- leaving
@@ -258,7 +259,9 @@ def _shortcoming(group: GroupReport, node: str) -> str:
         return f"{node} is {lag >> 20:,} MiB behind"
     if replica.detail:
         return f"{node}: {replica.detail}"
-    return "" if replica.term == leader.term else f"{node} has no contact with the leader"
+    if not replica.connected or replica.term != leader.term:
+        return f"{node} has no contact with the leader (see trimq doctor)"
+    return ""
 
 
 def _require_leader(group: GroupReport) -> None:
@@ -271,7 +274,10 @@ def _require_leader(group: GroupReport) -> None:
 def _require_majority(
     group: GroupReport, machine: Machine, others: Collection[str], voters: int, *, extra: int = 0
 ) -> None:
-    weak = [reason for node in sorted(others) if (reason := _shortcoming(group, node))]
+    reasons = (
+        f"{node} is in maintenance" if node == group.maintenance else _shortcoming(group, node) for node in others
+    )
+    weak = sorted(filter(None, reasons))
     if len(others) - len(weak) + extra <= voters // 2:
         why = "; ".join(weak) or "it has too few voters"
         raise BadRequest(f"{group.name} would have no healthy majority without {machine}: {why}")

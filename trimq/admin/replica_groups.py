@@ -501,7 +501,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         own = declared.replicas.get(declared.answeredBy)
         if own is not None and (listed := replicas.get(declared.answeredBy)) is not None:
             # A replica that is catching up does not know yet whether it is a learner.
-            replicas[declared.answeredBy] = structs.replace(own, learner=listed.learner)
+            replicas[declared.answeredBy] = structs.replace(own, learner=listed.learner, connected=listed.connected)
         elif own is not None and newest.strategy != "raft":  # a slave that is about to join
             replicas[declared.answeredBy] = own
     addresses = (*addresses, *sorted(members))
@@ -513,7 +513,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         newest.leader,
         replicas,
         errors,
-        newest.maintenance,
+        newest.maintenance if newest.maintenance in replicas else "",
         newest.configured,
     )
 
@@ -574,6 +574,9 @@ async def create_group(session: Session, group: str, hosts: tuple[str, ...], pre
             )
         if declared.answeredBy in nodes:
             raise BadRequest(f"{host} and {nodes[declared.answeredBy][0]} are the same node {declared.answeredBy}")
+        if declared.maintenance == declared.answeredBy:
+            advice = f"run trimq machine maintenance {declared.maintenance} --end first"
+            raise BadRequest(f"{declared.maintenance} at {host} is in maintenance", advice=advice)
         nodes[declared.answeredBy] = (host, own.peer)
     peers = ";".join(f"{node}-{peer}" for node, (_, peer) in sorted(nodes.items()))
     made = {}

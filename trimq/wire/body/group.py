@@ -90,6 +90,8 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     """The `ip:port` for clients."""
     commit: I64 = 0
     """A log index, as are `last` (written) and `dispatched`."""
+    connected: bool = True
+    """Whether the leader has a link to it. Reported only by the leader."""
     detail: str = ""
     """The replica's problem, if any, and the remedy. Reported only by the replica itself."""
     dispatched: I64 = 0
