@@ -522,7 +522,7 @@ class RaftReplicator:
         return self._master.admit(group, member, self.strategy)
 
     def follow(self, member: Member) -> None:
-        """Connect to a member that is not in the log yet: the master that admits this slave."""
+        """Connect to a member that is not in the log yet: a slave's master, or a peer of an empty replica."""
         self._check_alive().members.invite(member)
 
     def introduction(self) -> Member:

@@ -89,6 +89,23 @@ async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path)
         assert await voters(site) == ["n1", "n2", "n3"]
 
 
+async def test_a_disk_is_replaced_after_all_configured_peers_have_left(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await start_another(site)
+        await start_another(site)
+        await site.succeed("machine add 10.0.0.4 10.0.0.5")
+        await site.succeed("machine remove n1 10.0.0.2 n2 --yes")
+        for node in site.a.nodes[:3]:
+            await node.kill()
+        site.a.nodes[0].wipe()
+        site.a.changes["nodes"] = 3
+        await site.a.nodes[0].start()
+        await trio.sleep(10)
+        await site.succeed("machine replace n0 --wait 60")
+        assert await voters(site) == ["n0", "n3", "n4"]
+        await site.succeed("machine remove n1 --yes")
+
+
 async def test_the_survivor_of_a_recovery_is_reported_as_alone_and_can_be_replaced_by_its_host(
     monkeypatch, autojump_clock, tmp_path
 ):

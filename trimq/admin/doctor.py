@@ -141,7 +141,7 @@ async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding
     found = []
     for address, table in tables.items():
         if isinstance(table, TrimqError):
-            advice = "start it, or remove it from the list of name servers"
+            advice = "start it, or remove it from the list of name servers; for a lost machine, trimq machine remove"
             silent = Finding(f"name server {address} is not responding", table.message, advice)
             found.append(untrusted(address, table) or silent)
         elif lacking := ", ".join(sorted(known - table)):
@@ -323,6 +323,8 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             )
         elif replica.detail:
             advice = f"check its disk and its log, and watch it with {command}"
+            if replica.is_empty and not group.has_data:
+                advice = "start all nodes: a new replica group forms only when all are up"
             yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, advice)
         elif replica.pid and not replica.connected:
             yield Finding(

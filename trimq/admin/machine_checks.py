@@ -119,8 +119,8 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             )
     for problems, names in unregistered.items():
         advice = (
-            "check that the broker can reach that name server, and see its log; for a large topic table, use "
-            "trimq's name servers of this version"
+            "check that the broker can reach that name server, and see its log; if it is running and refuses a large "
+            "topic table, use trimq's name servers of this version"
         )
         yield Finding(f"a name server may lack the routes of {', '.join(names)}", problems, advice)
     checks = (_of_tier, _of_certificates, _of_quotas)

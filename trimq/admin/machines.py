@@ -112,7 +112,7 @@ class Machines:
                 listed.addr if listed is not None and listed.addr else f"{host}:{group.addresses[0].rpartition(':')[2]}"
             )
             at = address if name == declared.group else at
-            if not await self._hosts(at, name, node):
+            if not await self._has_store(at, name, node):
                 peers = {each: replica.peer for each, replica in (group.replicas or {}).items() if replica.peer}
                 listing = ";".join(f"{each}-{peer}" for each, peer in sorted((peers | {node: own.peer}).items()))
                 header = CreateGroupHeader(group=name, node=node, peers=listing)
@@ -128,12 +128,12 @@ class Machines:
         )
         await self.join(address, [group.name for group in machine.groups])
 
-    async def _hosts(self, address: str, group: str, node: str) -> bool:
+    async def _has_store(self, address: str, group: str, node: str) -> bool:
         try:
-            declared, _ = await own_status(self._admin.session, address)
+            declared, own = await own_status(self._admin.session, address)
         except Disconnected:
             return False
-        return (declared.group, declared.answeredBy) == (group, node)
+        return (declared.group, declared.answeredBy) == (group, node) and not own.is_empty
 
     async def _join_one(self, group: str, node: str, address: str, listed: ReplicaStatus | None) -> None:
         if listed is not None and (await own_status(self._admin.session, address))[1].is_empty:
@@ -163,8 +163,9 @@ class Machines:
             _require_leader(group)
             others = [node for node in group.voters if node != machine.node and node not in also]
             if machine.node in group.voters and len(others) + replaced < VOTERS_MIN:
+                leaving = ", ".join(sorted(also)) if len(also) > 1 else machine
                 raise BadRequest(
-                    f"without {machine}, one failure would stop {group.name}: use trimq machine replace, or add "
+                    f"without {leaving}, one failure would stop {group.name}: use trimq machine replace, or add "
                     "another machine first"
                 )
             _require_majority(group, machine, others, len(others) + replaced, extra=replaced)

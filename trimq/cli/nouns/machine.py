@@ -111,10 +111,9 @@ class _Change:
     def listed(self, name: str) -> str:
         """Return the host of a machine that is in no replica group any more, but still has its directory."""
         directory = self.directory()
-        if host := next((each for each in directory.hosts if name in (each, directory.node_of(each))), None):
+        hosts = [*directory.hosts, *sorted(each.name for each in self._path.iterdir() if directory.node_of(each.name))]
+        if host := next((each for each in hosts if name in (each, directory.node_of(each))), None):
             return host
-        if directory.node_of(name):
-            return name
         raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
 
     async def _record(self, directory: ClusterDirectory, hosts: Sequence[str]) -> None:
@@ -241,19 +240,20 @@ def replace(machine: str, host: str | None, directory: Path, wait_s: float | Non
 def remove(machines: tuple[str, ...], directory: Path, wait_s: float | None, yes: bool, namesrv: str) -> None:
     """Remove machines from the cluster. At least three stay."""
 
+    names: dict[str, str] = {}  # one for each machine
+
     async def check(change: _Change) -> None:
         change.directory()
         leaving = {}
         for name in machines:
-            if (found := await change.find(name)) is None:
-                change.listed(name)
-            else:
+            if (found := await change.find(name)) is not None:
                 leaving[found.node] = found
+            names.setdefault(change.listed(name) if found is None else found.host or found.node, name)
         for each in leaving.values():
             change.machines.check_removal(each, also=leaving.keys())
 
     async def work(change: _Change) -> None:
-        for name in dict.fromkeys(machines):
+        for name in names.values():
             await change.remove(name)
 
     _change(namesrv, directory, wait_s, check)
