@@ -123,8 +123,7 @@ async def open_copies(configs: Sequence[BrokerConfig], env: Env, namesrv: str) -
 
 
 def _is_resolving(replica: Replica) -> bool:
-    state = replica.state
-    return bool(state.topics.logical) and state.rows.single(RESOLVED_FOR) != replica.replicator.accepted_loss
+    return replica.state.rows.single(RESOLVED_FOR) != replica.replicator.accepted_loss
 
 
 class _PrivateNetwork:

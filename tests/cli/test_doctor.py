@@ -38,6 +38,7 @@ def replica(**fields: object) -> ReplicaStatus:
 
 
 def of(**replicas: ReplicaStatus) -> list[str]:
+    replicas = {"n2": replica(lastPosition=LAG_BYTES + 1), **replicas}
     leader = next((node for node, each in replicas.items() if each.role == "leader"), None)
     view = GroupReport("broker-a", "c", ("127.0.0.1:1",), "raft", leader, replicas)
     return [finding.what for finding in of_group(view)]
@@ -50,6 +51,10 @@ def test_replica_group_problems_are_reported() -> None:
     assert of(n0=leader, n1=replica(detail="disk full: ...", lastPosition=1)) == ["n1 of broker-a is unhealthy"]
     assert of(n0=leader, n1=replica(pid=0, role="unknown")) == ["n1 of broker-a is not responding"]
     assert of(n0=replica())[0] == "broker-a has no leader and cannot accept messages"
+    assert of(n0=leader) == ["broker-a has too few voters to survive a failure"]
+    assert of(n0=leader, n1=replica(lastPosition=1, connected=False)) == [
+        "n1 of broker-a has no contact with the leader"
+    ]
     nobody = GroupReport("broker-a", "c", ("10.0.0.1:10911",))
     assert [finding.what for finding in of_group(nobody)] == ["no replica of broker-a is responding"]
 

@@ -92,7 +92,7 @@ def test_each_command_line_parses(template: str) -> None:
     assert len(COMMANDS) > 25
     words = [*re.sub(r"\{\w+\}", "x", template.replace("{to}", "2026-01-02T03:04:05Z")).split(), "-n", "127.0.0.1:1"]
     command: click.Command = main
-    context = click.Context(main)
+    context = click.Context(main, **main.context_settings)  # a command keeps the help option of its first context
     while isinstance(command, click.Group):
         _, found, words = command.resolve_command(context, words)
         assert found is not None

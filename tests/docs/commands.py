@@ -94,7 +94,7 @@ def _usage(path: str, command: click.Command) -> str:
 def document() -> str:
     """Return the page. Raises `ValueError` if the servers' options differ from those described here."""
     lines = [HEAD, *_server("trimq-broker", _help(broker.__main__), BROKER)]
-    context = click.Context(main)
+    context = click.Context(main, **main.context_settings)  # a command keeps the help option of its first context
     lines += _server("trimq-namesrv", _help(namesrv.__main__), NAMESRV)
     nouns = [name for name in main.list_commands(context) if isinstance(main.get_command(context, name), click.Group)]
     sections: dict[str, list[str]] = {"trimq": [], **{f"trimq {name}": [] for name in nouns}}

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from typing import Any
 from unittest.mock import patch
 
@@ -180,6 +181,9 @@ def simulated_tools() -> Iterator[None]:
         bucket = buckets.setdefault(seed.partition("/")[0], Objects())
         return Env(seed=seed, pid=1, open_tier=lambda _: bucket, **fields)
 
+    import_module(
+        "anyio._backends._trio"
+    )  # it would keep the patched `run_sync` if it were first imported in the block
     with (
         patch.object(trimq.app, "connect", lambda connect: connect()),
         patch.object(anyio.to_thread, "run_sync", in_place),
