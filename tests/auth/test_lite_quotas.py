@@ -145,6 +145,7 @@ async def test_a_takeover_for_which_one_replica_group_has_no_room_happens_in_non
         assert set(old.lite_topics) == {"a", "b"}
 
 
+@pytest.mark.long
 @with_quotas(nodes=3, lite_subscriptions=1_000)
 async def test_a_group_that_a_busy_consumer_creates_again_stores_its_subscriptions(cluster, root, shop):
     async def work(consumer, got):

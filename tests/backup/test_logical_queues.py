@@ -91,6 +91,7 @@ def test_a_backup_has_all_mapping_items_offsets_and_pending_messages(moved: str,
         trio.run(compare, new, [MOVES])
 
 
+@pytest.mark.long
 def test_a_mirror_redistributes_logical_queues(moved: str, tmp_path: Path) -> None:
     with local_cluster(tmp_path / "new", groups=2, nodes=1) as cluster:
         run("mirror", tmp_path / "m", "--from", moved, "-n", cluster.namesrv_address, "--until-quiet", "1")

@@ -144,7 +144,7 @@ async def test_sent_back(seed, level, autojump_clock):
 
 @pytest.mark.trio
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("when", [b"DELAY\x011", b"TIMER_DELAY_SEC\x012", b"TIMER_DELAY_SEC\x01700"])
+@pytest.mark.parametrize("when", [b"DELAY\x011", b"TIMER_DELAY_SEC\x012", further(b"TIMER_DELAY_SEC\x01700")])
 async def test_delayed(seed, when, autojump_clock):
     async with open_local(timer_roll_s=300) as (_, user, _):
         accepted = await send_drawn(user, seed, "T", when + b"\x02", (single, binary))

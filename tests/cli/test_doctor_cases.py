@@ -92,6 +92,7 @@ async def test_a_clock_that_was_wrong_from_the_start_is_compared_with_the_others
         assert (found.what, found.seen) == ("the clock of n2 (broker-a) is skewed", "it is 60 s ahead of the others")
 
 
+@pytest.mark.long
 async def test_a_slow_disk_is_reported_until_a_minute_after_it_recovers(autojump_clock: object) -> None:
     async with ward() as here, here.client("more", "10.0.7.2") as mq:
         disk = here.world.disk("n1/broker-a")
@@ -166,6 +167,7 @@ async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_wo
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_a_slow_consumer_is_not_reported_as_stuck(ordered: bool, autojump_clock: object) -> None:
     async with ward() as here, here.client("slow", "10.0.7.3") as mq, trio.open_nursery() as nursery:
@@ -222,6 +224,7 @@ async def test_a_background_task_that_keeps_failing_is_named(autojump_clock: obj
         assert await here.findings() == []
 
 
+@pytest.mark.long
 async def test_lag_is_reported_only_while_it_grows(autojump_clock: object) -> None:
     async with ward() as here, here.client("worker", "10.0.7.3") as mq, trio.open_nursery() as nursery:
         seconds_each = 0.0

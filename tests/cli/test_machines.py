@@ -148,6 +148,7 @@ async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeyp
         assert "no healthy majority" in await refusal(site, "machine maintenance n0")
 
 
+@pytest.mark.long
 async def test_maintenance_counts_against_a_removal_and_ends_with_the_membership(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await start_another(site)
@@ -168,6 +169,7 @@ async def test_maintenance_counts_against_a_removal_and_ends_with_the_membership
         await site.succeed("machine maintenance n1")
 
 
+@pytest.mark.long
 async def test_prometheus_follows_the_replica_groups(monkeypatch, autojump_clock, tmp_path):
     async def targets():
         text = await trio.Path("trimq-cluster/prometheus/prometheus.yml").read_text()

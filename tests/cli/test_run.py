@@ -65,6 +65,7 @@ def test_a_worker_leaves_standard_input_to_the_application(mq, project: Path) ->
         assert process.wait() == 0
 
 
+@pytest.mark.long
 def test_reload_survives_a_broken_edit(mq, project: Path) -> None:
     with (
         blocking.connect(mq.namesrv) as client,

@@ -51,7 +51,7 @@ def test_send_consume_and_inspect(tmp_path: Path) -> None:
         assert sum(queue["consumer_offset"] for queue in progress["queues"]) == 5
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bench_measures_what_it_sent(tmp_path: Path) -> None:
     with standalone(tmp_path) as namesrv:
         common = ("-n", namesrv, "--json")
@@ -75,7 +75,7 @@ def test_messages_are_still_there_after_a_restart(tmp_path: Path) -> None:
         assert sorted(json.loads(line)["body"] for line in read) == ["after", "before"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_port_or_directory_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])

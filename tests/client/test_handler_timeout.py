@@ -40,6 +40,7 @@ async def test_a_late_handler_is_cancelled_until_its_message_is_a_dead_letter(si
         assert letter.reason == "in its handler for more than 2 s"
 
 
+@pytest.mark.long
 @one_node
 async def test_an_ordered_handler_has_no_limit_by_default(sim: Simulation) -> None:
     ended = []

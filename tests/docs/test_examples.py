@@ -122,7 +122,7 @@ def test_the_simulated_example_runs() -> None:
     assert done.returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_tests_of_the_page_about_testing_pass(tmp_path: Path) -> None:
     found = blocks("docs/testing.md")
     for number, source in enumerate(found):

@@ -18,7 +18,7 @@ def take(home: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_environment_without_pip_is_given_one_and_keeps_what_it_has(tmp_path: Path) -> None:
     home = tmp_path / "with space" / ".venv"
     venv.create(home, with_pip=False)

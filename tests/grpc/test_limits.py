@@ -27,6 +27,7 @@ def send_of(body, number):
     return pb.SendMessageRequest(messages=[message])
 
 
+@pytest.mark.long
 async def test_thousands_of_idle_calls_are_cheap_and_block_no_others(autojump_clock):
     async with open_local() as (replica, user, world), trio.open_nursery() as nursery:
         await user.send("t", b"makes the topic")

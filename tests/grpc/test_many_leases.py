@@ -41,6 +41,7 @@ async def stalls_with(count):
     return renewing.calls, releasing.calls
 
 
+@pytest.mark.long
 async def test_leases_are_renewed_and_released_in_slices(autojump_clock):
     assert max(await stalls_with(600)) < 70_000  # each lease takes about 360 calls
 

@@ -414,6 +414,7 @@ async def test_a_storm_of_kills_and_partitions_loses_no_acknowledged_payload(
                 assert not set(acknowledged[group]).difference(there)
 
 
+@pytest.mark.long
 async def test_leadership_comes_to_the_preferred_replica_in_the_end(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")

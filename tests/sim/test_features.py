@@ -51,7 +51,7 @@ def test_a_feature_keeps_its_promise_through_kills(feature: str) -> None:
     assert sum(result.reached[state] for state in FEATURES[feature].states) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_a_run_with_features_is_the_same_run_each_time() -> None:
     plan = replace(plan_with("retries", seed=5, fault_s=2.0), features=("retries", "requests"))

@@ -18,6 +18,7 @@ def test_the_promises_of_a_strategy_hold(strategy: Strategy) -> None:
     assert all(run.reached["acked"] > 20 for run in runs)
 
 
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_run() -> None:
     first, second = simulate(3, Strategy.SYNC), simulate(3, Strategy.SYNC)
     assert (first.sent, first.reached) == (second.sent, second.reached)

@@ -45,6 +45,7 @@ def test_the_same_seed_gives_the_same_trace_in_two_processes_with_different_hash
     assert one.stdout == other.stdout
 
 
+@pytest.mark.long
 def test_different_seeds_give_different_traces() -> None:
     assert simulate(draw_plan(1, 1.0)).digest != simulate(draw_plan(3, 1.0)).digest
 

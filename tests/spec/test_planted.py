@@ -22,6 +22,7 @@ def test_a_random_program_finds_the_bug(name: str) -> None:
     assert replay(found.program).violation is None, "the program fails without the planted bug too"
 
 
+@pytest.mark.long
 def test_a_difference_shrinks_to_a_program_that_can_be_pasted() -> None:
     patch = PLANTED["batches-skip-a-check"].patch
     program = Program(

@@ -13,7 +13,7 @@ from tests.support.seeds import further, tiered
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", tiered(24, in_ci=6))
+@pytest.mark.parametrize("number", tiered(24, in_ci=4))
 def test_the_cluster_agrees_with_the_model(number: int) -> None:
     seed = (20 + number) % 24  # the four programs with lite topics come first
     lite = seed >= 20

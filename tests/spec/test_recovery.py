@@ -16,6 +16,7 @@ from raft.introduction import Introduction
 from tests.spec import lost_moves
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.spec.recovery import GROUP, SETTINGS, add_again, env_of, explore, is_fenced, recover, stored
+from tests.support.seeds import tiered
 from trimq import Start
 from trimq.admin.placement import Placement
 from trimq.errors import TrimqError
@@ -33,11 +34,12 @@ async def kill_all(sim):
         await node.kill()
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", tiered(2, in_ci=1))
 def test_random_disasters(seed):
     assert explore(seed, Counter()) == ""
 
 
+@pytest.mark.long
 def test_the_disasters_notice_consumers_that_are_not_sent_back():
     with patch("broker.consuming.rewinding.RecoveryRewind._positions", return_value=[]):
         assert "subscribe skipped" in explore(21, Counter())

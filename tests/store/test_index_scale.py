@@ -60,8 +60,8 @@ async def test_a_run_longer_than_a_row_is_read_across_rows() -> None:
         assert list(words[::3]) == [at * 100 for at in range(offset, min(offset + 200, 10_000))]
 
 
+@pytest.mark.long
 @pytest.mark.trio
-@pytest.mark.slow
 async def test_fifty_thousand_queues_are_cheap() -> None:
     fs = memory()
     tracemalloc.start()

@@ -128,13 +128,13 @@ def test_standalone_keeps_its_messages(tmp_path):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_standalone_and_the_fixtures(tmp_path):
     (tmp_path / "test_application.py").write_text(APPLICATION)
     assert "3 passed" in python(tmp_path, "-m", "pytest", "-q")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_local_cluster(tmp_path):
     home = tmp_path / "José's files"
     home.mkdir()

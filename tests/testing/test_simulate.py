@@ -52,6 +52,7 @@ def test_a_non_idempotent_handler_is_caught_by_the_first_seed() -> None:
     assert found.value.__notes__[-1].startswith("seed 0;")
 
 
+@pytest.mark.long
 def test_work_that_is_not_one_transaction_is_found() -> None:
     """The handler records its work, but can crash between doing it and recording it."""
 

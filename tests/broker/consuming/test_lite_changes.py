@@ -85,7 +85,7 @@ async def stalls(count):
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_the_longest_stall_does_not_grow_with_a_change(autojump_clock, monkeypatch):
     monkeypatch.setattr("broker.consuming.lite.group.SLICE", 64, raising=False)
     for small, large in zip(await stalls(140), await stalls(560), strict=True):

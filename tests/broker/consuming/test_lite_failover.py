@@ -49,6 +49,7 @@ async def stall_of_failover(groups: int, clients: int) -> int:
     return stall.calls
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("groups", "clients"), [(20, 1), (1, 20)])
 async def test_the_longest_stall_does_not_grow_with_the_subscriptions(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, groups: int, clients: int

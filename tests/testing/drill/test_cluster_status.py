@@ -55,6 +55,7 @@ def test_a_replica_group_is_healthy_while_it_transfers_its_leadership(tmp_path: 
     assert states == {"healthy"}
 
 
+@pytest.mark.long
 def test_status_includes_a_replica_group_that_was_added(tmp_path: Path) -> None:
     with local_cluster(tmp_path, groups=1) as cluster:
         with blocking.connect(cluster.namesrv_address) as mq:
@@ -85,6 +86,7 @@ def test_a_replica_group_that_was_deleted_is_no_longer_expected(tmp_path: Path) 
         assert run("status")[0] == 1
 
 
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_a_cluster_starts_in_the_environment_of_another(tmp_path: Path) -> None:
     def run(line: str) -> subprocess.CompletedProcess[str]:
