@@ -53,6 +53,7 @@ class Build(build):
 
 setup(
     cmdclass={"build": Build, "sdist": Sdist},
+    options={"build_ext": {"parallel": os.cpu_count()}},
     ext_modules=[]
     if os.environ.get("TRIMQ_PURE")
     else [
