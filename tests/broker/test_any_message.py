@@ -20,6 +20,7 @@ from tests.broker.machines import open_cluster
 from tests.broker.pop_user import PopUser
 from tests.broker.support import SLOW_TIMERS, START_MS, User, open_local, open_user
 from tests.grpc.clients import consumer_of
+from tests.support.seeds import further
 from trimq.errors import TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code as GrpcCode
