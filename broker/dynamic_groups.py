@@ -21,8 +21,6 @@ from broker.cluster.live_config import in_force
 from broker.config import BrokerConfig, ConfigError, Strategy, peers_parser
 from broker.env import Env
 from broker.log.requests import Refused
-from broker.replica import Replica
-from broker.replication.membership import member_of
 from broker.store.fs import read_whole, write_whole
 from broker.supervisor import Broker, StartError, Supervisor
 from raft.node import RaftNode
@@ -136,25 +134,13 @@ class DynamicGroups:
                 address = await self._take(header)
         return address
 
-    @staticmethod
-    def _introduce(replica: Replica, listing: str) -> None:
-        """Make an empty replica accept the present members. Those in its configuration may all have left."""
-        try:
-            peers = () if replica.store.log.formed else _peers.parse("dLegerPeers", listing)
-        except ConfigError as error:
-            raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
-        for peer in peers:
-            address = f"{peer.host}:{peer.port}"
-            replica.replicator.follow(member_of(peer.id, rank=0, address=address, client_address="", uuid=""))
-
     async def _take(self, header: CreateGroupHeader) -> str:
         for replica in self._broker.replicas:
             if replica.config.broker_name == header.group:
                 if self._broker.stops[replica.config.store_dir].is_set():
                     raise Refused(ResponseCode.SYSTEM_BUSY, f"replica group {header.group} is being removed: try again")
                 if str(replica.config.self_id) == header.node:
-                    self._introduce(replica, header.peers)
-                    return replica.address  # a retried request, or a replica that has lost its store
+                    return replica.address  # a retried request
                 raise Refused(ResponseCode.ILLEGAL_OPERATION, f"this process already hosts a replica of {header.group}")
         if header.group in self._configured:
             raise Refused(

@@ -201,10 +201,11 @@ async def open_replica(
                 ).build(grpc)
                 await nursery.start(admission.run)
                 await nursery.start(replicator.run)
+                joining = Joining(config, replicator, client, address, lambda: registration.name_servers)
                 if config.master_slave:
-                    await nursery.start(
-                        Joining(config, replicator, client, address, lambda: registration.name_servers).run
-                    )
+                    await nursery.start(joining.run)
+                elif len(config.peers) > 1 and not replicator.formed:
+                    nursery.start_soon(joining.find_members)
                 await wired.start(nursery)
                 metrics_port = 0
                 if config.metrics_port >= 0:

@@ -4,6 +4,8 @@ An empty master bootstraps its group only if no replica registered under its bro
 that lost its disk would start a second history. It polls for two seconds first, since the other replicas may be
 starting too. An empty slave, or a replica that has had no master for a while, looks up the master and sends it a join
 request. A waiting replica periodically logs what it is waiting for.
+
+An empty Raft replica only looks up the present members, because those in its configuration may all have left.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ REQUEST_TIMEOUT_S = 1.0
 
 
 class Joining:
-    """The discovery task of one master-slave replica."""
+    """The discovery task of one replica."""
 
     def __init__(
         self,
@@ -87,6 +89,18 @@ class Joining:
                 with trio.move_on_after(pause):
                     await self._role_changed.wait()
                     pause = POLL_S
+
+    async def find_members(self) -> None:
+        """While a Raft replica is empty, connect to the registered replicas that have its group's data."""
+        await trio.sleep(LOST_S)
+        while not self._replicator.formed:
+            for address in await self._others() or ():
+                if (status := await self._status(address)) is not None and status["formed"] and status["peer"]:
+                    self._follow(status["node"], status["peer"])
+            await trio.sleep(POLL_MAX_S)
+
+    def _follow(self, node: str, peer_address: str) -> None:
+        self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))
 
     async def _listen(self) -> None:
         """Wake the loop on each role change, since a master may have appeared or disappeared."""
@@ -146,6 +160,7 @@ class Joining:
             return {
                 "address": address,
                 "node": str(body["answeredBy"]),
+                "peer": str(own.get("peer", "")),
                 "term": int(own["term"]),
                 "ready": own["role"] == "leader" and bool(own["ready"]),
                 "formed": own["role"] != StorageHealth.UNFORMED.value,
@@ -167,9 +182,7 @@ class Joining:
         response = await self._request(master["address"], Command(code=RequestCode.JOIN_GROUP, ext=header.to_ext()))
         if response is not None:
             statuses = JoinGroupResponse.from_ext(response.ext)
-            self._replicator.follow(
-                member_of(statuses.node, rank=0, address=statuses.peer_addr, client_address="", uuid="")
-            )
+            self._follow(statuses.node, statuses.peer_addr)
 
     async def _request(self, address: str, command: Command) -> Command | None:
         with trio.move_on_after(REQUEST_TIMEOUT_S):

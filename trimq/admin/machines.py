@@ -112,7 +112,7 @@ class Machines:
                 listed.addr if listed is not None and listed.addr else f"{host}:{group.addresses[0].rpartition(':')[2]}"
             )
             at = address if name == declared.group else at
-            if not await self._has_store(at, name, node):
+            if not await self._hosts(at, name, node):
                 peers = {each: replica.peer for each, replica in (group.replicas or {}).items() if replica.peer}
                 listing = ";".join(f"{each}-{peer}" for each, peer in sorted((peers | {node: own.peer}).items()))
                 header = CreateGroupHeader(group=name, node=node, peers=listing)
@@ -128,12 +128,12 @@ class Machines:
         )
         await self.join(address, [group.name for group in machine.groups])
 
-    async def _has_store(self, address: str, group: str, node: str) -> bool:
+    async def _hosts(self, address: str, group: str, node: str) -> bool:
         try:
-            declared, own = await own_status(self._admin.session, address)
+            declared, _ = await own_status(self._admin.session, address)
         except Disconnected:
             return False
-        return (declared.group, declared.answeredBy) == (group, node) and not own.is_empty
+        return (declared.group, declared.answeredBy) == (group, node)
 
     async def _join_one(self, group: str, node: str, address: str, listed: ReplicaStatus | None) -> None:
         if listed is not None and (await own_status(self._admin.session, address))[1].is_empty:
