@@ -8,10 +8,16 @@ from typing import Final
 
 import trio
 
-__all__ = ["METERED_FRAMES", "Pacing"]
+__all__ = ["FIRST_FRAMES", "METERED_FRAMES", "Pacing", "Turns", "frames_for_turn"]
 
 METERED_FRAMES: Final = 16
 """The number of a metered connection's requests that are served before other connections get their turn."""
+FIRST_FRAMES: Final = 64
+"""The same for any connection, until the cost of its requests is known. It never gets fewer than `METERED_FRAMES`."""
+TURN_S: Final = 0.005
+"""How long one connection's requests should take at a time."""
+PASS_S: Final = 0.010
+"""After serving requests for this long, a server lets the event loop finish its pass."""
 DISMISS_S: Final = 1.0
 
 
@@ -65,3 +71,29 @@ class Pacing:
         self.is_closed = True
         while self.on_close:
             self.on_close.pop()()
+
+
+def frames_for_turn(served: int, took_s: float, most: int) -> int:
+    """Return how many of a connection's requests to serve at a time, given how long the last ones took."""
+    return most if took_s * most <= TURN_S * served else min(most, max(METERED_FRAMES, int(TURN_S * served / took_s)))
+
+
+class Turns:
+    """Limits the time that all connections of a server take in one pass of the event loop.
+
+    Every task that is ready runs in each pass, so a burst on many connections would delay heartbeats and timers.
+    """
+
+    __slots__ = ("_passes", "spent_s")
+
+    def __init__(self) -> None:
+        self.spent_s = 0.0
+        self._passes = 0
+
+    async def wait(self) -> None:
+        """Return when there is time left. Of the connections that wait, the first to run again starts a new count."""
+        while self.spent_s >= PASS_S:
+            passes = self._passes
+            await trio.lowlevel.checkpoint()
+            if passes == self._passes:
+                self._passes, self.spent_s = passes + 1, 0.0

@@ -33,7 +33,7 @@ from trimq.errors import FrameTooLarge, ProtocolError
 from trimq.logs import ThrottledLog
 from trimq.remoting.listening import ServerLimits, host_of, serve_streams
 from trimq.remoting.outbox import CHUNK_BYTES, Outbox
-from trimq.remoting.pacing import METERED_FRAMES, Pacing
+from trimq.remoting.pacing import FIRST_FRAMES, METERED_FRAMES, Pacing, Turns, frames_for_turn
 from trimq.remoting.tls import ServerTls
 from trimq.remoting.unknown_protocols import HTTP1_REFUSAL, FirstBytes, sniff
 from trimq.wire.codes import ResponseCode
@@ -160,6 +160,7 @@ class Connection:
         "_send_promptly",
         "_server",
         "_tasks",
+        "_turn_frames",
         "_writing",
         "closed",
         "data",
@@ -216,6 +217,7 @@ class Connection:
         self._capacity: trio.Event | None = None
         self._read_scope = trio.CancelScope()
         self.pacing = Pacing(self._read_scope)
+        self._turn_frames = min(FIRST_FRAMES, server.limits.frames_per_pass_max)
         self._close_reason = ""
         self._screened = False
         """Whether the partial frame has passed the server's `Screen`."""
@@ -406,16 +408,14 @@ class Connection:
             self._screened = False
         if before + len(data) > MAX_HEADER_BYTES:
             frames = [frame for frame in frames if not frame[1] or not self._skip(frame)]
-        if frames:
-            limit = self._server.limits.frames_per_pass_max if self.pacing.meter is None else METERED_FRAMES
-            if len(frames) <= limit:
-                self._serve(service, frames)
-            else:
-                for at in range(0, len(frames), limit):
-                    if self.closed:
-                        return
-                    self._serve(service, frames[at : at + limit])
-                    await self.pacing.resumed()
+        while frames:
+            await self._server.turns.wait()
+            if self.closed:
+                return
+            limit = self._turn_frames if self.pacing.meter is None else METERED_FRAMES
+            self._serve(service, frames[:limit])
+            if frames := frames[limit:]:
+                await self.pacing.resumed()
         if self.pacing.is_paused:
             await self.pacing.resumed()
         if pending and not self._screened and decoder.pending_length > SCREENED_BYTES:
@@ -469,7 +469,7 @@ class Connection:
 
     def _serve(self, service: Service, frames: list[bytes]) -> None:
         self.frames_read += len(frames)
-        self._passing = True
+        self._passing, began = True, trio.current_time()
         try:
             if service.on_frames(self, frames) is not False and not self.known:
                 self.known = True
@@ -478,6 +478,10 @@ class Connection:
             self._passing = False
             if self._outbox.size:
                 self._send_now()
+        took_s = trio.current_time() - began
+        self._server.turns.spent_s += took_s
+        if len(frames) >= METERED_FRAMES:  # in fewer, the fixed costs dominate
+            self._turn_frames = frames_for_turn(len(frames), took_s, self._server.limits.frames_per_pass_max)
 
     def _note_progress(self, received: int, frames: list[bytes], pending: int) -> None:
         self.last_activity = now = trio.current_time()
@@ -556,6 +560,7 @@ class RemotingServer:
         self.grpc = grpc
         """If None, HTTP/2 clients are rejected."""
         self.complaints = ThrottledLog(log)
+        self.turns = Turns()
         """Rate-limited warnings about clients."""
         self._disconnects = ThrottledLog(log)
         """Routine disconnects. They are rate-limited separately, so that they do not suppress warnings."""
