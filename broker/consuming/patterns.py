@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from itertools import chain, takewhile
+from itertools import chain, islice, takewhile
 from typing import Final
 
 import trio
@@ -16,6 +16,7 @@ from broker.metadata.topics import Topic
 __all__ = ["PatternMatches"]
 
 SLICE: Final = 512
+FEW_CHANGES: Final = 8
 CACHED_MAX: Final = 500_000
 """The limit on the patterns and their matches together. Beyond it, all are found anew."""
 
@@ -53,14 +54,22 @@ class PatternMatches:
         found = filter(None, (self._topics.get(name.encode()) for name in matches.names))
         return sorted(found, key=lambda topic: topic.tid)
 
+    def _starting_with(self, prefix: str) -> Iterator[str]:
+        return chain([prefix], takewhile(lambda name: name.startswith(prefix), self._topics.sorted_names.after(prefix)))
+
     async def _update(self, matches: _Matches, pattern: str, accounts: tuple[str, ...]) -> None:
         topics, prefix = self._topics, pattern.partition("*")[0]
         changes, size = topics.changes, len(matches.names)
-        names: Iterable[str] | None = None if matches.changes is None else topics.changed_since(matches.changes)
+        names: Iterable[str] | None = None
+        if matches.changes is not None:
+            # Checking the topics with the prefix is cheaper than checking the changes if there are fewer of them.
+            missed = changes - matches.changes
+            if missed <= FEW_CHANGES or next(islice(self._starting_with(prefix), min(missed, SLICE), None), None):
+                names = topics.changed_since(matches.changes)
         if names is None:
             matches.changes = None
             matches.names.clear()
-            names = chain([prefix], takewhile(lambda name: name.startswith(prefix), topics.sorted_names.after(prefix)))
+            names = self._starting_with(prefix)
         for number, name in enumerate(names, 1):
             if fnmatchcase(name, pattern) and topics.get(name.encode()) and self._is_readable(accounts, name):
                 matches.names.add(name)
