@@ -148,7 +148,7 @@ class NamesrvConfig:
         return None if self.tls_server_mode == "disabled" else self.tls or SelfSignedTls()
 
     def broker_tls(self) -> ServerTls | None:
-        """Return the TLS settings for connections to brokers, or None for plain text. Raises `OSError`."""
+        """Return the TLS settings for connections to brokers, or None for plain text. Raises like `dialing`."""
         if not self.tls_client_trust_cert_path:
             return None
         return dialing(self.tls_client_trust_cert_path, self.tls_server_cert_path, self.tls_server_key_path)

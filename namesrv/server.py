@@ -38,7 +38,7 @@ from trimq.remoting.gateway import Gateway
 from trimq.remoting.proxy_protocol import ProxiedNetwork
 from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
-from trimq.remoting.tls import ServerTls
+from trimq.remoting.tls import CertificateError, ServerTls
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command, decode, response_to
@@ -197,7 +197,7 @@ class GrpcRequests:
 def _broker_tls(config: NamesrvConfig) -> ServerTls | None:
     try:
         return config.broker_tls()
-    except OSError as error:  # release 0.3 ignored the key, so it must not prevent the start
+    except (OSError, CertificateError) as error:  # release 0.3 ignored the key, so it must not prevent the start
         log.warning(
             "cannot read tls.client.trustCertPath, so gRPC calls are relayed in plain text", extra={"error": str(error)}
         )

@@ -16,7 +16,7 @@ from broker.log.admission import Admission
 from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import Reset, key_of
-from broker.metadata.row_kinds import REWOUND_AT, REWOUND_FOR
+from broker.metadata.row_kinds import DOUBTED_FOR, REWOUND_AT, REWOUND_FOR
 from broker.metadata.topics import Topic
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
@@ -38,7 +38,7 @@ class RecoveryRewind(Component):
 
     @leader_task
     async def rewind(self) -> None:
-        recovered = self._replicator.accepted_loss
+        recovered = self._admission.view.tables.rows.single(DOUBTED_FOR) or 0
         if recovered <= (self._state.rows.single(REWOUND_FOR) or 0):
             return
         offsets = {gid: dict(self._state.offsets.of_group(gid)) for gid in self._state.groups.by_id}

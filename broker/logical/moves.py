@@ -171,6 +171,8 @@ class Moves(Component):
         self._peers = peers
         self._registration = registration
         self._name = self._config.broker_name
+        self.resolved: set[str] = set()  # membership only
+        """While `is_unresolved`, the topics whose owners this leader has found already."""
 
     # --- administrative requests
 
@@ -471,10 +473,11 @@ class Moves(Component):
 
     @route(RequestCode.HAND_OVER_QUEUES)
     async def take_over(self, request: Request) -> bytes:
-        if self.is_unresolved:
-            remark = f"{self._name} was recovered, and accepts no queues until all other replica groups have responded"
+        body = HandOver.from_json(request.command.body)
+        if self.is_unresolved and body.topic not in self.resolved:
+            remark = f"{self._name} was recovered, and does not know yet who owns the queues of {body.topic}"
             raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, remark)
-        total, physical = await self.arrive(HandOver.from_json(request.command.body))
+        total, physical = await self.arrive(body)
         return request.success({"logical": str(total), "physical": str(physical)})
 
     async def arrive(self, body: HandOver, *, in_doubt: bool = False) -> tuple[int, int]:

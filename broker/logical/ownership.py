@@ -8,7 +8,7 @@ puts its queues *in doubt*, which stops them like a move, and asks every other r
 - A new queue that nobody has is created again.
 - The other queues resume, with their consumers at their committed offsets.
 
-Every step can be repeated by a later leader. No queue may arrive in the meantime, so a chain in doubt does not change.
+Every step can be repeated by a later leader. No queue of an unchecked topic may arrive, so a chain in doubt stays.
 
 The copies that `trimq backup --store` reads do the same among themselves, as if all other replica groups were lost.
 """
@@ -199,12 +199,12 @@ class OwnershipCheck(Component):
     async def run_term(self) -> None:
         if not self._moves.is_unresolved:
             return
-        resolved: set[str] = set()  # membership only
+        self._moves.resolved.clear()
         logged = ""
         while await self._sources.groups() is None:  # noqa: ASYNC110  (polls another process)
             await trio.sleep(RETRY_S)
         await trio.sleep(0 if self._copied else REGISTER_S)
-        while problem := await self._problem_of(self._resolve_all(resolved)):
+        while problem := await self._problem_of(self._resolve_all(self._moves.resolved)):
             if problem != logged:
                 log.warning("cannot check the owners of logical queues yet, retrying", extra={"error": problem})
             logged = problem
@@ -215,7 +215,7 @@ class OwnershipCheck(Component):
         try:
             await step
         except (Refused, ReplicatorError, TrimqError) as error:
-            return str(error)
+            return error.remark if isinstance(error, Refused) else str(error)
         return ""
 
     async def _resolve_all(self, resolved: set[str]) -> None:

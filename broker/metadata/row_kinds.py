@@ -182,7 +182,7 @@ REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
 REWOUND_AT: Final = SingleRow("recovery", "rewound at", NUMBER)
 """The log time by which that was done. Fences up to then do not expire, because an old position would skip messages."""
 DOUBTED_FOR: Final = SingleRow("recovery", "doubted", NUMBER)
-"""The term of the last accepted loss after which the logical queues were put in doubt."""
+"""The term of the last accepted loss. Its leader writes this first, after it has put the logical queues in doubt."""
 RESOLVED_FOR: Final = SingleRow("recovery", "resolved", NUMBER)
 """The same term, once their owners are known."""
 

@@ -27,3 +27,20 @@ async def test_a_burst_on_many_connections_lets_other_tasks_run():
             await trio.lowlevel.checkpoint()
             most = max(most, len(served) - before)
     assert most <= 4  # the end of one pass and the start of the next
+
+
+@pytest.mark.trio
+async def test_under_sustained_load_every_connection_gets_its_share():
+    turns, served = Turns(), [0] * 100
+
+    async def connection(number):
+        while sum(served) < 2_000:
+            await turns.wait()
+            turns.spent_s += PASS_S / 2
+            served[number] += 1
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        for number in range(len(served)):
+            nursery.start_soon(connection, number)
+    assert min(served) >= 10  # half of an even share

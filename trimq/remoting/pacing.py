@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
 from typing import Final
 
 import trio
@@ -18,6 +20,8 @@ TURN_S: Final = 0.005
 """How long one connection's requests should take at a time."""
 PASS_S: Final = 0.010
 """After serving requests for this long, a server lets the event loop finish its pass."""
+WOKEN_MAX: Final = 16
+"""The number of waiting connections that get a chance in each pass."""
 DISMISS_S: Final = 1.0
 
 
@@ -84,16 +88,34 @@ class Turns:
     Every task that is ready runs in each pass, so a burst on many connections would delay heartbeats and timers.
     """
 
-    __slots__ = ("_passes", "spent_s")
+    __slots__ = ("_is_waking", "_tickets", "_waiting", "spent_s")
 
     def __init__(self) -> None:
         self.spent_s = 0.0
-        self._passes = 0
+        self._tickets = count()
+        self._waiting: list[tuple[int, trio.Event]] = []
+        """A heap, oldest first. A connection that wakes too late in a pass keeps its place."""
+        self._is_waking = False
 
     async def wait(self) -> None:
-        """Return when there is time left. Of the connections that wait, the first to run again starts a new count."""
-        while self.spent_s >= PASS_S:
-            passes = self._passes
-            await trio.lowlevel.checkpoint()
-            if passes == self._passes:
-                self._passes, self.spent_s = passes + 1, 0.0
+        """Return when there is time left, and the connections that have waited longer have had their chance."""
+        if self.spent_s < PASS_S and not self._waiting:
+            return
+        ticket = next(self._tickets)
+        while True:
+            heappush(self._waiting, (ticket, woken := trio.Event()))
+            self._wake_soon()
+            await woken.wait()
+            if self.spent_s < PASS_S:
+                return
+
+    def _wake_soon(self) -> None:
+        if self._waiting and not self._is_waking:
+            self._is_waking = True
+            trio.lowlevel.current_trio_token().run_sync_soon(self._wake)
+
+    def _wake(self) -> None:
+        self.spent_s, self._is_waking = 0.0, False
+        for _ in range(min(len(self._waiting), WOKEN_MAX)):
+            heappop(self._waiting)[1].set()
+        self._wake_soon()

@@ -559,8 +559,8 @@ class RemotingServer:
         """If None, TLS clients are rejected."""
         self.grpc = grpc
         """If None, HTTP/2 clients are rejected."""
-        self.complaints = ThrottledLog(log)
         self.turns = Turns()
+        self.complaints = ThrottledLog(log)
         """Rate-limited warnings about clients."""
         self._disconnects = ThrottledLog(log)
         """Routine disconnects. They are rate-limited separately, so that they do not suppress warnings."""

@@ -224,7 +224,8 @@ def replace(machine: str, host: str | None, directory: Path, wait_s: float | Non
             change.machines.check_removal(old, replaced=True)
             await change.add([new], [group.name for group in old.groups])
         else:  # an earlier run has removed it, or a recovery
-            change.listed(machine)
+            if change.listed(machine) == new:
+                raise BadRequest(f"{new} is that machine, and no member: use trimq machine add")
             await change.add([new], await change.shared_groups(but=[new]))
         await change.remove(machine)
 
