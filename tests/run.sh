@@ -2,7 +2,7 @@
 # Runs the checks and tests. Needs only Python 3.11+, and installs everything else. The times are for two cores.
 #
 #   tests/run.sh --fast     the linter, mypy, and the tests that need no broker                 (1 to 2 minutes)
-#   tests/run.sh            what CI runs: all checks, and all tests but the long ones           (10 to 12 minutes)
+#   tests/run.sh            what CI runs: all checks, and all tests but the long ones           (10 to 17 minutes)
 #   tests/run.sh --all      also the long tests, fresh seeds, other platforms and other versions (about 30 minutes)
 #   tests/run.sh --interop  the third-party clients, each installed from its package registry
 #
