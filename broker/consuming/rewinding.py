@@ -51,9 +51,16 @@ class RecoveryRewind(Component):
         await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
 
     async def rewind_queues(self, topic: Topic, queues: Sequence[int]) -> None:
-        """Do the same for logical queues in doubt, before they resume."""
+        """Do the same for logical queues in doubt, before they resume.
+
+        The subscription may be lost with the queue's arrival. Its running members then return to the queue's start.
+        """
+        readers = set(self._admission.leader_term.readers_of(topic.name))
         async for group in Sliced(self._state.groups.all(), 64):
-            await self._reset(group, self._positions(group, topic, queues, self._state.offsets.of_group(group.gid)))
+            offsets = self._state.offsets.of_group(group.gid)
+            await self._reset(
+                group, self._positions(group, topic, queues, offsets, 0 if group.name in readers else None)
+            )
         await self._admission.apply([REWOUND_AT.put(self._admission.log_time())])
 
     async def _reset(self, group: GroupInfo, rows: list[tuple[int, int, int]]) -> None:
@@ -63,7 +70,12 @@ class RecoveryRewind(Component):
                 self._admission.put_ops([Reset(group.gid, rows[at : at + ROWS_MAX], "recovered")])
 
     def _positions(
-        self, group: GroupInfo, topic: Topic, queues: Sequence[int], offsets: Mapping[int, int]
+        self,
+        group: GroupInfo,
+        topic: Topic,
+        queues: Sequence[int],
+        offsets: Mapping[int, int],
+        default: int | None = None,
     ) -> list[tuple[int, int, int]]:
         found = self._subscriptions.get(group, topic)
         if (found is not None and found.mode != "pull") or bound_topic(group):
@@ -71,7 +83,8 @@ class RecoveryRewind(Component):
         rows = []
         for queue in queues:
             key = key_of(topic.tid, queue)
-            offset = offsets.get(key, None if found is None else found.start_of(queue))
+            start = None if found is None else found.start_of(queue)
+            offset = offsets.get(key, default if start is None else start)
             if offset is not None and not self._cursors.is_popped(group.gid, key):
                 rows.append((topic.tid, queue, offset))
         return rows

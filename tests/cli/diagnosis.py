@@ -171,14 +171,14 @@ async def _(p):
         await p.site.succeed(f"broker promote-learner broker-a {node.name}")
 
 
-@fault("a replica is removed", "broker-a has too few voters", {"TrimqNextFailureStopsWrites"})
+@fault("a replica is removed", "broker-a has too few voters", DOWN)
 async def _(p):
     await p.site.succeed("broker remove-replica broker-a n2 --maintenance --yes")
     await p.nodes[2].stop()
-    p.nodes[2].wipe()
-    await p.nodes[2].start()
     yield
     p.advises("trimq broker add-replica broker-a")
+    p.nodes[2].wipe()
+    await p.nodes[2].start()
     await p.site.succeed(f"broker add-replica broker-a {p.nodes[2].ip}:10911")
     await p.site.succeed("broker promote-learner broker-a n2")
 

@@ -164,8 +164,9 @@ async def test_a_consumer_that_is_ahead_is_sent_back_however_late_it_returns(sim
         assert response.ext["nextBeginOffset"] == "1"
 
 
-def test_random_lost_moves():
-    assert lost_moves.explore(1, Counter()) == ""
+@pytest.mark.parametrize("seed", [1, 200])
+def test_random_lost_moves(seed):
+    assert lost_moves.explore(seed, Counter()) == ""
 
 
 def with_logical_queues(test):
