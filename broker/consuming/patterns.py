@@ -17,6 +17,7 @@ __all__ = ["PatternMatches"]
 
 SLICE: Final = 512
 FEW_CHANGES: Final = 8
+"""Up to this many missed topic changes are checked without counting the topics with a pattern's prefix."""
 CACHED_MAX: Final = 500_000
 """The limit on the patterns and their matches together. Beyond it, all are found anew."""
 

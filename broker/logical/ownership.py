@@ -204,7 +204,7 @@ class OwnershipCheck(Component):
         while await self._sources.groups() is None:  # noqa: ASYNC110  (polls another process)
             await trio.sleep(RETRY_S)
         await trio.sleep(0 if self._copied else REGISTER_S)
-        while problem := await self._problem_of(self._resolve_all(self._moves.resolved)):
+        while problem := await self._problem_of(self._resolve_all()):
             if problem != logged:
                 log.warning("cannot check the owners of logical queues yet, retrying", extra={"error": problem})
             logged = problem
@@ -212,13 +212,14 @@ class OwnershipCheck(Component):
 
     @staticmethod
     async def _problem_of(step: Awaitable[None]) -> str:
+        """Run a step that is retried later if it fails. Return why it failed, or ""."""
         try:
             await step
         except (Refused, ReplicatorError, TrimqError) as error:
             return error.remark if isinstance(error, Refused) else str(error)
         return ""
 
-    async def _resolve_all(self, resolved: set[str]) -> None:
+    async def _resolve_all(self) -> None:
         addresses = await self._sources.groups()
         if addresses is None:
             raise _unavailable("no name server responds")
@@ -228,11 +229,11 @@ class OwnershipCheck(Component):
         for report in (await self._reports(addresses, "")).values():
             totals |= {topic: max(total, totals.get(topic, 0)) for topic, total in report.totals.items()}
         problems = []
-        for topic in sorted(totals.keys() - resolved):
+        for topic in sorted(totals.keys() - self._moves.resolved):
             if problem := await self._problem_of(self._resolve(addresses, topic, totals[topic])):
                 problems.append(problem)
             else:
-                resolved.add(topic)
+                self._moves.resolved.add(topic)
         if problems:
             raise _unavailable(problems[0])
         await self._moves.published()
@@ -305,7 +306,9 @@ class OwnershipCheck(Component):
         physical = op.write_queues + len(created)
         await self._admission.apply([replace(op, read_queues=physical, write_queues=physical, mapping=mapping)])
 
-    async def _adopt(self, addresses: Mapping[str, str], topic: str, queue: int, claim: _Claim, of: _Report) -> None:
+    async def _adopt(
+        self, addresses: Mapping[str, str], topic: str, queue: int, claim: _Claim, report: _Report
+    ) -> None:
         """Replace this group's chain of a queue, if another group's is newer."""
         info = await self._owners.topic(topic)
         known = info.mapping.chains.get(queue, ())
@@ -315,8 +318,8 @@ class OwnershipCheck(Component):
             known = ()  # the topic was deleted and created again
         sizes = self._surviving(info, known, claim.chain)
         chain = shortened(claim.chain, sizes)
-        if chain[-1].group == self._name and of.handed is not None:
-            await self._moves.arrive(msgspec.structs.replace(of.handed, chains={queue: list(chain)}), in_doubt=True)
+        if chain[-1].group == self._name and report.handed is not None:
+            await self._moves.arrive(msgspec.structs.replace(report.handed, chains={queue: list(chain)}), in_doubt=True)
             return
         if sizes:
             if not (address := addresses.get(chain[-1].group)):

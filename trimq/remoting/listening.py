@@ -65,7 +65,7 @@ class ServerLimits:
     """The maximum size of one read, which is handled in one pass."""
 
     frames_per_pass_max: int = 1024
-    """If one read has more frames, they are handled in several passes, with other tasks running in between."""
+    """The most frames of one read that are handled before other tasks run. Costly requests get fewer (`pacing`)."""
 
     queued_high_bytes: int = BACKPRESSURE_BYTES
     """The high watermark. With more bytes queued for a client, the server stops reading from it."""

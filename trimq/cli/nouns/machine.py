@@ -84,9 +84,8 @@ class _Change:
         for host in hosts:
             directory.add(host, directory.hosts, [member.node for member in members])
         for host in hosts:
-            if all(member.host != host for member in members) and await self.machines.error_at(
-                directory.client_address(host)
-            ):
+            is_member = any(member.host == host for member in members)
+            if not is_member and await self.machines.error_at(directory.client_address(host)):
                 folder = shlex.quote(str(self._path / host))
                 echo(f"copy {folder} to {host}, and start it there: trimq node {folder}")
         for host in hosts:
