@@ -20,7 +20,7 @@ from broker.metadata.row_kinds import LITE_SUBSCRIPTIONS
 from broker.metadata.state import GroupState
 from broker.metadata.tables import Applied, Overlaid
 from broker.server.metrics import counted
-from tests.broker.helpers.pop import create
+from tests.broker.helpers.pop import create, send
 from tests.broker.pop_user import PopUser
 from tests.broker.support import User, open_local, open_user
 from tests.support.calls import calls, counted_calls
@@ -72,6 +72,31 @@ async def test_a_first_pop_is_linear_in_the_queues(autojump_clock: MockClock) ->
         await create(user, "narrow", 30)
         await create(user, "wide", 300)
         assert await cost(PopUser(user, "a", "wide").pop()) < 10 * await cost(PopUser(user, "b", "narrow").pop())
+
+
+async def test_a_full_pop_passes_over_the_other_queues_of_a_wide_topic(autojump_clock: MockClock) -> None:
+    async with open_local() as (_, user, _world):
+        for topic, queues in ("narrow", 64), ("wide", 640):
+            await create(user, topic, queues)
+            for queue in range(queues):
+                await user.send(topic, b"x", queue=queue)
+        assert await cost(PopUser(user, "a", "wide").pop(1)) < 4 * await cost(PopUser(user, "b", "narrow").pop(1))
+
+
+@pytest.mark.parametrize("is_young", [True, False])
+async def test_a_group_misses_nothing_in_the_queues_that_its_first_pop_passed_over(
+    autojump_clock: MockClock, is_young: bool
+) -> None:
+    async with open_local() as (_, user, _world):
+        await create(user, "T", 200)
+        consumer = PopUser(user, "g", "T")
+        with patch("broker.topics.queue.YOUNG_BYTES", 1 << 30 if is_young else 0):
+            await send(consumer, 200, queues=200)
+            found = await consumer.pop(1, init_mode=1)
+            await send(consumer, 200, queues=200, first=200)
+            while more := await consumer.pop(init_mode=1):
+                found += more
+        assert sorted(int(each.body) for each in found) == list(range(0 if is_young else 200, 400))
 
 
 async def test_idle_lite_groups_cost_a_send_or_a_new_group_nothing(autojump_clock: MockClock) -> None:

@@ -75,6 +75,11 @@ class Part:
         return at < len(self.returned) and self.returned[at] == offset
 
     @property
+    def is_untouched(self) -> bool:
+        """Whether leasing it would only store where the group starts."""
+        return self.next == self.start and not (self.offsets or self.obsolete or self.skipped)
+
+    @property
     def has_more(self) -> bool:
         return self.rest > 0 if self.returned else self.next < self.queue.bounds()[1]
 

@@ -3,8 +3,8 @@
 Messages are selected in the leader's view, so a selection is valid until the next `await`. The state that is kept in
 memory (the round-robin position, the ranges that a filter did not match) may be dropped at any time.
 
-A consumer group's subscription decides where it starts in a queue, and the group's first pop logs that offset for every
-queue that it examines. RocketMQ's counterpart is PopMessageProcessor.
+A consumer group's subscription decides where it starts in a queue, and the group's first pops log that offset for every
+queue. RocketMQ's counterpart is PopMessageProcessor.
 
 Messages that are ready again come before a queue's unread ones.
 
@@ -71,6 +71,8 @@ SKIPPED_LOGGED = 1_000
 """The number of messages that a filter must skip before the new position is worth logging."""
 RETURNED_SPAN = 256
 """The range of offsets that a small pop reads to find a queue's ready messages."""
+QUEUES_PER_POP = 64
+"""In a topic with more queues, a pop counts the remaining messages and logs the start offsets of only about so many."""
 
 
 class NotInMemory(Exception):
@@ -182,6 +184,12 @@ class PopSelector(Component):
             raise NotInMemory(queue)
         return first if young else end if start is None else min(max(first, start), end)
 
+    def _has_start(self, wait: PopWait, cursor: Cursor, queue: Queue) -> bool:
+        """Return whether a later pop would miss nothing that is sent to a queue from now on."""
+        if cursor.committed is not None:
+            return True
+        return self._subscriptions.start(wait.group, queue.topic, queue.number) is not None
+
     def gather(self, wait: PopWait) -> Gathered:
         """Select the messages that are available now, without leasing them. Raises `Refused`."""
         if wait.active and not wait.query_only:
@@ -215,10 +223,15 @@ class PopSelector(Component):
     def _gather(self, wait: PopWait) -> Gathered:
         gid, got, cold = wait.subscription.gid, Gathered(), None
         capacity, left, used = self._config.hot_bytes, wait.count, 0
-        for flag, queue in self.queues(wait):
+        for examined, (flag, queue) in enumerate(self.queues(wait)):
             cursor = self._cursors.at(gid, queue.key)
+            is_optional = examined >= QUEUES_PER_POP and self._has_start(wait, cursor, queue)
+            if is_optional and left <= 0 and got.rest:
+                continue
             if not wait.ordered and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
+                continue
+            if is_optional and cursor.committed == queue.bounds()[1] and not cursor.unfinished:
                 continue
             part = self.part(wait, flag, cursor, queue, left)
             if part is None:
@@ -237,6 +250,8 @@ class PopSelector(Component):
                     capacity = 0 if part.incomplete else capacity - part.size
             if wait.by_priority and part.has_more and part.refusal is None:
                 capacity = 0
+            if is_optional and part.is_untouched and len(got.parts) >= QUEUES_PER_POP:
+                continue
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
                 left -= len(part.offsets)
@@ -374,7 +389,7 @@ class PopSelector(Component):
     def worth_logging(self, wait: PopWait, part: Part) -> bool:
         """Return whether to log the group's position in a queue that yielded no messages.
 
-        A group's first pop logs its start in every queue, even an empty one, so that the next pop does not skip
+        A group's start is logged in every queue, even an empty one, so that the next pop does not skip
         messages sent in between. Ranges that a filter skips are logged only once they are large.
         """
         if part.skipped or part.obsolete or part.cursor.committed is None:
