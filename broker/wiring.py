@@ -64,6 +64,7 @@ from broker.consuming.pop.stranded import StrandedRetries
 from broker.consuming.pop.waits import PopWaits
 from broker.consuming.prefetch_notices import PrefetchNotices
 from broker.consuming.pull import PullProcessor, Redirect
+from broker.consuming.recovered_ends import RecoveredEnds
 from broker.consuming.redrive import RedriveMarks
 from broker.consuming.rewinding import RecoveryRewind
 from broker.consuming.send_back import SendBackProcessor
@@ -201,7 +202,8 @@ class Wiring:
             context, self.registration.request, self.client.invoke, lambda: access.on and not config.inner_account
         )
         self.queues = Queues(context, owners)
-        self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues, access))
+        self.recovered = self._add(RecoveredEnds(admission, self.queues))
+        self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues, access, self.recovered))
 
     def _add(self, component: C) -> C:
         self._components.append(component)
@@ -220,7 +222,7 @@ class Wiring:
         reach = ClientReach(self.clients, calls, add(PeerRelay(replicator, add(replicator.forwarder))), access)
         statistics = add(Statistics(config.cluster_name, state, store.queues, counters))
         cursors = add(Cursors(admission, queues))
-        rewind = add(RecoveryRewind(admission, replicator, self.subscriptions, cursors))
+        rewind = add(RecoveryRewind(admission, replicator, queues, self.subscriptions, cursors, self.recovered))
         backlog = Backlog(
             state,
             store.queues,
@@ -230,7 +232,7 @@ class Wiring:
             cursors,
         )
         producing = self._producing(peers, reach)
-        consuming = self._consuming(peers, reach, statistics, cursors)
+        consuming = self._consuming(peers, reach, statistics, cursors, rewind)
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
         moves = add(
@@ -353,7 +355,7 @@ class Wiring:
         add(kinds)
         add(copier)
         add(CatalogRequests(config, state, admission, replicator, access, feed))
-        add(Reconciler(admission, replicator, access, catalog, sources, copier.may_serve))
+        add(Reconciler(config, admission, replicator, access, catalog, sources, copier.may_serve))
         add(LoginGuard(state, replicator, access, sources))
         return accounts, sources
 
@@ -419,7 +421,9 @@ class Wiring:
             ),
         )
 
-    def _consuming(self, peers: Peers, reach: ClientReach, statistics: Statistics, cursors: Cursors) -> _Consuming:
+    def _consuming(
+        self, peers: Peers, reach: ClientReach, statistics: Statistics, cursors: Cursors, rewind: RecoveryRewind
+    ) -> _Consuming:
         config, state, store, admission = self.config, self.state, self.store, self.admission
         replicator, clients, clock, counters = self.replicator, self.clients, self.clock, self.counters
         access, queues, subscriptions, pools = self.access, self.queues, self.subscriptions, self.pools
@@ -451,7 +455,7 @@ class Wiring:
         add(AssignmentProcessor(state, admission, access, subscriptions, members, self.registration))
         leases = add(Leases(admission, members))
 
-        commits = add(OffsetCommits(store, admission, clients, counters, queues, subscriptions))
+        commits = add(OffsetCommits(store, admission, clients, counters, queues, subscriptions, rewind))
         pending = add(PendingCollector(admission, replicator, forwarder))
         leaderless = add(Leaderless(state, admission, replicator, forwarder, members.consumer_ids))
         leaderless.unpack(store.log.marks.values.pending)
@@ -534,6 +538,7 @@ class Wiring:
             leaderless,
             subscriptions,
             cursors,
+            rewind,
             lambda: store.log.lineage,
         )
         return _Consuming(

@@ -43,7 +43,7 @@ from trimq.errors import ProtocolError
 from trimq.message.keys import KEYED_S, takes_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.listening import host_of, is_local
-from trimq.wire.body.base import UNSET
+from trimq.wire.body.base import UNSET, decode_body
 from trimq.wire.body.catalog import topic_kind
 from trimq.wire.body.registration import RegisterBrokerBody
 from trimq.wire.body.route import (
@@ -242,7 +242,9 @@ def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData
     return TopicRouteData(brokerDatas=[*brokers, *data.brokerDatas], queueDatas=queues)
 
 
-def cluster_info(groups: Iterable[BrokerGroup], missing: Iterable[MissingGroup] = ()) -> bytes:
+def cluster_info(
+    groups: Iterable[BrokerGroup], missing: Iterable[MissingGroup] = (), removed: list[str] | None = None
+) -> bytes:
     """Return the response body for code 106."""
     brokers: dict[str, BrokerData] = {}
     clusters: dict[str, list[str]] = {}
@@ -250,7 +252,12 @@ def cluster_info(groups: Iterable[BrokerGroup], missing: Iterable[MissingGroup] 
         brokers[group.name] = _group(group)
         clusters.setdefault(group.cluster, []).append(group.name)
     gone = [BrokerData(brokerAddrs=dict(each.addrs), brokerName=each.name, cluster=each.cluster) for each in missing]
-    return ClusterInfo(brokerAddrTable=brokers, clusterAddrTable=clusters, missingGroups=gone or UNSET).to_json()
+    return ClusterInfo(
+        brokerAddrTable=brokers,
+        clusterAddrTable=clusters,
+        missingGroups=gone or UNSET,
+        removedGroups=UNSET if removed is None else removed,
+    ).to_json()
 
 
 def member_group(cluster: str, name: str, group: BrokerGroup | None) -> bytes:
@@ -264,6 +271,12 @@ def checked(text: str, what: str, longest: int = NAME_MAX) -> str:
     if not text or len(text) > longest or not text.isprintable():
         raise ProtocolError(f"{what} must be 1 to {longest} printable characters, got {text[:80]!r}")
     return text
+
+
+def _other_groups(command: Command) -> dict[str, str]:
+    """Return the other replica groups that a registration names, with their addresses. Raises `ProtocolError`."""
+    named = decode_body(command.ext.get("otherGroups", "{}").encode(), dict[str, str])
+    return {checked(name, "brokerName"): checked(addr, "brokerAddr") for name, addr in named.items()}
 
 
 def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: bool) -> BrokerRegistration:
@@ -429,6 +442,7 @@ class Processor:
         header = RegisterBrokerHeader.from_ext(command.ext)
         whole = self.config.delete_topic_with_broker_registration
         registration = read_registration(header, command, whole=whole)
+        others = _other_groups(command)
         before, own = self.table.group(header.broker_name), Recovery.from_ext(command.ext)
         if self._recoveries.predates(header.broker_name, own):
             remark = f"{header.broker_name} was recovered without the store of {header.broker_addr}"
@@ -440,6 +454,9 @@ class Processor:
             log.warning("registration refused", extra={**who, "peer": request.peer, "reason": result.reason})
             return response_to(command, ResponseCode.SYSTEM_ERROR, remark=result.reason)
         self._recoveries.note(header.broker_name, own)
+        for name, addr in others.items():
+            if name not in self.kinds.groups():  # otherwise it has registered, or was removed
+                self.table.expect(name, header.cluster_name, addr, now=request.now)
         group = self.table.group(header.broker_name)
         if group is not None and group.addrs() != addrs_before:
             log.info("broker registered", extra={**who, "state_version": registration.version.stateVersion})
@@ -485,6 +502,10 @@ class Processor:
         """Release the topic names of a replica group that is neither registered nor missing, for use elsewhere."""
         if self.table.group(name) is None and all(group.name != name for group in self.table.missing()):
             self.kinds.replace(name, {})
+
+    def _removed(self) -> list[str]:
+        missing = {group.name for group in self.table.missing()}
+        return sorted(name for name in self.kinds.groups() if self.table.group(name) is None and name not in missing)
 
     def poll_topic_kinds(self, request: NamesrvRequest) -> KindsPoll:
         name = BrokerNameHeader.from_ext(request.command.ext).broker_name
@@ -552,7 +573,7 @@ class Processor:
     def cluster_info(self, request: NamesrvRequest) -> bytes:
         header = ClusterInfoHeader.from_ext(request.command.ext)
         missing = self.table.missing(header.topic) if header.missing else ()
-        body = cluster_info(self.table.groups(), missing)
+        body = cluster_info(self.table.groups(), missing, self._removed() if header.removed else None)
         if is_aliased(self.table):
             body = with_alias(body, request.command, header.cluster)
         return response_to(request.command, ResponseCode.SUCCESS, body=body)

@@ -21,6 +21,7 @@ and name servers are independent of each other.
   so a new leader has the routes with its first.
 - When its last replica leaves, a replica group disappears from the routes but is recorded as **missing**, so that tools
   do not mistake the remaining groups for the whole cluster. A drained group that shuts down cleanly is not recorded.
+  After a restart, the name server learns of missing groups from the others.
 
 Queries have no side effects. `generation` increases with every change, so it can be used as a cache key.
 
@@ -180,6 +181,8 @@ class MissingGroup:
     """The group's topics. Empty if none of its leaders ever registered here."""
     since: float
     wiped: bool = False
+    is_hearsay: bool = False
+    """Whether only other groups have reported it. It then holds up no topic, so that new ones can be created."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,6 +339,12 @@ class RouteTable:
         """Remove and return the replicas whose heartbeat has timed out."""
         return self._remove_where(lambda replica: replica.expires_at() <= now, now)
 
+    def expect(self, name: str, cluster: str, addr: str, *, now: float) -> None:
+        """Record a replica group that another one knows as missing, until it registers."""
+        if name not in self._groups and name not in self._missing:
+            self._missing[name] = MissingGroup(name, cluster, {LEADER_ID: addr}, {}, now, is_hearsay=True)
+            self._limit_missing()
+
     # -- updates from administrators -------------------------------------------------------------------------------
 
     def forget(self, broker_name: str) -> bool:
@@ -418,7 +427,7 @@ class RouteTable:
         """Return the groups with no registered replica, or those that the route of `topic` may lack, sorted by name."""
         found = [group for _, group in sorted(self._missing.items())]
         if topic:
-            return [group for group in found if topic in group.topics or not group.topics]
+            return [group for group in found if topic in group.topics or not (group.topics or group.is_hearsay)]
         return [group for group in found if group.name not in self._groups]
 
     def group(self, broker_name: str) -> BrokerGroup | None:

@@ -8,7 +8,7 @@ server.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 from zlib import crc32
 
@@ -37,6 +37,10 @@ class TopicKindTable:
         self._kinds: dict[str, dict[str, str]] = {}
         """Replica group → topic → kind."""
         self._held: dict[int, tuple[KindsPoll, Respond]] = {}
+
+    def groups(self) -> Collection[str]:
+        """Return the replica groups that are listed, including the removed ones."""
+        return self._kinds.keys()
 
     def replace(self, group: str, kinds: Mapping[str, str]) -> None:
         """Set all topics of a replica group. Those with an empty kind are plain."""

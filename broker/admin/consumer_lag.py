@@ -39,7 +39,7 @@ SERIES_MAX = 5_000
 """The maximum number of group and topic pairs to report. Those with the largest lag are kept."""
 KNOWN_MAX = 100_000
 """The maximum number of cached read results."""
-SLICE = 512
+SLICE = 256
 """The number of queues to process before yielding to other tasks."""
 
 

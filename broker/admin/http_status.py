@@ -129,10 +129,9 @@ class StatusPage:
         headers = [("content-type", kind), ("content-length", str(len(body))), ("connection", "close")]
         if status == 401:
             headers.append(("www-authenticate", 'Basic realm="trimq"'))
-        parts = [connection.send(h11.Response(status_code=status, headers=headers))]
+        await stream.send_all(connection.send(h11.Response(status_code=status, headers=headers)))
         if event.method != b"HEAD":
-            parts.append(connection.send(h11.Data(data=body)))
-        await stream.send_all(b"".join(part for part in parts if part))
+            await stream.send_all(body)  # not through h11, which would copy megabytes of metrics
 
     def _may_inspect(self, request: h11.Request, stream: Stream) -> bool:
         if not self._access.on:
@@ -184,11 +183,11 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         return json_page(200 if serving else 503, {"ready": serving, "role": status.role.value, "reason": reason})
 
     async def written(families: Sequence[Family]) -> tuple[int, str, bytes]:
-        lines, chunks = text_lines(labels, families), list[str]()
+        lines, chunks = text_lines(labels, families), list[bytes]()
         while chunk := "".join(islice(lines, SERIES_AT_ONCE)):
-            chunks.append(chunk)
+            chunks.append(chunk.encode())
             await trio.lowlevel.checkpoint()
-        return 200, "text/plain; version=0.0.4", "".join(chunks).encode()
+        return 200, "text/plain; version=0.0.4", b"".join(chunks)
 
     async def metrics(_: Query) -> tuple[int, str, bytes]:
         # Start each series at 0, because Prometheus sees no increase in one that first appears with the value 1.

@@ -42,7 +42,7 @@ from broker.hooks import Component, background_task, leader_task, on_role_change
 from broker.log.admission import Admission
 from broker.log.metadata_ops import TEMPLATE_TOPIC, CreationRules
 from broker.metadata.ops import Op, TopicPut
-from broker.metadata.row_kinds import CATALOG_STATE, CatalogState
+from broker.metadata.row_kinds import CATALOG_STATE, OTHER_GROUPS, CatalogState
 from broker.metadata.state import GroupState
 from broker.replication.base import Replicator, RoleEvent
 from broker.topics.keys import mark_old_topics
@@ -50,6 +50,7 @@ from broker.topics.mapping_forms import any_mapped
 from trimq.errors import TrimqError
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.remoting.address_page import REFRESH_S
+from trimq.wire.body.base import encode_body
 from trimq.wire.body.catalog import topic_kind
 from trimq.wire.body.registration import body_crc32
 from trimq.wire.body.route import DataVersion, QueueData, TopicRouteData
@@ -587,6 +588,8 @@ class Registration(Component):
         ext = header.to_ext() | ext
         if self._has_accounts:
             ext["accounts"] = "true"
+        if self._replicator.is_ready and (others := self._state.rows.single(OTHER_GROUPS)):
+            ext["otherGroups"] = encode_body(others).decode()
         me = self._replicator.identity
         ext |= Recovery(lineage=me.lineage, term=me.term, recovered=me.recovered).to_ext()
         return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)

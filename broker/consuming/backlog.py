@@ -136,7 +136,7 @@ class Backlog:
         subscription, by_pattern = self._subscription(group, topic)
         wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
         found: list[QueueBacklog] = []
-        async for queue in Sliced(self._queues.served(topic)):
+        async for queue in Sliced(self._queues.served(topic), 64):
             start = await self._start(group, queue, subscription, budget, by_pattern=by_pattern)
             found.append(await self._of_queue(group, queue, wanted, start, (0, queue.bounds()[1]), budget))
         if found and topic.name == names.retry_topic(group.name):

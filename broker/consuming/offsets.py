@@ -40,6 +40,7 @@ from trimq.wire.headers.pull import PullFlag, PullHeader
 from trimq.wire.requests import decode_update_offset
 
 if TYPE_CHECKING:
+    from broker.consuming.rewinding import RecoveryRewind
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.metadata.clients import ClientTable
@@ -76,6 +77,7 @@ class OffsetCommits(Component):
         counters: Counters,
         queues: Queues,
         subscriptions: SubscriptionRegistry,
+        rewind: RecoveryRewind,
     ) -> None:
         self._store = store
         self._admission = admission
@@ -83,6 +85,7 @@ class OffsetCommits(Component):
         self._counters = counters
         self._queues = queues
         self._subscriptions = subscriptions
+        self._rewind = rewind
         self._newest: dict[tuple[str, str, int], _Puller] = {}
 
     @hot_route(RequestCode.UPDATE_CONSUMER_OFFSET, decoder=decode_update_offset, needs=Needs.ADMITTING, right=CONSUME)
@@ -104,15 +107,13 @@ class OffsetCommits(Component):
         self._subscriptions.check_quota(header.consumer_group, [header.topic])
         self._counters.offsets_committed += 1
         newest_puller = self.pulled_last(*key, header.origin or reply.peer)
-        if (
-            queue is not None
-            and self._is_tool(request, reply)
-            and not newest_puller
-            and self._set(request, reply, queue)
-        ):
+        is_tool = self._is_tool(request, reply)
+        if queue is not None and is_tool and not newest_puller and self._set(request, reply, queue):
             return None
         if header.set_back and queue is not None:
             self._forget_progress(header.consumer_group, queue.key)
+        elif not is_tool:
+            self._rewind.rewind_unknown(*key, header.commit_offset)
         self._admission.commit_offset(
             header.consumer_group,
             header.topic,
@@ -204,7 +205,11 @@ class OffsetCommits(Component):
             self._observe(header, reply)
         key = (header.consumer_group, header.topic, header.queue_id)
         newest, peer = self._newest.get(key), header.origin or reply.peer
+        commits = bool(header.sys_flag & PullFlag.COMMIT_OFFSET) and header.commit_offset >= 0
         if newest is None or newest.peer != peer:
+            if self._admission.admitting and self._is_member(header):
+                offset = header.commit_offset if commits else header.queue_offset
+                self._rewind.rewind_unknown(*key, offset, is_commit=commits)
             if len(self._newest) >= PULLERS_MAX and newest is None:
                 del self._newest[next(iter(self._newest))]
             self._newest[key] = _Puller(peer)
@@ -212,7 +217,7 @@ class OffsetCommits(Component):
                 self._commit(header, reply, header.queue_offset, first_poll=True)
         if self._admission.fenced:
             self._admission.note_pull(header.consumer_group, header.topic, header.queue_id, header.queue_offset)
-        if header.sys_flag & PullFlag.COMMIT_OFFSET and header.commit_offset >= 0:
+        if commits:
             self._commit(header, reply, header.commit_offset, first_poll=False)
 
     @background_task

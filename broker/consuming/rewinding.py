@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from broker.consuming.cursor import Cursors
-from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.recovered_ends import RecoveredEnds
+from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.metadata.groups import GroupInfo
@@ -20,6 +21,7 @@ from broker.metadata.row_kinds import DOUBTED_FOR, REWOUND_AT, REWOUND_FOR
 from broker.metadata.topics import Topic
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
+from broker.topics.resolver import Queues
 
 __all__ = ["RecoveryRewind"]
 
@@ -28,13 +30,21 @@ ROWS_MAX: Final = 1_000
 
 class RecoveryRewind(Component):
     def __init__(
-        self, admission: Admission, replicator: RaftReplicator, subscriptions: SubscriptionRegistry, cursors: Cursors
+        self,
+        admission: Admission,
+        replicator: RaftReplicator,
+        queues: Queues,
+        subscriptions: SubscriptionRegistry,
+        cursors: Cursors,
+        ends: RecoveredEnds,
     ) -> None:
         self._admission = admission
         self._state = admission.state
         self._replicator = replicator
         self._subscriptions = subscriptions
         self._cursors = cursors
+        self._queues = queues
+        self._ends = ends
 
     @leader_task
     async def rewind(self) -> None:
@@ -62,6 +72,25 @@ class RecoveryRewind(Component):
                 group, self._positions(group, topic, queues, offsets, 0 if group.name in readers else None)
             )
         await self._admission.apply([REWOUND_AT.put(self._admission.log_time())])
+
+    def rewind_unknown(self, group: str, topic: str, number: int, offset: int, *, is_commit: bool = True) -> None:
+        """Do the same for a member that commits or pulls at `offset` soon after, if its group has no offset there.
+
+        Raises the errors of `Admission.put_ops`.
+        """
+        info = self._admission.view.topic(topic.encode()) if self._ends.is_recent else None
+        queue = None if info is None or info.renumbers else self._queues.find(key_of(info.tid, number))
+        if queue is None:
+            return
+        gid, end = self._admission.ensure_group(group).gid, self._ends.of(queue)
+        if self._admission.committed(gid, queue.key) is not None:
+            return
+        if not is_commit and offset > end:  # it may have finished nothing yet
+            start = 0 if queue.young() else self._subscriptions.start(group, queue.topic, number)
+            offset = end if start is None else start
+        self._subscriptions.ensure(group, topic, Usage(), "client")
+        target = max(queue.bounds()[0], min(offset, end))
+        self._admission.put_ops([Reset(gid, [(queue.topic.tid, number, target)], "recovered")])
 
     async def _reset(self, group: GroupInfo, rows: list[tuple[int, int, int]]) -> None:
         for at in range(0, len(rows), ROWS_MAX):

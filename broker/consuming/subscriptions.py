@@ -32,6 +32,7 @@ from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
+    from broker.consuming.recovered_ends import RecoveredEnds
     from broker.log.admission import Admission
     from broker.metadata.state import GroupState
     from broker.metadata.tables import Tables
@@ -65,12 +66,15 @@ class Usage(NamedTuple):
 class SubscriptionRegistry(Component):
     """The subscriptions of one replica group. Methods that write raise the same errors as `Admission.put_ops`."""
 
-    def __init__(self, config: BrokerConfig, admission: Admission, queues: Queues, access: Access) -> None:
+    def __init__(
+        self, config: BrokerConfig, admission: Admission, queues: Queues, access: Access, recovered: RecoveredEnds
+    ) -> None:
         self._access = access
         self._config = config
         self._admission = admission
         self._state = admission.state
         self._queues = queues
+        self._recovered = recovered
         self.patterns = PatternMatches(self._state, self._is_readable)
         self._observed: dict[str, dict[str, Usage]] = {}
         """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
@@ -262,7 +266,8 @@ class SubscriptionRegistry(Component):
             return False
         if start == "last" and self.by_pattern(info, name) is not None:
             start = "client"  # start at the time of the pattern subscription
-        ends = {} if start == "first" else {each.number: each.bounds()[1] for each in self._queues.served(topic)}
+        queues = () if start == "first" else self._queues.served(topic)
+        ends = {each.number: self._recovered.of(each) for each in queues}
         created = usage.applied_to(Subscription(self._admission.log_time(), start, _by_number(ends)))
         self._admission.put_ops([created.op(info.gid, name)])
         return True

@@ -40,6 +40,8 @@ __all__ = [
     "LITE_SUBSCRIPTIONS",
     "LOCK_SILENCE",
     "MEMBER_SILENCE",
+    "OTHER_GROUPS",
+    "RECOVERED_AT",
     "REDRIVEN",
     "RESOLVED_FOR",
     "REWOUND_AT",
@@ -164,6 +166,8 @@ def _read_catalog_state(stored: Scalar) -> CatalogState:
 
 CATALOG_STATE: Final = SingleRow("catalog", "state", Codec[CatalogState](lambda state: state, _read_catalog_state))
 """How far the replica group has copied its cluster's catalog."""
+OTHER_GROUPS: Final = SingleRow[Mapping[str, str]]("catalog", "groups", packed(dict[str, str]))
+"""The cluster's other replica groups, each with one of its addresses. A name server that restarts learns them again."""
 
 
 def _pack_kinds(kinds: Mapping[str, str]) -> bytes:
@@ -183,8 +187,10 @@ REWOUND_AT: Final = SingleRow("recovery", "rewound at", NUMBER)
 """The log time by which that was done. Fences up to then do not expire, because an old position would skip messages."""
 DOUBTED_FOR: Final = SingleRow("recovery", "doubted", NUMBER)
 """The term of the last accepted loss. Its leader writes this first, after it has put the logical queues in doubt."""
+RECOVERED_AT: Final = SingleRow("recovery", "recovered at", NUMBER)
+"""The log time of that entry."""
 RESOLVED_FOR: Final = SingleRow("recovery", "resolved", NUMBER)
-"""The same term, once their owners are known."""
+"""The term of that loss, once the logical queues' owners are known."""
 
 
 class ClockShift(NamedTuple):
@@ -230,6 +236,8 @@ SINGLE_ROWS: Final = (
     DOUBTED_FOR,
     EXPIRING_RETRIES,
     HIGHEST_OLD_TOPIC,
+    OTHER_GROUPS,
+    RECOVERED_AT,
     RESOLVED_FOR,
     REWOUND_AT,
     REWOUND_FOR,

@@ -1,5 +1,6 @@
 """Forced recovery: a few random disasters, and the cases that they do not reach."""
 
+import json
 from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
@@ -162,6 +163,98 @@ async def test_a_consumer_that_is_ahead_is_sent_back_however_late_it_returns(sim
         }
         response = await mq.admin.invoke("10.0.0.1:10911", Command(code=RequestCode.PULL_MESSAGE, ext=pull))
         assert response.ext["nextBeginOffset"] == "1"
+
+
+async def outdated_store(sim, mq):
+    """Stop a follower that has one message, and return it."""
+    await mq.admin.create_topic("jobs", queues=1)
+    await mq.send("jobs", "before")
+    await trio.sleep(1)
+    survivor = next(node for node in sim.nodes if node is not sim.leader(GROUP))
+    await survivor.kill()
+    return survivor
+
+
+async def lose_three_messages(sim, mq, survivor):
+    for _ in range(3):
+        await mq.send("jobs", "lost")
+    await trio.sleep(1)
+    for node in sim.nodes:
+        if node.up:
+            await node.kill()
+    await recover(survivor)
+
+
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+@pytest.mark.parametrize("sent", [2, 8])
+@in_cluster
+async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mode, sent):
+    received = []
+
+    async def handle(message):
+        received.append(message.text)
+
+    async def consume(mq):
+        async with getattr(mq, mode)("jobs", group="g", start=Start.LAST) as jobs:
+            await jobs.run(handle)
+
+    with patch("broker.topics.queue.YOUNG_BYTES", 0):
+        host, worker = sim.worker(1)
+        async with sim.client() as mq, worker as far, trio.open_nursery() as nursery:
+            survivor = await outdated_store(sim, mq)
+            nursery.start_soon(consume, far)
+            await trio.sleep(2)
+            await lose_three_messages(sim, mq, survivor)
+            assert received == ["lost"] * 3
+            sim.net.partition(host, survivor.ip)
+            await survivor.start()
+            await trio.sleep(3)
+            for _ in range(sent):
+                await mq.send("jobs", "new")
+            sim.net.heal()
+            await trio.sleep(90)
+            nursery.cancel_scope.cancel()
+    assert received[3:] == ["new"] * sent
+
+
+@pytest.mark.parametrize("commits_first", [False, True])
+@in_cluster
+async def test_so_does_a_rocketmq_consumer(sim, commits_first):
+    async with sim.client() as mq:
+        survivor = await outdated_store(sim, mq)
+        await lose_three_messages(sim, mq, survivor)
+        await survivor.start()
+        await trio.sleep(3)
+        for _ in range(8):
+            await mq.send("jobs", "new")
+        address, place = f"{survivor.ip}:10911", {"consumerGroup": "g", "topic": "jobs", "queueId": "0"}
+        member = {"groupName": "g", "consumeType": "CONSUME_PASSIVELY", "messageModel": "CLUSTERING"}
+        member |= {"consumeFromWhere": "CONSUME_FROM_LAST_OFFSET", "subscriptionDataSet": [{"topic": "jobs"}]}
+        body = json.dumps({"clientID": "java", "consumerDataSet": [member]}).encode()
+        await mq.admin.invoke(address, Command(code=RequestCode.HEART_BEAT, body=body))
+        if commits_first:
+            commit = Command(code=RequestCode.UPDATE_CONSUMER_OFFSET, ext=place | {"commitOffset": "4"})
+            await mq.admin.invoke(address, commit)
+        pull = place | {"queueOffset": "4", "commitOffset": "4", "maxMsgNums": "32", "sysFlag": "5"}
+        pull |= {"suspendTimeoutMillis": "0", "subscription": "*", "subVersion": "0"}
+        response = await mq.admin.invoke(address, Command(code=RequestCode.PULL_MESSAGE, ext=pull))
+        assert response.ext["nextBeginOffset"] == "1"
+
+
+@in_cluster
+async def test_a_group_that_is_new_long_after_a_recovery_starts_at_the_end(sim):
+    with patch("broker.topics.queue.YOUNG_BYTES", 0), patch("broker.consuming.recovered_ends.RETURN_MS", 5_000):
+        async with sim.client() as mq:
+            survivor = await outdated_store(sim, mq)
+            await lose_three_messages(sim, mq, survivor)
+            await survivor.start()
+            await trio.sleep(3)
+            await mq.send("jobs", "earlier")
+            await trio.sleep(5)
+            async with mq.subscribe("jobs", group="g", start=Start.LAST) as jobs:
+                await trio.sleep(1)
+                await mq.send("jobs", "later")
+                assert (await anext(jobs)).text == "later"
 
 
 @pytest.mark.parametrize("seed", [1, 200])

@@ -20,7 +20,9 @@ from broker.auth.rights import INSPECT
 from broker.cluster.catalog import shared_accounts, shared_groups
 from broker.cluster.catalog.entries import Catalog
 from broker.cluster.catalog.feed import Change
+from broker.cluster.catalog.other_groups import remember_groups
 from broker.cluster.catalog.sources import CatalogSources
+from broker.config import BrokerConfig
 from broker.hooks import Component, background_task, before_serving, leader_task
 from broker.log.admission import Admission
 from broker.metadata.catalog_versions import VERSIONS
@@ -72,6 +74,7 @@ class Reconciler(Component):
 
     def __init__(
         self,
+        config: BrokerConfig,
         admission: Admission,
         replicator: RaftReplicator,
         access: Access,
@@ -79,6 +82,7 @@ class Reconciler(Component):
         sources: CatalogSources,
         may_serve: Callable[[], Awaitable[bool]],
     ) -> None:
+        self._config = config
         self._admission = admission
         self._state = admission.state
         self._replicator = replicator
@@ -101,8 +105,9 @@ class Reconciler(Component):
         addresses: dict[str, str] = {}
         async with trio.open_nursery() as nursery:
             while True:
-                if (listed := await self._sources.groups()) is not None:
-                    addresses = listed
+                if (info := await self._sources.cluster()) is not None:
+                    addresses = self._sources.groups_in(info)
+                    remember_groups(self._config, self._admission, info)
                 self._peers = {group: self._peers.get(group) or _Peer() for group in addresses}
                 for group, peer in self._peers.items():
                     if not peer.is_reading and not self._access.locked:

@@ -93,16 +93,24 @@ class CatalogSources:
 
     async def groups(self) -> dict[str, str] | None:
         """Map the other replica groups to their leader's address or "". Return None if no name server responds."""
+        info = await self.cluster()
+        return None if info is None else self.groups_in(info)
+
+    async def cluster(self) -> ClusterInfo | None:
+        """Return what a name server knows, or None if none responds."""
+        if not (self._config.namesrv or self._config.address_page):
+            return ClusterInfo()
+        ext = ClusterInfoHeader(missing=True, removed=True).to_ext()
+        response = await self._registration.request(Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ext))
+        if response is None:
+            return None
+        return ClusterInfo.from_json(response.body) if response.code == ResponseCode.SUCCESS else ClusterInfo()
+
+    def groups_in(self, info: ClusterInfo) -> dict[str, str]:
         config, groups = self._config, dict.fromkeys(self._lock.neighbour_catalogs(), "")
-        if config.namesrv or config.address_page:
-            request = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ClusterInfoHeader(missing=True).to_ext())
-            response = await self._registration.request(request)
-            if response is None:
-                return None
-            info = ClusterInfo.from_json(response.body) if response.code == ResponseCode.SUCCESS else ClusterInfo()
-            for name, broker in (info.missing | info.brokerAddrTable).items():
-                if broker.cluster == config.cluster_name and name != config.broker_name:
-                    groups[name] = broker.brokerAddrs.get(0, "") if name in info.brokerAddrTable else ""
+        for name, broker in (info.missing | info.brokerAddrTable).items():
+            if broker.cluster == config.cluster_name and name != config.broker_name:
+                groups[name] = broker.brokerAddrs.get(0, "") if name in info.brokerAddrTable else ""
         return groups
 
     @property

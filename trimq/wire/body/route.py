@@ -127,6 +127,8 @@ class ClusterInfo(Body, frozen=True, kw_only=True):
     """The broker names of each cluster."""
     missingGroups: Optional[list[BrokerData]] = UNSET
     """A trimq extension, sent on request: replica groups that were registered but have no live replica."""
+    removedGroups: Optional[list[str]] = UNSET
+    """Also sent on request: replica groups that have been removed for good since the name server started."""
 
     @property
     def missing(self) -> dict[str, BrokerData]:

@@ -31,6 +31,8 @@ class ClusterInfoHeader(Header, frozen=True, kw_only=True):
     """Also list the replica groups that have no registered replica left."""
     topic: str = ""
     """Limit that list to the groups that had this topic."""
+    removed: bool = False
+    """Also list the replica groups that have been removed."""
     cluster: str | None = None
     """The cluster that the client is looking for. If that is an alias, the response uses it as the cluster's name."""
 

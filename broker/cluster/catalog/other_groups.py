@@ -1,0 +1,29 @@
+"""Keeps the names of the cluster's other replica groups in the log.
+
+A name server forgets a replica group that is down when it restarts. Leaders name these groups in their registrations,
+so that tools, and a group that has been recovered, still know that the cluster is incomplete.
+"""
+
+from __future__ import annotations
+
+from broker.config import BrokerConfig
+from broker.log.admission import Admission
+from broker.metadata.row_kinds import OTHER_GROUPS
+from trimq.wire.body.route import ClusterInfo
+
+__all__ = ["remember_groups"]
+
+
+def remember_groups(config: BrokerConfig, admission: Admission, info: ClusterInfo) -> None:
+    """Add the groups that a name server lists, and drop the removed ones. Raises the errors of `Admission.put_ops`."""
+    if not isinstance(info.removedGroups, list):
+        return  # this name server could never make us forget one
+    known = admission.view.tables.rows.single(OTHER_GROUPS) or {}
+    wanted = {name: address for name, address in known.items() if name not in info.removedGroups}
+    for name, broker in sorted((info.missing | info.brokerAddrTable).items()):
+        if broker.cluster != config.cluster_name or name == config.broker_name:
+            wanted.pop(name, None)
+        elif broker.brokerAddrs:
+            wanted.setdefault(name, min(broker.brokerAddrs.values()))
+    if wanted != known:
+        admission.put_ops([OTHER_GROUPS.put(wanted)])

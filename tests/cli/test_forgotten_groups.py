@@ -1,0 +1,47 @@
+"""A replica group that is down while the name server restarts."""
+
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+import trio
+
+from namesrv.config import NamesrvConfig
+from namesrv.server import serve_namesrv
+from tests.broker.machines import node_ip, open_cluster
+from tests.broker.support import SLOW_TIMERS
+from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
+
+pytestmark = pytest.mark.trio
+SERVER = f"{node_ip(0)}:9876"
+
+
+@asynccontextmanager
+async def name_server(world):
+    async with trio.open_nursery() as nursery:
+        await nursery.start(partial(serve_namesrv, NamesrvConfig(admin_allow_from=OPERATOR), world.at(node_ip(0))))
+        await trio.sleep(8)
+        yield
+        nursery.cancel_scope.cancel()
+
+
+async def test_it_counts_as_down_until_it_is_deleted(monkeypatch, autojump_clock):
+    world = Processes()
+    run_commands_in(world, monkeypatch, autojump_clock)
+    async with open_cluster(2, world=world, namesrv=(SERVER,), admin_allow=(OPERATOR,), **SLOW_TIMERS) as cluster:
+        site = Site(world, cluster, autojump_clock, trio.CancelScope(), {"NAMESRV_ADDR": SERVER})
+        async with name_server(world):
+            await cluster.ready(1)
+            await trio.sleep(5)
+        for node in cluster.nodes:
+            await node.kill()
+        cluster.groups = 1
+        for node in cluster.nodes:
+            await node.start()
+        async with name_server(world):
+            assert "broker-b is down" in (await site.run("doctor")).stdout
+            await site.succeed("send jobs one")
+            await site.succeed("broker delete broker-b --force --yes")
+            await trio.sleep(5)
+        async with name_server(world):
+            assert "broker-b" not in (await site.run("doctor")).stdout
