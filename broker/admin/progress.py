@@ -26,6 +26,7 @@ from broker.server.access import Access
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.server.statistics import Statistics
+from broker.slices import Sliced
 from broker.store.message_store import MessageStore
 from broker.topics.resolver import Queues
 from trimq.env import Clock
@@ -165,7 +166,8 @@ class ProgressAdmin(Component):
         """
         origin = origins[0] if len(origins) == 1 else subscribed_topic(info.name)
         table: dict[MQ, OffsetWrapper] = {}
-        for row in await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None):
+        backlog = await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None)
+        async for row in Sliced(backlog, 128):
             queue = row.queue.tail if physical else row.queue
             table[MQ(brokerName=queue.broker_name, queueId=queue.number, topic=info.name)] = OffsetWrapper(
                 brokerOffset=queue.bounds()[1] if physical else row.end,

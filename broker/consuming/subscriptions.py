@@ -110,9 +110,17 @@ class SubscriptionRegistry(Component):
 
         Return None if the group has no subscription, or leaves the choice to its client.
         """
-        info = self._tables.groups.get(group)
-        found = self.get(info, topic) if info is not None and self._is_tracked(group, topic.name) else None
+        found = self._tracked(group, topic)
         return None if found is None else found.start_of(queue)
+
+    def has_starts(self, group: str, topic: Topic) -> bool:
+        """Return whether `start` knows where a group starts in every queue of a topic."""
+        found = self._tracked(group, topic)
+        return found is not None and found.start != "client"
+
+    def _tracked(self, group: str, topic: Topic) -> Subscription | None:
+        info = self._tables.groups.get(group)
+        return self.get(info, topic) if info is not None and self._is_tracked(group, topic.name) else None
 
     def pop_policy(self, group: GroupInfo, topic: str) -> RetryPolicy:
         """Return the retry policy for a group's popped messages of a topic, with its consumers' own limit."""

@@ -80,7 +80,7 @@ async def test_a_full_pop_passes_over_the_other_queues_of_a_wide_topic(autojump_
             await create(user, topic, queues)
             for queue in range(queues):
                 await user.send(topic, b"x", queue=queue)
-        assert await cost(PopUser(user, "a", "wide").pop(1)) < 4 * await cost(PopUser(user, "b", "narrow").pop(1))
+        assert await cost(PopUser(user, "a", "wide").pop(1)) < 2 * await cost(PopUser(user, "b", "narrow").pop(1))
 
 
 @pytest.mark.parametrize("is_young", [True, False])

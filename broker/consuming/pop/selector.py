@@ -184,12 +184,6 @@ class PopSelector(Component):
             raise NotInMemory(queue)
         return first if young else end if start is None else min(max(first, start), end)
 
-    def _has_start(self, wait: PopWait, cursor: Cursor, queue: Queue) -> bool:
-        """Return whether a later pop would miss nothing that is sent to a queue from now on."""
-        if cursor.committed is not None:
-            return True
-        return self._subscriptions.start(wait.group, queue.topic, queue.number) is not None
-
     def gather(self, wait: PopWait) -> Gathered:
         """Select the messages that are available now, without leasing them. Raises `Refused`."""
         if wait.active and not wait.query_only:
@@ -223,15 +217,17 @@ class PopSelector(Component):
     def _gather(self, wait: PopWait) -> Gathered:
         gid, got, cold = wait.subscription.gid, Gathered(), None
         capacity, left, used = self._config.hot_bytes, wait.count, 0
+        has_starts = False
         for examined, (flag, queue) in enumerate(self.queues(wait)):
+            if examined == QUEUES_PER_POP:
+                has_starts = self._subscriptions.has_starts(wait.group, topic_of(self._admission.view, wait.topic))
+            if has_starts and left <= 0 and got.rest:
+                break
             cursor = self._cursors.at(gid, queue.key)
-            is_optional = examined >= QUEUES_PER_POP and self._has_start(wait, cursor, queue)
-            if is_optional and left <= 0 and got.rest:
-                continue
             if not wait.ordered and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
                 continue
-            if is_optional and cursor.committed == queue.bounds()[1] and not cursor.unfinished:
+            if examined >= QUEUES_PER_POP and cursor.committed == queue.bounds()[1] and not cursor.unfinished:
                 continue
             part = self.part(wait, flag, cursor, queue, left)
             if part is None:
@@ -250,7 +246,7 @@ class PopSelector(Component):
                     capacity = 0 if part.incomplete else capacity - part.size
             if wait.by_priority and part.has_more and part.refusal is None:
                 capacity = 0
-            if is_optional and part.is_untouched and len(got.parts) >= QUEUES_PER_POP:
+            if has_starts and part.is_untouched and len(got.parts) >= QUEUES_PER_POP:
                 continue
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
