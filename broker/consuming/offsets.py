@@ -205,11 +205,7 @@ class OffsetCommits(Component):
             self._observe(header, reply)
         key = (header.consumer_group, header.topic, header.queue_id)
         newest, peer = self._newest.get(key), header.origin or reply.peer
-        commits = bool(header.sys_flag & PullFlag.COMMIT_OFFSET) and header.commit_offset >= 0
         if newest is None or newest.peer != peer:
-            if self._admission.admitting and self._is_member(header):
-                offset = header.commit_offset if commits else header.queue_offset
-                self._rewind.rewind_unknown(*key, offset, is_commit=commits)
             if len(self._newest) >= PULLERS_MAX and newest is None:
                 del self._newest[next(iter(self._newest))]
             self._newest[key] = _Puller(peer)
@@ -217,7 +213,7 @@ class OffsetCommits(Component):
                 self._commit(header, reply, header.queue_offset, first_poll=True)
         if self._admission.fenced:
             self._admission.note_pull(header.consumer_group, header.topic, header.queue_id, header.queue_offset)
-        if commits:
+        if _has_commit(header):
             self._commit(header, reply, header.commit_offset, first_poll=False)
 
     @background_task
@@ -256,17 +252,16 @@ class OffsetCommits(Component):
         return is_pushed or bool(header.sys_flag & PullFlag.LITE_PULL)
 
     def _commit(self, header: PullHeader, reply: ReplyTo, offset: int, *, first_poll: bool) -> None:
+        place, is_commit = (header.consumer_group, header.topic, header.queue_id), _has_commit(header)
         try:
-            self._admission.commit_offset(
-                header.consumer_group,
-                header.topic,
-                header.queue_id,
-                offset,
-                newest_puller=not first_poll,
-                first_poll=first_poll,
-            )
+            self._rewind.rewind_unknown(*place, header.commit_offset if is_commit else offset, is_commit=is_commit)
+            self._admission.commit_offset(*place, offset, newest_puller=not first_poll, first_poll=first_poll)
         except (Refused, NotLeading, Overloaded):
             # This commit was not acknowledged, and the client's next one supersedes it.
             return
         self._subscribe(header.consumer_group, header.topic, reply)
         self._counters.offsets_committed += not first_poll
+
+
+def _has_commit(header: PullHeader) -> bool:
+    return bool(header.sys_flag & PullFlag.COMMIT_OFFSET) and header.commit_offset >= 0

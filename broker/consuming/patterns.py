@@ -58,6 +58,9 @@ class PatternMatches:
     def _starting_with(self, prefix: str) -> Iterator[str]:
         return chain([prefix], takewhile(lambda name: name.startswith(prefix), self._topics.sorted_names.after(prefix)))
 
+    def _has_more_than(self, prefix: str, count: int) -> bool:
+        return any(islice(self._starting_with(prefix), count, None))
+
     async def _update(self, matches: _Matches, pattern: str, accounts: tuple[str, ...]) -> None:
         topics, prefix = self._topics, pattern.partition("*")[0]
         changes, size = topics.changes, len(matches.names)
@@ -65,7 +68,7 @@ class PatternMatches:
         if matches.changes is not None:
             # Checking the topics with the prefix is cheaper than checking the changes if there are fewer of them.
             missed = changes - matches.changes
-            if missed <= FEW_CHANGES or next(islice(self._starting_with(prefix), min(missed, SLICE), None), None):
+            if missed <= FEW_CHANGES or self._has_more_than(prefix, min(missed, SLICE)):
                 names = topics.changed_since(matches.changes)
         if names is None:
             matches.changes = None

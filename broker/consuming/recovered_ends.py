@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-import trio
-
-from broker.hooks import Component, leader_task
+from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
-from broker.metadata.row_kinds import RECOVERED_AT
+from broker.log.requests import Refused
+from broker.metadata.row_kinds import RECOVERED_AT, REWOUND_AT
+from broker.metadata.topics import Topic
 from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.topics.queue import Queue
@@ -31,40 +31,30 @@ class RecoveredEnds(Component):
     def __init__(self, admission: Admission, queues: Queues) -> None:
         self._admission = admission
         self._queues = queues
-        self._ends: dict[int, int] | None = None
-        """By queue key. None if no consumers are expected back."""
-        self._highest_topic = 0
+        self.by_key: dict[int, int] = {}
+        """A queue that is not listed is newer than the recovery, or has not been looked up yet."""
 
-    @property
-    def is_recent(self) -> bool:
-        return self._ends is not None
+    def apply_to(self, topic: Topic) -> bool:
+        """Return whether a topic's consumers are still expected back. Logical queues resume some time later."""
+        since_ms = self._admission.view.tables.rows.single(REWOUND_AT if topic.renumbers else RECOVERED_AT)
+        return since_ms is not None and self._admission.log_time() < since_ms + RETURN_MS
 
     def of(self, queue: Queue) -> int:
-        """Return a queue's end at a recent recovery, or else its current end. Logical queues are rewound separately."""
-        first, end = queue.bounds()
-        if self._ends is None or queue.topic.renumbers:
-            return end
-        return first if queue.topic.tid > self._highest_topic else max(first, self._ends.get(queue.key, end))
+        """Return a queue's end at the recovery, or its first offset if that is unknown."""
+        return max(queue.bounds()[0], self.by_key.get(queue.key, 0))
 
     @leader_task
-    async def run_term(self) -> None:
-        tables = self._admission.view.tables
-        recovered_ms = tables.rows.single(RECOVERED_AT)
-        if recovered_ms is None or (left_ms := recovered_ms + RETURN_MS - self._admission.log_time()) <= 0:
+    async def find_all(self) -> None:
+        recovered_ms = self._admission.view.tables.rows.single(RECOVERED_AT)
+        if recovered_ms is None:
             return
-        self._ends, self._highest_topic = {}, tables.topics.highest
-        try:
-            with trio.move_on_after(left_ms / 1000):
-                await self._find(self._ends, recovered_ms)
-                await trio.sleep_forever()
-        finally:
-            self._ends = None
-
-    async def _find(self, ends: dict[int, int], recovered_ms: int) -> None:
-        async for topic in Sliced(self._admission.state.topics.all(), 16):
-            async for queue in Sliced(() if topic.renumbers else self._queues.served(topic), 16):
+        async for topic in Sliced(self._admission.state.topics.all(), 64):
+            async for queue in Sliced(self._queues.served(topic) if self.apply_to(topic) else (), 16):
                 try:
-                    ends[queue.key] = await queue.offset_at(recovered_ms)
-                except (LookupError, OSError, StoreError) as error:
+                    self.by_key[queue.key] = await queue.offset_at(recovered_ms)
+                except (LookupError, OSError, Refused, StoreError) as error:
                     log.warning("cannot find where a queue ended", extra={"topic": topic.name, "error": str(error)})
-                    ends[queue.key] = 0
+
+    @on_term_end
+    def end_term(self) -> None:
+        self.by_key.clear()

@@ -6,7 +6,7 @@ them. A reset redirects it, and fences its commits. Pop consumers keep no positi
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from broker.consuming.cursor import Cursors
@@ -21,6 +21,7 @@ from broker.metadata.row_kinds import DOUBTED_FOR, REWOUND_AT, REWOUND_FOR
 from broker.metadata.topics import Topic
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
+from broker.topics.queue import Queue
 from broker.topics.resolver import Queues
 
 __all__ = ["RecoveryRewind"]
@@ -60,37 +61,36 @@ class RecoveryRewind(Component):
         await self._admission.settle()
         await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
 
-    async def rewind_queues(self, topic: Topic, queues: Sequence[int]) -> None:
-        """Do the same for logical queues in doubt, before they resume.
-
-        The subscription may be lost with the queue's arrival. Its running members then return to the queue's start.
-        """
-        readers = set(self._admission.leader_term.readers_of(topic.name))
+    async def rewind_queues(self, topic: Topic, ends: Mapping[int, int]) -> None:
+        """Do the same for logical queues in doubt, before they resume. `ends` are their ends, by number."""
+        self._ends.by_key |= {key_of(topic.tid, number): end for number, end in ends.items()}
         async for group in Sliced(self._state.groups.all(), 64):
-            offsets = self._state.offsets.of_group(group.gid)
-            await self._reset(
-                group, self._positions(group, topic, queues, offsets, 0 if group.name in readers else None)
-            )
+            await self._reset(group, self._positions(group, topic, ends, self._state.offsets.of_group(group.gid)))
         await self._admission.apply([REWOUND_AT.put(self._admission.log_time())])
 
     def rewind_unknown(self, group: str, topic: str, number: int, offset: int, *, is_commit: bool = True) -> None:
-        """Do the same for a member that commits or pulls at `offset` soon after, if its group has no offset there.
+        """Do the same for a consumer that commits or pulls at `offset` soon after, if its group has no offset there.
 
         Raises the errors of `Admission.put_ops`.
         """
-        info = self._admission.view.topic(topic.encode()) if self._ends.is_recent else None
-        queue = None if info is None or info.renumbers else self._queues.find(key_of(info.tid, number))
-        if queue is None:
+        info = self._admission.view.topic(topic.encode())
+        if info is None or not self._ends.apply_to(info) or not 0 <= number < info.queue_count:
             return
-        gid, end = self._admission.ensure_group(group).gid, self._ends.of(queue)
-        if self._admission.committed(gid, queue.key) is not None:
+        queue, gid = self._queues.find(key_of(info.tid, number)), self._admission.ensure_group(group).gid
+        if queue is None or self._admission.committed(gid, queue.key) is not None:
             return
-        if not is_commit and offset > end:  # it may have finished nothing yet
-            start = 0 if queue.young() else self._subscriptions.start(group, queue.topic, number)
-            offset = end if start is None else start
         self._subscriptions.ensure(group, topic, Usage(), "client")
+        end = self._ends.of(queue)
+        if not is_commit and offset > end:
+            offset = self._start_of(group, queue, default=end)  # it may have finished none of what it has pulled
         target = max(queue.bounds()[0], min(offset, end))
-        self._admission.put_ops([Reset(gid, [(queue.topic.tid, number, target)], "recovered")])
+        self._admission.put_ops([Reset(gid, [(info.tid, number, target)], "recovered")])
+
+    def _start_of(self, group: str, queue: Queue, default: int) -> int:
+        if queue.young():
+            return 0
+        start = self._subscriptions.start(group, queue.topic, queue.number)
+        return default if start is None else start
 
     async def _reset(self, group: GroupInfo, rows: list[tuple[int, int, int]]) -> None:
         for at in range(0, len(rows), ROWS_MAX):
@@ -99,12 +99,7 @@ class RecoveryRewind(Component):
                 self._admission.put_ops([Reset(group.gid, rows[at : at + ROWS_MAX], "recovered")])
 
     def _positions(
-        self,
-        group: GroupInfo,
-        topic: Topic,
-        queues: Sequence[int],
-        offsets: Mapping[int, int],
-        default: int | None = None,
+        self, group: GroupInfo, topic: Topic, queues: Iterable[int], offsets: Mapping[int, int]
     ) -> list[tuple[int, int, int]]:
         found = self._subscriptions.get(group, topic)
         if (found is not None and found.mode != "pull") or bound_topic(group):
@@ -112,8 +107,7 @@ class RecoveryRewind(Component):
         rows = []
         for queue in queues:
             key = key_of(topic.tid, queue)
-            start = None if found is None else found.start_of(queue)
-            offset = offsets.get(key, default if start is None else start)
+            offset = offsets.get(key, None if found is None else found.start_of(queue))
             if offset is not None and not self._cursors.is_popped(group.gid, key):
                 rows.append((topic.tid, queue, offset))
         return rows

@@ -110,15 +110,11 @@ class SubscriptionRegistry(Component):
 
         Return None if the group has no subscription, or leaves the choice to its client.
         """
-        found = self._tracked(group, topic)
+        found = self.tracked(group, topic)
         return None if found is None else found.start_of(queue)
 
-    def has_starts(self, group: str, topic: Topic) -> bool:
-        """Return whether `start` knows where a group starts in every queue of a topic."""
-        found = self._tracked(group, topic)
-        return found is not None and found.start != "client"
-
-    def _tracked(self, group: str, topic: Topic) -> Subscription | None:
+    def tracked(self, group: str, topic: Topic) -> Subscription | None:
+        """Like `get`, by the group's name. Retry topics and the system's groups have no subscriptions."""
         info = self._tables.groups.get(group)
         return self.get(info, topic) if info is not None and self._is_tracked(group, topic.name) else None
 
@@ -275,7 +271,10 @@ class SubscriptionRegistry(Component):
         if start == "last" and self.by_pattern(info, name) is not None:
             start = "client"  # start at the time of the pattern subscription
         queues = () if start == "first" else self._queues.served(topic)
-        ends = {each.number: self._recovered.of(each) for each in queues}
+        if self._recovered.apply_to(topic):
+            ends = {queue.number: self._recovered.of(queue) for queue in queues}
+        else:
+            ends = {queue.number: queue.bounds()[1] for queue in queues}
         created = usage.applied_to(Subscription(self._admission.log_time(), start, _by_number(ends)))
         self._admission.put_ops([created.op(info.gid, name)])
         return True

@@ -267,13 +267,18 @@ class OwnershipCheck(Component):
             if (problem := await self._problem_of(self._adopt(addresses, topic, queue, claim, reports[claim.group])))
         }
         if resuming := sorted((await self._owners.topic(topic)).mapping.doubted - waiting.keys()):
-            await self._rewind.rewind_queues(await self._owners.topic(topic), resuming)
+            info = await self._owners.topic(topic)
+            await self._rewind.rewind_queues(info, {queue: self._end_of(info, queue) for queue in resuming})
             info = await self._owners.topic(topic)
             mapping = replace(info.mapping, leaving=info.mapping.leaving.difference(resuming))
             await self._admission.apply([info.changed(mapping)])
             log.info("logical queues resumed", extra={"topic": topic, "queues": resuming})
         for problem in waiting.values():
             raise _unavailable(problem)
+
+    def _end_of(self, info: LogicalTopic, queue: int) -> int:
+        stored = self._admission.view.next_offset(key_of(info.tid, info.mapping.chains[queue][-1].queue))
+        return info.mapping.end(queue, stored)
 
     async def _grow(self, topic: str, total: int, reports: Mapping[str, _Report], claims: Mapping[int, _Claim]) -> None:
         """Restore the topic and its number of queues, and create those of the new queues that nobody has."""

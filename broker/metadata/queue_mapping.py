@@ -149,8 +149,8 @@ class QueueMapping:
         return replace(self, chains={**self.chains, **chains})
 
     def end(self, queue: int, size: int) -> int:
-        """Return the logical end offset of what is readable in an owned queue whose open item has `size` messages."""
-        chain = self.owned[queue]
+        """Return the logical end offset of what is readable in a queue whose open item has `size` messages."""
+        chain = self.chains[queue]
         return chain[-2].end if chain[-1].start == UNDECIDED else chain[-1].start + size
 
     def sealed_after(self, queue: int, offset: int) -> int:

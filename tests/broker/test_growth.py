@@ -93,6 +93,7 @@ async def test_a_group_misses_nothing_in_the_queues_that_its_first_pop_passed_ov
         with patch("broker.topics.queue.YOUNG_BYTES", 1 << 30 if is_young else 0):
             await send(consumer, 200, queues=200)
             found = await consumer.pop(1, init_mode=1)
+        with patch("broker.topics.queue.YOUNG_BYTES", 0):
             await send(consumer, 200, queues=200, first=200)
             while more := await consumer.pop(init_mode=1):
                 found += more

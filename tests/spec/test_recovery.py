@@ -217,9 +217,9 @@ async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mod
     assert received[3:] == ["new"] * sent
 
 
-@pytest.mark.parametrize("commits_first", [False, True])
+@pytest.mark.parametrize("first", ["heartbeat", "commit", "pull"])
 @in_cluster
-async def test_so_does_a_rocketmq_consumer(sim, commits_first):
+async def test_so_does_a_rocketmq_consumer(sim, first):
     async with sim.client() as mq:
         survivor = await outdated_store(sim, mq)
         await lose_three_messages(sim, mq, survivor)
@@ -231,8 +231,9 @@ async def test_so_does_a_rocketmq_consumer(sim, commits_first):
         member = {"groupName": "g", "consumeType": "CONSUME_PASSIVELY", "messageModel": "CLUSTERING"}
         member |= {"consumeFromWhere": "CONSUME_FROM_LAST_OFFSET", "subscriptionDataSet": [{"topic": "jobs"}]}
         body = json.dumps({"clientID": "java", "consumerDataSet": [member]}).encode()
-        await mq.admin.invoke(address, Command(code=RequestCode.HEART_BEAT, body=body))
-        if commits_first:
+        if first != "pull":
+            await mq.admin.invoke(address, Command(code=RequestCode.HEART_BEAT, body=body))
+        if first == "commit":
             commit = Command(code=RequestCode.UPDATE_CONSUMER_OFFSET, ext=place | {"commitOffset": "4"})
             await mq.admin.invoke(address, commit)
         pull = place | {"queueOffset": "4", "commitOffset": "4", "maxMsgNums": "32", "sysFlag": "5"}
@@ -311,6 +312,38 @@ async def test_messages_in_flight_are_delivered_again_when_the_arrival_of_their_
     async with mq.pop("t", group="g") as messages:
         with trio.fail_after(30):
             assert (await anext(messages)).text == "unfinished"
+
+
+@with_logical_queues
+async def test_consumers_of_logical_queues_whose_subscriptions_are_lost_miss_nothing_new(cluster, mq, place):
+    sim, received = cluster.sim, {"subscribe": [], "pop": []}
+    host, worker = sim.worker(1)
+
+    async def consume(far, mode):
+        async with getattr(far, mode)("t", group=mode, start=Start.LAST) as messages:
+            async for message in messages:
+                received[mode].append(message.text)
+                await message.ack()
+
+    with patch("broker.topics.queue.YOUNG_BYTES", 0):
+        await mq.send("t", "before")
+        await trio.sleep(1)
+        copies = {group: lost_moves.copy_of(sim, group) for group in sim.groups}
+        async with worker as far, trio.open_nursery() as nursery:
+            for mode in received:
+                nursery.start_soon(consume, far, mode)
+            await trio.sleep(2)
+            await mq.send("t", "lost")
+            await trio.sleep(1)
+            sim.net.partition(host, sim.nodes[0].ip)
+            await lost_moves.recover_from(sim, copies)
+            await trio.sleep(18)
+            for _ in range(3):
+                await mq.send("t", "new")
+            sim.net.heal()
+            await trio.sleep(70)
+            nursery.cancel_scope.cancel()
+    assert received == {mode: ["lost", "new", "new", "new"] for mode in received}
 
 
 @with_logical_queues

@@ -413,7 +413,10 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
             raise group_is_down(group)
         if not preview:
             await _forget(session, group)
-        return [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
+        lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
+        if others := ", ".join(sorted(info.missing.keys() - {group})):
+            lines.append(f"{others} is down too: if a name server restarts before it returns, repeat this command")
+        return lines
     if group not in known:
         raise NoRoute(f"replica group {group} does not exist", advice=f"available: {', '.join(known)}")
     addresses = [address for _, address in sorted(known[group].brokerAddrs.items(), reverse=True)]  # the leader last

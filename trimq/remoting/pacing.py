@@ -79,7 +79,10 @@ class Pacing:
 
 def frames_for_turn(served: int, took_s: float, most: int) -> int:
     """Return how many of a connection's requests to serve at a time, given how long the last ones took."""
-    return most if took_s * most <= TURN_S * served else min(most, max(METERED_FRAMES, int(TURN_S * served / took_s)))
+    if took_s * most <= TURN_S * served:
+        return most
+    affordable = int(TURN_S * served / took_s)
+    return min(most, max(METERED_FRAMES, affordable))
 
 
 class Turns:

@@ -1,9 +1,9 @@
 """The server side of remoting connections, on Trio.
 
-Each connection has a *reader* task. It splits the received data into frames, passes all frames of one read to the
-service in one synchronous call, and sends the responses. If the socket cannot accept them immediately, a *writer* task
-sends the rest. A request never gets its own task and never waits for another connection. A request that must wait, for
-a commit or in a long poll, becomes an entry in one of the service's tables, and the service calls `Connection.send`
+Each connection has a *reader* task. It splits the received data into frames, passes them to the service in synchronous
+calls, and sends the responses. If the socket cannot accept them immediately, a *writer* task sends the rest. In a
+burst, connections take turns (`trimq.remoting.pacing`). A request never gets its own task. One that must wait, for a
+commit or in a long poll, becomes an entry in one of the service's tables, and the service calls `Connection.send`
 later.
 
 `ServerLimits` bounds the cost of one client. Unread responses pause reading from that client. A stalled frame, idleness
@@ -82,7 +82,7 @@ class Service(Protocol):
     """The handler of remoting requests. The connection's reader task calls both methods, which must not block."""
 
     def on_frames(self, conn: Connection, frames: Sequence[bytes], /) -> bool | None:
-        """Handle all frames of one read, in order. The frames have no length prefix.
+        """Handle consecutive frames of one read, in order. The frames have no length prefix.
 
         Return False if none was admitted because the client is not authenticated (see
         `ServerLimits.unauthenticated_max`).

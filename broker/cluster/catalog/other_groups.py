@@ -6,16 +6,19 @@ so that tools, and a group that has been recovered, still know that the cluster 
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from broker.config import BrokerConfig
 from broker.log.admission import Admission
 from broker.metadata.row_kinds import OTHER_GROUPS
+from broker.replication.base import Overloaded
 from trimq.wire.body.route import ClusterInfo
 
 __all__ = ["remember_groups"]
 
 
 def remember_groups(config: BrokerConfig, admission: Admission, info: ClusterInfo) -> None:
-    """Add the groups that a name server lists, and drop the removed ones. Raises the errors of `Admission.put_ops`."""
+    """Add the groups that a name server lists, and drop the removed ones. Raises `NotLeading`."""
     if not isinstance(info.removedGroups, list):
         return  # this name server could never make us forget one
     known = admission.view.tables.rows.single(OTHER_GROUPS) or {}
@@ -23,7 +26,8 @@ def remember_groups(config: BrokerConfig, admission: Admission, info: ClusterInf
     for name, broker in sorted((info.missing | info.brokerAddrTable).items()):
         if broker.cluster != config.cluster_name or name == config.broker_name:
             wanted.pop(name, None)
-        elif broker.brokerAddrs:
-            wanted.setdefault(name, min(broker.brokerAddrs.values()))
+        elif broker.brokerAddrs and wanted.get(name) not in broker.brokerAddrs.values():
+            wanted[name] = min(broker.brokerAddrs.values())
     if wanted != known:
-        admission.put_ops([OTHER_GROUPS.put(wanted)])
+        with suppress(Overloaded):  # the next poll tries again
+            admission.put_ops([OTHER_GROUPS.put(wanted)])

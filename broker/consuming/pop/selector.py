@@ -37,6 +37,7 @@ from broker.metadata.clients import ClientTable
 from broker.metadata.ops import queue_of, tid_of
 from broker.metadata.retry_topics import pop_retries
 from broker.metadata.state import Deleted
+from broker.metadata.subscriptions import Subscription as StoredSubscription
 from broker.replication.base import RoleEvent
 from broker.server.metrics import Counters
 from broker.server.request import Refused
@@ -217,13 +218,17 @@ class PopSelector(Component):
     def _gather(self, wait: PopWait) -> Gathered:
         gid, got, cold = wait.subscription.gid, Gathered(), None
         capacity, left, used = self._config.hot_bytes, wait.count, 0
-        has_starts = False
+        record: StoredSubscription | None = None  # only past the first queues
         for examined, (flag, queue) in enumerate(self.queues(wait)):
             if examined == QUEUES_PER_POP:
-                has_starts = self._subscriptions.has_starts(wait.group, topic_of(self._admission.view, wait.topic))
-            if has_starts and left <= 0 and got.rest:
+                record = self._subscriptions.tracked(wait.group, topic_of(self._admission.view, wait.topic))
+            is_full = left <= 0 and got.rest > 0
+            if is_full and record is not None and not record.ends:
                 break
             cursor = self._cursors.at(gid, queue.key)
+            can_wait = record is not None and _has_fixed_start(record, cursor, queue)
+            if is_full and can_wait:
+                continue
             if not wait.ordered and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
                 continue
@@ -246,7 +251,7 @@ class PopSelector(Component):
                     capacity = 0 if part.incomplete else capacity - part.size
             if wait.by_priority and part.has_more and part.refusal is None:
                 capacity = 0
-            if has_starts and part.is_untouched and len(got.parts) >= QUEUES_PER_POP:
+            if can_wait and part.is_untouched and len(got.parts) >= QUEUES_PER_POP:
                 continue
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
@@ -423,6 +428,12 @@ class PopSelector(Component):
             self._cached_by_name.clear()
             self._skipped.clear()
             self._full.clear()
+
+
+def _has_fixed_start(record: StoredSubscription, cursor: Cursor, queue: Queue) -> bool:
+    """Return whether a later pop would start at the same offset in this queue, even if this one logs nothing."""
+    start = record.start_of(queue.number)
+    return cursor.committed is not None or start == 0 or (start is not None and queue.young() is False)
 
 
 async def _look_up_start(wait: PopWait, queue: Queue) -> Gathered:
