@@ -503,6 +503,7 @@ class BrokerConfig:
     pool_queue: int = _key("sendThreadPoolQueueCapacity", values.integer(16, 1_000_000), 10_000)
     """The number of requests that may wait in one worker pool before new ones get SYSTEM_BUSY."""
     held_pulls_max: int = _key("pullThreadPoolQueueCapacity", values.integer(16, 10_000_000), 100_000)
+    idempotency_keys_max: int = _key("idempotencyKeysMax", values.integer(2, 100_000_000), 400_000)
     connections_per_address: int = _key("maxConnectionsPerAddress", values.integer(0, 1_000_000), 0)
     max_frame_bytes: int = _key("maxFrameSize", values.integer(1 << 16, 16 * _MIB, unit="bytes"), 16 * _MIB)
 

@@ -19,6 +19,7 @@ from trimq.errors import TrimqError
 from trimq.wire.body.group import FEATURE_OF_LEVEL, Hello
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.reasons import Reason
 
 __all__ = ["Peers"]
 
@@ -102,6 +103,18 @@ class Peers(Component):
                     "or upgrade it first",
                 )
         await self._admission.apply([ops.FeatureLevel(level)])
+
+    async def require_level_7(self, feature: str) -> None:
+        """Raise `Refused` unless the replica group is at level 7. A new one gets a moment to reach it."""
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
+            while self._admission.view.tables.settings.feature_level < ops.LEVEL_7:  # noqa: ASYNC110  (it is rare)
+                await trio.sleep(FIRST_PAUSE_S)
+            return
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER,
+            f"feature level 7 is needed for {feature}: start and upgrade all replicas, and remove maxFeatureLevel",
+            Reason.LEVEL_TOO_LOW.ext,
+        )
 
     async def hello(self, address: str) -> Command | None:
         """Return a replica's response to HELLO, or None if the request fails."""

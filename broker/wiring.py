@@ -34,6 +34,9 @@ from broker.cluster.catalog.reconciling import LoginGuard, Reconciler
 from broker.cluster.catalog.requests import CatalogRequests
 from broker.cluster.catalog.sources import CatalogSources
 from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster.idempotency.keys import Keys
+from broker.cluster.idempotency.placement import Placements
+from broker.cluster.idempotency.sends import OnceProcessor
 from broker.cluster.joining import InSyncRecorder
 from broker.cluster.live_config import LiveConfig
 from broker.cluster.registration import Registration, SystemTopics
@@ -48,6 +51,7 @@ from broker.consuming.delayed_retries import DelayedRetryCounts
 from broker.consuming.deleted_retries import DeletedRetries
 from broker.consuming.expiry import LeaseExpiry
 from broker.consuming.holds import QueueHolds
+from broker.consuming.keeping import Keeping
 from broker.consuming.leaderless import Leaderless
 from broker.consuming.lite.requests import LiteProcessor
 from broker.consuming.long_poll import HoldTable, LongPolling
@@ -69,6 +73,7 @@ from broker.consuming.redrive import RedriveMarks
 from broker.consuming.rewinding import RecoveryRewind
 from broker.consuming.send_back import SendBackProcessor
 from broker.consuming.subscriptions import SubscriptionRegistry
+from broker.consuming.unfinished import Unfinished
 from broker.deferred.cron_schedules import CronSchedules
 from broker.deferred.delay import DelayLevels
 from broker.deferred.delay_routing import DelayRouter, Wheel
@@ -231,7 +236,13 @@ class Wiring:
             DelayedRetryCounts(state, store),
             cursors,
         )
+        add(
+            Keeping(state, store, admission, replicator, Unfinished(state, store, self.subscriptions, backlog, cursors))
+        )
         producing = self._producing(peers, reach)
+        keys = add(Keys(config.idempotency_keys_max, admission, replicator, store.ages))
+        placements = add(Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys))
+        add(OnceProcessor(config, admission, counters, producing.pipeline, keys, placements))
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)

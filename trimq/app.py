@@ -1,11 +1,15 @@
-"""A framework for services that consist of message handlers.
+"""A framework for services that consist of background tasks and message handlers.
 
     from trimq.app import App
 
     app = App()
 
-    @app.on("orders", group="billing", to="bills")
-    async def bill(order: Order) -> Bill:
+    @app.task(timeout=30)
+    async def bill(order_id: int, amount: Decimal) -> Invoice:
+        ...
+
+    @app.on("orders", group="audit")
+    async def record(order: Order) -> None:
         ...
 
 Run it with `trimq run module:app`, with `app.run()`, or inside a web application: `FastAPI(lifespan=app.lifespan)`.
@@ -17,9 +21,10 @@ import inspect
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
+    AbstractContextManager,
     AsyncExitStack,
     asynccontextmanager,
     contextmanager,
@@ -33,7 +38,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast, overload
 
 import anyio
 import anyio.abc
@@ -51,9 +56,10 @@ from trimq.client.model import EVERYTHING, Filter, Received, Start
 from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
+from trimq.client.request_reply import refuse_late_retry
 from trimq.client.signals import stopping_at_signals
 from trimq.client.timing import deadline_for, open_background
-from trimq.client.unawaited import Calls, checking_calls, recording, require_awaited
+from trimq.client.unawaited import Calls, checking_calls, is_in_handler, noted, noting, recording, require_awaited
 from trimq.errors import BadRequest, Denied, NoRoute
 from trimq.escape import escape
 from trimq.logs import library_log
@@ -61,26 +67,36 @@ from trimq.message.allocation import AllocationStrategy
 from trimq.message.names import DLQ_PREFIX, check_topic
 from trimq.message.properties import DLQ_REASON
 from trimq.message.retry import RetryPolicy
+from trimq.outbox import Relay, open_relay
+from trimq.tasks import Job, JobFailed, Task, injected
+from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
+from trimq.tasks.resources import Resources, annotations_of
+from trimq.tasks.task import Definition
 
 if TYPE_CHECKING:
     from trimq import blocking
 
-__all__ = ["App", "CallNext", "HandlerOptions", "Middleware"]
+__all__ = ["App", "CallNext", "HandlerOptions", "Job", "JobFailed", "Middleware", "Task", "injected"]
 
 log = library_log(__name__)
 
 CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
 """A function that runs the remaining middleware and the handler, and returns the handler's result."""
 Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
+_Supply: TypeAlias = Callable[[object], object]
+_Read: TypeAlias = Callable[[Received, _Supply], object]
 
 F = TypeVar("F", bound=Callable[..., object])
 M = TypeVar("M", bound=Middleware)
 
 _message_scope: ContextVar[anyio.CancelScope | None] = ContextVar("message_scope", default=None)
 """The scope around the current message's middleware, if its handler may run in a thread."""
-R = TypeVar("R", bound=Callable[[], AsyncIterator[object]])
+R = TypeVar("R", bound=Callable[..., AsyncIterator[object]])
+P = ParamSpec("P")
+T = TypeVar("T")
 
 STOP_POLL_S = 0.1
+NOT_AWAITED = "the handler did not await a send: write `await` before it, or in a plain `def` use .blocking"
 
 _thread_calls: ContextVar[Calls | None] = ContextVar("thread_calls", default=None)
 """In the thread of a plain handler, the coroutines that it has created through `app.mq`."""
@@ -110,6 +126,7 @@ class _Handler:
     function: Callable[..., object]
     filter: Filter
     to: str | None
+    task: Definition | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,10 +149,11 @@ class _Run:
     thread: int
     """The thread of the event loop."""
     consumers: list[PopConsumer | PushConsumer] = field(default_factory=list)
+    resources: dict[object, object] = field(default_factory=dict)
 
 
 class App:
-    """A service that consists of message handlers, which are registered with `on`.
+    """A service that consists of tasks and message handlers, which are registered with `task` and `on`.
 
     Run it with `trimq run module:app`, `run`, `open` or `lifespan`.
 
@@ -159,7 +177,8 @@ class App:
         self._shutdown_timeout = shutdown_timeout
         self._groups: dict[str, _Group] = {}
         self._middleware: list[Middleware] = []
-        self._resources: list[Callable[[], AbstractAsyncContextManager[object]]] = []
+        self._resources = Resources()
+        self._tasks: list[Definition] = []
         self._runs: list[_Run] = []
         self._hosted = False
         """True while a test fixture runs the application."""
@@ -172,7 +191,7 @@ class App:
         """
         run = self._current_run()
         if run.thread == threading.get_ident():
-            return run.client
+            return cast(Client, _InHandler(run.client)) if is_in_handler() else run.client
         return cast(Client, _FromOtherThread(run.client, run, _thread_calls.get()))
 
     @property
@@ -192,7 +211,56 @@ class App:
             )
         return next((run for run in runs if run.thread == threading.get_ident()), runs[0])
 
+    async def _with_client(self, work: Callable[[Client], Awaitable[T]]) -> T:
+        if not self._runs:
+            raise RuntimeError(
+                "the application is not running: use FastAPI(lifespan=app.sending) or `async with app.sending()`,"
+                " or without an event loop task.blocking"
+            )
+        run = self._current_run()
+        return await _in_loop_of(run, partial(work, run.client))
+
+    def _with_client_blocking(self, work: Callable[[Client], Awaitable[T]], timeout: float | None) -> T:
+        from trimq import blocking
+
+        is_running = bool(self._runs) and self._current_run().portal.has_thread
+        client = self.blocking if is_running else blocking.shared(self.namesrv, **self._connection)
+        return client._portal.call(partial(work, client._inner), timeout)
+
     # Declarations
+
+    @overload
+    def task(self, function: Callable[P, Coroutine[Any, Any, T]], /) -> Task[P, T]: ...
+
+    @overload
+    def task(self, function: Callable[P, T], /) -> Task[P, T]: ...
+
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+
+    def task(self, function: Callable[..., object] | None = None, /, **options: Unpack[TaskOptions]) -> object:
+        """Declare a function as a `Task`, whose `send` has a worker run it. See `TaskOptions` for the options.
+
+        Its jobs are kept until they are done, and those sent before the first worker starts are run too. Arguments and
+        results are JSON, validated against the annotations. A plain function runs in a worker thread.
+        """
+        _check_options("task", options, TaskOptions)
+        if function is None:
+            return partial(self.task, **options)
+        refuse_generator(function)
+        task = Task[..., object](self, function, settings := settings_of(function, options), self._resources)
+        if settings.group in self._groups or any(known.settings.topic == settings.topic for known in self._tasks):
+            raise BadRequest(
+                f"task {task._task.name} has the topic or consumer group of another handler",
+                advice="give it its own with @app.task(topic=...)",
+            )
+        shared = {"start": Start.FIRST, "process_s": options.get("timeout")}
+        group = _Group(options.get("concurrency", 20), True, options.get("retry"), shared)
+        _check_group(settings.topic, settings.group, group)
+        group.handlers[settings.topic] = _Handler(function, EVERYTHING, None, task._task)
+        self._groups[settings.group] = group
+        self._tasks.append(task._task)
+        return task
 
     def on(
         self,
@@ -223,12 +291,10 @@ class App:
             options: The other options of `Client.subscribe` or `Client.pop`.
         """
         shared: dict[str, Any] = {**options}
-        (PopOptions if pop else PushOptions)(topic, group=group, **shared)  # validate now, to fail at the declaration
-        check_concurrency(concurrency)
+        _check_options("on", shared, HandlerOptions)
+        _check_group(topic, group, _Group(concurrency, pop, retry, shared))
         if to is not None:
             check_topic(to)
-        if not isinstance(cast(object, retry), RetryPolicy | None):
-            raise BadRequest(f"retry={retry!r}", advice="pass trimq.RetryPolicy(max_attempts=..., delays=[...])")
         wanted = shared.pop("filter", EVERYTHING)
 
         def decorate(function: F) -> F:
@@ -263,23 +329,33 @@ class App:
     def resource(self, function: R) -> R:
         """Register an async generator that sets up a resource, yields once, and tears it down.
 
-        Setup runs before the first handler starts, and teardown after the last one ends. Use this method as a
-        decorator.
+        Setup runs before the first handler starts, and teardown after the last one ends. If it is annotated as
+        `AsyncIterator[Database]`, every parameter of type `Database` in a task, a handler or a later resource receives
+        what it yields. Use this method as a decorator.
         """
-        if not inspect.isasyncgenfunction(cast(object, function)):
-            raise BadRequest("a resource must be an `async def` function with one `yield`")
-        self._resources.append(asynccontextmanager(function))
+        self._resources.add(function)
         return function
+
+    def override(self, kind: type[T], value: T) -> AbstractContextManager[None]:
+        """Return a block in which handlers get `value` instead of the resource of this type. For tests.
+
+        If the application starts inside the block, that resource is not set up.
+        """
+        return self._resources.override(kind, value)
 
     def _needed_rights(self) -> dict[str, list[str]]:
         """Return the names that the handlers' declarations need each right of an account on."""
         handlers = [each for group in self._groups.values() for each in group.handlers.items()]
-        return {
+        rights = {
             "send": [handler.to for _, handler in handlers if handler.to is not None],
             "read": [topic for topic, _ in handlers],
             "use": list(self._groups),
             "configure": [name for name, group in self._groups.items() if group.retry],
         }
+        for task in self._tasks:
+            for right, name in TaskWorker.needed_rights(task):
+                rights.setdefault(right, []).append(name)
+        return rights
 
     # Running
 
@@ -296,34 +372,66 @@ class App:
     async def _open(
         self, namesrv: str | Sequence[str] | None, policies: Mapping[str, RetryPolicy]
     ) -> AsyncIterator[Self]:
-        dispatchers = {name: self._dispatcher(group) for name, group in self._groups.items()}
-        async with AsyncExitStack() as stack:
-            client = await stack.enter_async_context(connect(namesrv or self.namesrv, **self._connection))
-            portal = Portal(await stack.enter_async_context(_open_portal()))
-            run = _Run(client, portal, threading.get_ident())
-            self._runs.append(run)
-            stack.callback(self._runs.remove, run)
-            for resource in self._resources:
-                await stack.enter_async_context(resource())
+        readers = {name: self._readers_of(group) for name, group in self._groups.items()}
+        async with self._connected(namesrv) as run, AsyncExitStack() as stack:
+            client = run.client
+            run.resources.update(await self._resources.open(stack))
+            for reader in (reader for of_group in readers.values() for reader in of_group.values()):
+                reader.require_resources(run.resources)
+            workers = {task: await TaskWorker.start(task, client) for task in self._tasks}
             for name, policy in policies.items():
                 await _declare_policy(client, name, policy)
+            handlers = {
+                name: (self._dispatcher(group, readers[name], run, workers), group.concurrency)
+                for name, group in self._groups.items()
+            }
             for name, group in self._groups.items():
                 topics = {topic: handler.filter for topic, handler in group.handlers.items()}
                 opening = (client.pop if group.pop else client.subscribe)(topics, group=name, **group.options)
                 run.consumers.append(await stack.enter_async_context(opening))
-            await stack.enter_async_context(self._handling(run.consumers, dispatchers))
+            for worker in workers.values():
+                if (letters := worker.open_dead_letters()) is not None:
+                    run.consumers.append(consumer := await stack.enter_async_context(letters))
+                    handlers[consumer.group] = worker.store_failure, 4
+            await stack.enter_async_context(self._handling(run.consumers, handlers))
             yield self
 
     @asynccontextmanager
+    async def _connected(self, namesrv: str | Sequence[str] | None) -> AsyncIterator[_Run]:
+        async with connect(namesrv or self.namesrv, **self._connection) as client, _open_portal() as portal:
+            self._runs.append(run := _Run(client, Portal(portal), threading.get_ident()))
+            try:
+                yield run
+            finally:
+                self._runs.remove(run)
+
+    @asynccontextmanager
+    async def sending(self, _: object = None) -> AsyncIterator[None]:
+        """Return a block in which tasks can be sent, and none run. It also serves as a web application's lifespan."""
+        async with nullcontext() if self._hosted else self._connected(None):
+            yield
+
+    @asynccontextmanager
+    async def relay(self, database: str | os.PathLike[str]) -> AsyncIterator[Relay]:
+        """Set up the tasks' topics, and send the rows of an outbox, as `trimq.outbox.open_relay` does."""
+        async with nullcontext() if self._runs else self.sending():
+            client = self._current_run().client
+            for task in self._tasks:
+                await task.declare(client)
+            async with open_relay(client, os.fspath(database)) as relay:
+                yield relay
+
+    @asynccontextmanager
     async def _handling(
-        self, consumers: Sequence[PopConsumer | PushConsumer], dispatchers: Mapping[str, CallNext]
+        self, consumers: Sequence[PopConsumer | PushConsumer], handlers: Mapping[str, tuple[CallNext, int]]
     ) -> AsyncIterator[None]:
-        """Run the handlers. On exit, give running ones `shutdown_timeout` to finish, then cancel them."""
+        """Run each group's handler at its concurrency. On exit, they have `shutdown_timeout` to finish."""
         idle = [anyio.Event() for _ in consumers]
 
         async def run(consumer: PopConsumer | PushConsumer, done: anyio.Event) -> None:
+            handler, concurrency = handlers[consumer.group]
             try:
-                await consumer.run(dispatchers[consumer.group], concurrency=self._groups[consumer.group].concurrency)
+                await consumer.run(handler, concurrency=concurrency)
             finally:
                 done.set()
 
@@ -364,17 +472,22 @@ class App:
             while not stop.is_set():  # noqa: ASYNC110  (asyncio cannot wait for signals on Windows)
                 await anyio.sleep(STOP_POLL_S)
 
-    def _dispatcher(self, group: _Group) -> CallNext:
+    def _readers_of(self, group: _Group) -> dict[str, _Reader]:
+        return {topic: _Reader(handler, self._resources) for topic, handler in group.handlers.items()}
+
+    def _dispatcher(
+        self, group: _Group, readers: Mapping[str, _Reader], run: _Run, workers: Mapping[Definition, TaskWorker]
+    ) -> CallNext:
         """Return the consumer group's handler, which dispatches each message to the function for its topic."""
-        readers = {topic: _readers(handler.function) for topic, handler in group.handlers.items()}
+        supply = partial(self._resources.get, opened=run.resources)
+        has_outputs = any(handler.task or handler.to for handler in group.handlers.values())
         threads = anyio.CapacityLimiter(group.concurrency)
         under_trio = sniffio.current_async_library() == "trio"
 
         async def call_handler(message: Received) -> object:
             topic = _declared_topic(group, message)
             function = group.handlers[topic].function
-            arguments = [read(message) for read in readers[topic].positional]
-            named = {name: read(message) for name, read in readers[topic].named.items()}
+            arguments, named = readers[topic].read(message, supply)
             if not inspect.iscoroutinefunction(function):
                 async with checking_calls(message):
                     with _letting_finish(_message_scope.get() or anyio.CancelScope()):
@@ -388,16 +501,23 @@ class App:
 
         async def handle(message: Received) -> None:
             try:
-                result = await chain(message)
+                result = await noting(partial(chain, message), NOT_AWAITED)
             except Exception as error:
                 if under_trio and needs_asyncio(error):
                     raise RuntimeError(
                         "the handler uses asyncio, but the application runs on Trio:"
                         ' start it with `trimq run`, or call app.run(backend="asyncio")'
                     ) from error
+                if message.wants_reply:
+                    await refuse_late_retry(run.client.instance, message, error, group.retry)
                 raise
-            if result is not None and (to := group.handlers[_declared_topic(group, message)].to) is not None:
-                await self.mq.send(to, result)
+            if not has_outputs:
+                return
+            handler = group.handlers[_declared_topic(group, message)]
+            if handler.task is not None:
+                await workers[handler.task].store_result(message, result)
+            elif result is not None and handler.to is not None:
+                await self.mq.send(handler.to, result)
 
         async def handle_in_scope(message: Received) -> None:
             with anyio.fail_after(None) as scope:
@@ -481,12 +601,51 @@ class _FromOtherThread:
     async def _forward(
         self, method: Callable[..., Awaitable[object]], /, *arguments: object, **named: object
     ) -> object:
-        work = partial(method, *arguments, **named)
-        if self._run.thread == threading.get_ident() and self._run.portal.has_thread:
-            return await work()
-        deadline = anyio.current_effective_deadline()
-        timeout = None if deadline == inf else deadline_for(inf) - anyio.current_time()
-        return await anyio.to_thread.run_sync(self._run.portal.call, work, timeout, abandon_on_cancel=True)
+        return await _in_loop_of(self._run, partial(method, *arguments, **named))
+
+
+async def _in_loop_of(run: _Run, work: Callable[[], Awaitable[T]]) -> T:
+    """Await a call in the application's event loop, from that or any other."""
+    if run.thread == threading.get_ident() and run.portal.has_thread:
+        return await work()
+    deadline = anyio.current_effective_deadline()
+    timeout = None if deadline == inf else deadline_for(inf) - anyio.current_time()
+    return await anyio.to_thread.run_sync(run.portal.call, work, timeout, abandon_on_cancel=True)
+
+
+class _InHandler:
+    """A proxy for the client in a handler, which then fails if it does not await a send."""
+
+    __slots__ = ("_client",)
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    @property  # type: ignore[misc]  # read-only, and only for `isinstance`
+    def __class__(self) -> type:
+        return type(self._client)
+
+    def __getattr__(self, name: str) -> object:
+        found = getattr(self._client, name)
+        if name in ("send", "request", "repeat"):
+            return lambda *arguments, **named: noted(found(*arguments, **named))
+        return found
+
+
+def _check_options(decorator: str, given: Mapping[str, object], known: type) -> None:
+    if unknown := sorted(given.keys() - known.__annotations__.keys()):
+        raise TypeError(f"@app.{decorator} has no option {unknown[0]!r}; see help(App.{decorator})")
+
+
+def _check_group(topic: str, name: str, group: _Group) -> None:
+    """Validate the options of a consumer now, to fail at the declaration."""
+    kind = PopOptions if group.pop else PushOptions
+    if misplaced := sorted(group.options.keys() - inspect.signature(kind).parameters.keys()):
+        raise TypeError(f"@app.on has the option {misplaced[0]!r} only with pop={not group.pop}")
+    kind(topic, group=name, **group.options)
+    check_concurrency(group.concurrency)
+    if not isinstance(cast(object, group.retry), RetryPolicy | None):
+        raise BadRequest(f"retry={group.retry!r}", advice="pass trimq.RetryPolicy(max_attempts=..., delays=[...])")
 
 
 def _declared_topic(group: _Group, message: Received) -> str:
@@ -526,30 +685,47 @@ async def _declare_policy(client: Client, group: str, policy: RetryPolicy) -> No
             log.warning("cannot store the limit on attempts", extra={"group": group, "error": error})
 
 
-@dataclass(frozen=True, slots=True)
-class _Readers:
-    """The functions that build a handler's arguments from a message."""
+class _Reader:
+    """Builds a handler's arguments from a message and the resources."""
 
-    positional: list[Callable[[Received], object]]
-    named: dict[str, Callable[[Received], object]]
+    def __init__(self, handler: _Handler, resources: Resources) -> None:
+        self._resources = resources
+        self._task = handler.task
+        self._needs: dict[str, object] = {}
+        """The types of the parameters that receive resources."""
+        self._positional: list[_Read] = []
+        self._named: dict[str, _Read] = {}
+        if self._task is not None:
+            self._needs = {name: kind for name, kind in self._task.arguments.supplied.items() if kind is not Received}
+            return
+        function, hints = handler.function, annotations_of(handler.function)
+        bound = function.keywords if isinstance(function, partial) else {}
+        for name, parameter in inspect.signature(function).parameters.items():
+            if name in bound or parameter.kind is parameter.VAR_KEYWORD:
+                continue
+            read = self._read_of(name, hints.get(name, Received), is_injected=parameter.default is injected)
+            if parameter.kind is parameter.KEYWORD_ONLY:
+                self._named[name] = read
+            else:
+                self._positional.append(read)
 
+    def _read_of(self, name: str, kind: object, *, is_injected: bool) -> _Read:
+        if is_injected or self._resources.provides(kind):
+            self._needs[name] = kind
+            return lambda _, supply: supply(kind)
+        read = _reader(kind)
+        return lambda message, _: read(message)
 
-def _readers(function: Callable[..., object]) -> _Readers:
-    annotated: Any = function
-    while isinstance(annotated, partial):
-        annotated = annotated.func
-    bound = function.keywords if isinstance(function, partial) else {}
-    hints = get_type_hints(annotated if inspect.isroutine(annotated) else type(annotated).__call__, include_extras=True)
-    found = _Readers([], {})
-    for name, parameter in inspect.signature(function).parameters.items():
-        if name in bound or parameter.kind is parameter.VAR_KEYWORD:
-            continue
-        read = _reader(hints.get(name, Received))
-        if parameter.kind is parameter.KEYWORD_ONLY:
-            found.named[name] = read
-        else:
-            found.positional.append(read)
-    return found
+    def require_resources(self, opened: Mapping[object, object]) -> None:
+        for name, kind in self._needs.items():
+            self._resources.require(kind, opened, f"parameter {name}")
+
+    def read(self, message: Received, supply: _Supply) -> tuple[Sequence[object], Mapping[str, object]]:
+        if self._task is not None:
+            bound = self._task.arguments.decode(message, supply)
+            return bound.args, bound.kwargs
+        named = {name: read(message, supply) for name, read in self._named.items()}
+        return [read(message, supply) for read in self._positional], named
 
 
 def _reader(wanted: Any) -> Callable[[Received], object]:  # Any: any type annotation

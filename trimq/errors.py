@@ -40,6 +40,7 @@ __all__ = [
     "NotStored",
     "ProtocolError",
     "RecordError",
+    "RequestFailed",
     "SendUnknown",
     "TrimqError",
 ]
@@ -159,6 +160,12 @@ class NoReply(TrimqError):
     def __init__(self, message: str = "", *, id: str = "", advice: str | None = None) -> None:
         super().__init__(message, advice=advice)
         self.id = id
+
+
+class RequestFailed(NoReply):
+    """Raised when the handler of a request has failed, and would not be called again in time."""
+
+    default_advice = "see the responder's log, and its dead letters"
 
 
 class Busy(TrimqError):

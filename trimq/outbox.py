@@ -51,6 +51,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -60,10 +61,11 @@ import anyio.to_thread
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, expiry, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, from_ms, to_ms
+from trimq.client.once import check_key
 from trimq.client.routes import Route, pick_by_key
 from trimq.client.telemetry import carried
 from trimq.client.timing import open_background
-from trimq.errors import BadRequest, NoRoute, TrimqError, group_is_down
+from trimq.errors import BadRequest, Denied, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.properties import EXPIRES
@@ -227,7 +229,9 @@ async def put_async(db: Any, message: Message) -> str:  # Any: the drivers are o
 
 def _encode_fields(message: Message) -> str:
     """Validate a message and return all but its topic and body as JSON."""
-    prepare(message, COMPRESS_OVER)  # validate now, while the caller can still handle the error
+    prepare(message, COMPRESS_OVER, once=True)  # validate now, while the caller can still handle the error
+    if message.idempotency_key is not None:
+        check_key(message.idempotency_key)
     at = None if message.at is None else to_ms(message.at)
     if message.delay is not None:
         at = SystemClock().wall_ms() + round(message.delay / timedelta(milliseconds=1))
@@ -242,6 +246,7 @@ def _encode_fields(message: Message) -> str:
         "delay_level": message.delay_level,
         "properties": {**carried(), **message.properties, **expires},
         "flag": message.flag,
+        "idempotency_key": message.idempotency_key,
     }
     # 0 is a valid priority, and must not be dropped
     priority = {} if message.priority is None else {"priority": message.priority}
@@ -410,6 +415,7 @@ class Relay:
 
     def __init__(self, client: Client, place: _Sqlite | _Postgres) -> None:
         self._instance: Instance = client.instance
+        self._producer = client._sender
         self._place = place
         self._confirmed: dict[str, tuple[str, int]] = {}
         """For each stream, the producer id and end sequence of the last batch acknowledged to this relay."""
@@ -498,7 +504,8 @@ class Relay:
 
     async def _next(self) -> _Batch | None:
         """Choose the rows, queue and sequence of the next batch, and commit that choice."""
-        routed = await self._routed_rows()
+        while (routed := await self._routed_rows()) is not None and routed[1][0].message.idempotency_key is not None:
+            await self._send_keyed(routed[1])
         if routed is None:
             return None
         route, rows = routed
@@ -515,6 +522,8 @@ class Relay:
             message = row.message
             if message.topic != head.topic:
                 continue
+            if message.idempotency_key is not None:
+                break
             pinned = message.order_key or message.lite_topic or queue.group == LOGICAL_GROUP
             if self._target(queues, keyed, row) != queue if pinned else self._group(queues, row) != queue.group:
                 continue
@@ -523,6 +532,35 @@ class Relay:
                 break
             chosen.append(row)
         return await self._with_db(_assign, queue, chosen, self._new_pid())
+
+    async def _send_keyed(self, rows: Sequence[_Row]) -> None:
+        """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them."""
+        head, *others = rows
+
+        def may_follow(row: _Row) -> bool:
+            message = row.message
+            is_ordered = message.order_key is not None or message.lite_topic is not None
+            return message.idempotency_key is not None and message.topic == head.message.topic and not is_ordered
+
+        async def send(row: _Row) -> None:
+            try:
+                receipt = await self._producer.send(row.message)
+            except (BadRequest, Denied) as error:
+                ended.append((row, str(error)))
+            except TrimqError as error:
+                failures.append(error)
+            else:
+                ended.append((row, None))
+                self.sent += 1
+                self.duplicates += receipt.duplicate
+
+        ended, failures = list[tuple[_Row, str | None]](), list[TrimqError]()
+        async with anyio.create_task_group() as tasks:
+            for row in head, *takewhile(may_follow, others):
+                tasks.start_soon(send, row)
+        await self._with_db(_end_keyed, ended)
+        if failures:
+            raise failures[0]
 
     async def _routed_rows(self) -> tuple[Route, list[_Row]] | None:
         """Return the route of the first writable topic and the oldest rows from there on, or None if there are none.
@@ -854,6 +892,18 @@ def _settle(db: Connection, batch: _Batch) -> None:
     if _close(db, batch):
         _set_state(db, f"next:{_stream(batch.queue)}", batch.first + len(batch.rows))
         _run(db, "DELETE FROM trimq_outbox WHERE batch = ?", batch.number)
+
+
+def _end_keyed(db: Connection, ended: Sequence[tuple[_Row, str | None]]) -> None:
+    """Delete the rows that were stored, and record the errors of the others. A restore may have replaced them."""
+    for row, error in ended:
+        stored = _run(db, "SELECT fields FROM trimq_outbox WHERE number = ?", row.number).fetchone()
+        if stored is None or json.loads(stored[0])["id"] != row.message.id:
+            continue
+        if error is None:
+            _run(db, "DELETE FROM trimq_outbox WHERE number = ?", row.number)
+        else:
+            _run(db, "UPDATE trimq_outbox SET error = ? WHERE number = ?", error, row.number)
 
 
 def _refused(db: Connection, batch: _Batch, error: str | None) -> None:

@@ -276,6 +276,8 @@ class BrokerAdmin(Component):
             "commitLogDiskRatio": used,
             "consumeQueueDiskRatio": used,
             "commitLogDirCapacity": f"Total : {total / 2**30:.1f} GiB, Free : {free / 2**30:.1f} GiB.",
+            "keptBytes": str(parts.store.kept.size),
+            "keptFor": parts.store.kept.holder,
             "commitLogMinOffset": str(queues.first_position),
             "commitLogMaxOffset": str(queues.last.end),
             "bootTimestamp": str(parts.started_ms),

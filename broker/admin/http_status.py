@@ -350,6 +350,7 @@ def _of_group(parts: Parts) -> list[Family]:
     return [
         gauge("rocketmq_topic_number", "Topics, including system topics.", len(state.topics.by_id)),
         gauge("rocketmq_consumer_group_number", "Consumer groups.", len(state.groups.by_id)),
+        gauge("trimq_kept_bytes", "Unfinished messages of the topics that are kept until done.", parts.store.kept.size),
         gauge("rocketmq_half_messages", "Undecided transactions.", len(state.transactions.open)),
     ]
 

@@ -22,6 +22,7 @@ from broker.consuming.backlog import Backlog
 from broker.hooks import Component
 from broker.log.charging import with_charges
 from broker.log.metadata_ops import create_topic
+from broker.metadata.idempotency import window_ms
 from broker.metadata.ops import LEVEL_6, ConfigPut, Op, TopicDel, key_of
 from broker.metadata.retention_limits import RetentionLimits
 from broker.metadata.retry_topics import deletions_with_topic
@@ -44,6 +45,7 @@ from trimq.typed_values import ConfigError
 from trimq.wire.body.base import UNSET, decode_body, encode_body
 from trimq.wire.body.catalog import CLUSTER_WIDE, kind_conflict, topic_kind
 from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.once import WINDOW
 from trimq.wire.body.route import TopicList, TopicRouteData
 from trimq.wire.body.stats import TopicOffset, TopicStatsTable, TopicTotals
 from trimq.wire.body.topic_config import (
@@ -51,6 +53,7 @@ from trimq.wire.body.topic_config import (
     COMPACTION,
     KEEP_BYTES,
     KEEP_TIME,
+    KEEP_UNTIL_DONE,
     CreateTopicList,
     TopicConfig,
     TopicConfigTable,
@@ -99,7 +102,9 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     "queue.type": ("SimpleCQ",),
     KEEP_TIME: (),
     KEEP_BYTES: (),
+    KEEP_UNTIL_DONE: ("true",),
     EXPIRATION: (),
+    WINDOW: (),
 }
 """The topic attributes and their supported values. Those with no listed values are numbers."""
 
@@ -244,19 +249,26 @@ class TopicAdmin(Component):
     async def _check_limits(self, request: Request, header: CreateTopicHeader) -> None:
         """Validate the attributes and raise the feature level that they need. Raises `Refused`.
 
-        Retention limits and expiration delete messages, so they need the same authorization as deleting the topic.
+        Retention limits, expiration and the end of keeping delete messages, so they need the same authorization as
+        deleting the topic.
         """
+        attributes, known = _attributes(None, header.attributes), self._admission.view.topic(header.topic.encode())
         try:
-            limits = RetentionLimits.of(_attributes(None, header.attributes))
+            limits = RetentionLimits.of(attributes)
         except ConfigError as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
-        compacted = _attributes(None, header.attributes).get(CLEANUP_POLICY) == COMPACTION
-        lite = _attributes(None, header.attributes).get(MESSAGE_TYPE) == "LITE"
-        expires = _attributes(None, header.attributes).get(EXPIRATION, "-1") not in ("-1", "0")
+        compacted, lite = attributes.get(CLEANUP_POLICY) == COMPACTION, attributes.get(MESSAGE_TYPE) == "LITE"
+        is_kept = KEEP_UNTIL_DONE in attributes
+        is_released = (
+            known is not None and known.is_kept and KEEP_UNTIL_DONE not in _attributes(known, header.attributes)
+        )
+        expires = is_released or attributes.get(EXPIRATION, "-1") not in ("-1", "0")
         if expires or any(limits):
             self._access.require(request, DELETE, header.topic)
-        if compacted or lite or any(limits):  # validate first, because raising the feature level cannot be undone
-            self._ops(header, self._admission.view.topic(header.topic.encode()), "")
+        if compacted or lite or is_kept or any(limits):  # validate first: raising the feature level cannot be undone
+            self._ops(header, known, "")
+        if is_kept:
+            await self._retention.allow_keeping(header.topic)
         if lite:
             await self._peers.raise_level(LEVEL_6, "lite topics")
         if compacted:
@@ -506,6 +518,10 @@ def _check_attribute(name: str, value: str) -> None:
             ResponseCode.INVALID_PARAMETER,
             f"{name} must be 1 to {EXPIRATION_MAX_MINUTES} minutes or -1, got {value[:20]}",
         )
+    try:
+        window_ms({name: value})
+    except ValueError as error:
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"{name}: {error}") from None
     if allowed and value not in allowed:
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"{name}={value} is not supported: {name} can be {', '.join(allowed)}"

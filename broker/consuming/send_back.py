@@ -264,7 +264,7 @@ class SendBackProcessor(Component):
         info = self._admission.ensure_topic(message.topic)
         message.queue_id = self._rng.randrange(max(1, min(queues, info.write_queues)))
         try:
-            self._delays.place(message, self._delay(header.delay_level, state))
+            self._delays.place(message, self._delay(header, state))
         except Refused as refusal:
             if refusal.code != ResponseCode.MESSAGE_ILLEGAL:
                 raise
@@ -276,15 +276,16 @@ class SendBackProcessor(Component):
         log_quarantined(record, header.group, topic, cause.reason)
         return self._dead_letter(record, topic, header.group, Dead(state.attempts, cause))
 
-    def _delay(self, requested_level: int, state: Redeliver) -> dict[str, str]:
-        """Return the delay as properties: the consumer's level, else the policy's delay, else one level per attempt."""
-        config = self._config
-        if requested_level or state.delay_s is None:
-            return {"DELAY": str(requested_level or FIRST_RETRY_LEVEL + state.attempts - 1)}
-        delay_ms = round(state.delay_s * 1000)
+    def _delay(self, header: SendBackHeader, state: Redeliver) -> dict[str, str]:
+        """Return the delay as properties: the consumer's, else the policy's, else one level per attempt."""
+        config, delay_ms = self._config, header.delay_ms
+        if delay_ms < 0:
+            if header.delay_level or state.delay_s is None:
+                return {"DELAY": str(header.delay_level or FIRST_RETRY_LEVEL + state.attempts - 1)}
+            delay_ms = round(state.delay_s * 1000)
         if not delay_ms:
             return {}
-        if config.timers and delay_ms not in config.delay_levels_ms and state.delay_s <= config.timer_max_delay_s:
+        if config.timers and delay_ms not in config.delay_levels_ms and delay_ms <= config.timer_max_delay_s * 1000:
             return {"TIMER_DELAY_MS": str(delay_ms)}
         return {"DELAY": str(bisect_left(config.delay_levels_ms, delay_ms) + 1)}
 

@@ -15,6 +15,7 @@ Runs come from:
 - `put`, `put_elements`: one send of a message or a batch to one queue, stored atomically.
 - `put_atomic`: a client's messages for several topics, stored atomically. This is simple because one log holds all
   topics of a replica group. A broker with a log per topic would need a transaction coordinator.
+- `put_concluded`: the same for a send with an idempotency key, which its caller deduplicates.
 - `put_own`: the broker's own messages (delayed, retried, committed), with the ops that belong to them.
 - `put_each`: the same for the transaction commits of one read, each of which has its own response.
 - `place_run`: the plain sends of one read (`broker.log.plain_sends`).
@@ -217,6 +218,26 @@ class Sends:
         batch, stored = self._store(term, parts, RUN_BYTES * len(sizes), numbers)
         if response is not None and not response.oneway:
             batch.responses.append((response, self._responses.atomic(response, stored)))
+
+    def put_concluded(
+        self,
+        reqs: Sequence[PutMessage],
+        response: Response,
+        conclude: Callable[[Sequence[Placed]], tuple[Op, bytes]],
+        op_bytes: int,
+    ) -> None:
+        """Admit messages for any topics in one entry, without deduplication. Raises the same errors as `put`.
+
+        `conclude` is called with their locations. It returns an op of at most `op_bytes` for the same entry, and the
+        success response.
+        """
+        term = self.leader_term.leading
+        batch, stored = self._store(term, [(req, _alone(req)) for req in reqs], MARK_BYTES * len(reqs) + op_bytes)
+        self.add_marks(term, batch, reqs, stored)
+        op, frame = conclude(stored)
+        term.add_ops(batch, [op], [encode_op(op)])
+        if not response.oneway:
+            batch.responses.append((response, frame))
 
     def put_own(
         self,

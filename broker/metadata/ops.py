@@ -65,6 +65,7 @@ __all__ = [
     "GroupDel",
     "GroupPut",
     "InSyncPut",
+    "Kept",
     "LeasePut",
     "LocksPut",
     "LogicalTopicPut",
@@ -325,7 +326,6 @@ class Compacted:
     tid: int
     queue: int
     first: int
-    """0, or the end of a block."""
     end: int
     records: bytes = field(repr=False)
 
@@ -338,6 +338,13 @@ class Compacted:
         if type(records) is not bytes:
             raise ValueError(f"expected the records as bytes, got {records!r:.40}")
         return cls(integer(tid, 1, ID_MAX), integer(queue, 0, QUEUE_MAX), integer(first), integer(end), records)
+
+
+@dataclass(frozen=True, slots=True)
+class Kept(Compacted):
+    """The same for a topic that is kept until done. If the queue has no blocks yet, it now starts at `first`."""
+
+    code: ClassVar[int] = 52
 
 
 class TopicDel(Encodable, frozen=True):
@@ -532,7 +539,7 @@ Op: TypeAlias = (
 )
 
 _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
-    op.code: op.read for op in (*get_args(Op), CompactedTopicPut, LogicalTopicPut)
+    op.code: op.read for op in (*get_args(Op), CompactedTopicPut, Kept, LogicalTopicPut)
 }
 
 ACCOUNTS_LEVEL = 2
@@ -554,7 +561,7 @@ LEVEL_OF: Mapping[int, int] = {
     Trim.code: TRIM_LEVEL,
     **dict.fromkeys((CompactedTopicPut.code, Compacted.code), LEVEL_4),
     LogicalTopicPut.code: TRIM_LEVEL,
-    **dict.fromkeys((LeasePut.code, PopCopied.code), LEVEL_7),
+    **dict.fromkeys((LeasePut.code, PopCopied.code, Kept.code), LEVEL_7),
 }
 """Op code → the lowest feature level at which it may be written."""
 

@@ -16,6 +16,7 @@ import msgspec
 from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.charges import CHARGES
 from broker.metadata.holds import HOLDS
+from broker.metadata.idempotency import KEYS, PLACEMENTS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
 from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes, packed
@@ -212,6 +213,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     DELAY_OFFSETS,
     EXPIRING_TOPICS,
     HOLDS,
+    KEYS,
     KINDS_ELSEWHERE,
     LITE_DELETED,
     LITE_FAILURES,
@@ -219,6 +221,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     LITE_SILENCE,
     LOCK_SILENCE,
     MEMBER_SILENCE,
+    PLACEMENTS,
     REDRIVEN,
     SAVEPOINTS,
     SAVEPOINT_ENDS,

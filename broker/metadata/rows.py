@@ -170,6 +170,10 @@ class Rows:
         """Return the keys of `all`, decoded one at a time."""
         return map(kind.decode_key, self._table.keys(kind.name, None))
 
+    def stored_keys_of_topic(self, kind: RowKind[K, V], tid: int) -> list[Key]:
+        """Return the keys of `of_topic` without decoding them, which is fast."""
+        return self._table.keys(kind.name, (Part.TOPIC, tid))
+
     def count(self, kind: RowKind[K, V], *, tid: int | None = None) -> int:
         """Return the number of rows in `all`, or in `of_topic`."""
         return len(self._table.keys(kind.name, None if tid is None else (Part.TOPIC, tid)))

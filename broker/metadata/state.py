@@ -72,7 +72,10 @@ class GroupState:
         self.id_window = IdWindow(period_ms=window_ms, count_max=window_count)
         self.change_times = ChangeTimes()
         self.compacted: dict[int, Blocks] = {}
-        """Queue key → blocks, for each queue of a compacted topic. The queue index reads the same dict."""
+        """Queue key → blocks, for each queue of a compacted topic, and those with rewritten unfinished messages.
+
+        The queue index reads the same dict.
+        """
         self.membership_payload = b""
         """The payload of the newest applied membership entry. Snapshots include it."""
         self.applied_index = 0
@@ -174,7 +177,7 @@ class GroupState:
                 self._runs = op.runs
             elif type(op) is ops.OwnRecords:
                 self._own = op.ranges
-            elif type(op) is ops.Compacted:
+            elif isinstance(op, ops.Compacted):
                 self._enter_block(entry, op)
             else:
                 if type(op) in TIMED_OPS:
@@ -196,9 +199,17 @@ class GroupState:
 
     def _enter_block(self, entry: Entry, op: ops.Compacted) -> None:
         key = ops.key_of(op.tid, op.queue)
-        if (blocks := self.compacted.get(key)) is not None:  # otherwise the topic was deleted during compaction
+        if isinstance(op, ops.Kept) and op.tid in self.topics.by_id:
+            self.compacted.setdefault(key, Blocks(first=op.first, is_kept=True))
+        if (blocks := self.compacted.get(key)) is not None:  # otherwise the topic was deleted meanwhile
             blocks.put(op.first, Block(op.end, entry.position + entry.data.index(op.records), len(op.records)))
             self._callbacks.extend(partial(callback, key, op.end) for callback in self.on_trimmed)
+
+    def _trim_blocks(self, key: int, first: int) -> None:
+        if (blocks := self.compacted.get(key)) is not None and blocks.is_kept:
+            blocks.drop_below(first)
+            if not blocks.rows:
+                del self.compacted[key]
 
     def topic_id(self, topic: bytes) -> int:
         """Return the id of a record's topic. Raises `KeyError` for an unknown topic, which means a corrupt log."""
@@ -250,15 +261,15 @@ class GroupState:
             if isinstance(op, ops.TopicDel):
                 self.topics.forget_old_deletions()
                 self._callbacks.extend(partial(callback, op.tid) for callback in self.on_topic_removed)
-                for key in range(ops.key_of(op.tid, 0), ops.key_of(op.tid + 1, 0)):
-                    if self.compacted.pop(key, None) is None:  # a topic's keys are consecutive
-                        break
+                for key in [key for key in self.compacted if ops.tid_of(key) == op.tid]:
+                    del self.compacted[key]
             elif isinstance(op, ops.CompactedTopicPut):
                 for queue in range(max(op.read_queues, op.write_queues)):
                     self.compacted.setdefault(ops.key_of(op.tid, queue), Blocks())
             self._once(self.on_topics)
         elif isinstance(op, ops.Trim):
             for queue, first in op.firsts:
+                self._trim_blocks(ops.key_of(op.tid, queue), first)
                 self._callbacks.extend(
                     partial(callback, ops.key_of(op.tid, queue), first) for callback in self.on_trimmed
                 )
@@ -312,6 +323,8 @@ class GroupState:
         }
         if self.compacted:
             head["compacted"] = {key: list(blocks.rows) for key, blocks in self.compacted.items()}
+        if kept := {key: blocks.first for key, blocks in self.compacted.items() if blocks.is_kept}:
+            head["kept"] = kept
         if self.topics.logical:
             head["format"] = SNAPSHOT_WITH_LOGICAL_QUEUES
         if self.settings.feature_level >= ops.LEVEL_4:
@@ -342,6 +355,8 @@ class GroupState:
             self.compacted.clear()
             for key, rows in raw.get("compacted", {}).items():
                 self.compacted[key] = Blocks([Block(*row) for row in rows])
+            for key, first in raw.get("kept", {}).items():
+                self.compacted[key] = Blocks(self.compacted[key].rows, first, is_kept=True)
             self.applied_index = raw["index"]
             self.applied_end = raw["end"]
             self.applied_term = self.commit_hint = 0

@@ -20,6 +20,7 @@ class Use(enum.Enum):
     PRIORITIES = enum.auto()
     LITE_TOPICS = enum.auto()
     RETENTION_LIMITS = enum.auto()
+    KEEP_UNTIL_DONE = enum.auto()
     RESIZE = enum.auto()
     """Changing the number of queues in one replica group."""
     PURGE = enum.auto()
@@ -46,6 +47,16 @@ CONFLICTS: Final[Mapping[tuple[Use, Use], str]] = {
     ): "is compacted, so its number of queues cannot change: each key must stay in its queue",
     (Use.COMPACTION, Use.RETENTION_LIMITS): (
         f"is compacted and keeps each key until it is deleted, so {KEEP_TIME} and {KEEP_BYTES} cannot be set"
+    ),
+    (Use.COMPACTION, Use.KEEP_UNTIL_DONE): "is compacted, and already keeps each key until it is deleted",
+    (Use.KEEP_UNTIL_DONE, Use.RETENTION_LIMITS): (
+        "cannot be kept until done and have an age or size limit, which deletes unfinished messages"
+    ),
+    (Use.RETENTION_LIMITS, Use.KEEP_UNTIL_DONE): (
+        "cannot be kept until done and have an age or size limit, which deletes unfinished messages"
+    ),
+    (Use.LOGICAL_QUEUES, Use.KEEP_UNTIL_DONE): (
+        "has logical queues and cannot be kept until done: a queue's former owners do not know what is finished"
     ),
     (Use.COMPACTION, Use.PURGE): "is compacted and cannot be purged; delete its keys or the topic instead",
     (Use.COMPACTION, Use.TIME_TO_LIVE): (
@@ -139,3 +150,5 @@ def _kinds(topic: Topic) -> Iterator[Use]:
         yield Use.LITE_TOPICS
     if any(topic.limits):
         yield Use.RETENTION_LIMITS
+    if topic.is_kept:
+        yield Use.KEEP_UNTIL_DONE

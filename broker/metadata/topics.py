@@ -27,7 +27,7 @@ from broker.metadata.snapshot_encoding import Rows
 from trimq.message import names, properties
 from trimq.message.lite import EXPIRATION
 from trimq.message.record import Record, RecordHead
-from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_UNTIL_DONE
 from trimq.wire.sorted_names import SortedNames
 
 __all__ = ["MESSAGE_TYPE", "MULTI_TAG", "LogicalTopic", "Topic", "Topics", "op_for", "retried_topic", "topic_of"]
@@ -75,6 +75,8 @@ class Topic:
     lite_expiration_ms: int
     """The idle time after which a lite topic expires. 0 means never."""
     limits: RetentionLimits
+    is_kept: bool
+    """Whether its messages are kept until done (`broker.consuming.unfinished`)."""
     read_count: int
     """The number of readable queues, as clients number them."""
     write_count: int
@@ -226,6 +228,7 @@ def topic_of(op: TopicPut) -> Topic:
         "lite_expiration_ms": int(minutes) * 60_000 if minutes.isdecimal() and len(minutes) < 9 else 0,
         "holds_copies": names.is_reserved(op.name) or op.name.startswith(names.RETRY_PREFIX),
         "limits": RetentionLimits.stored(op.attributes),
+        "is_kept": attributes.get(KEEP_UNTIL_DONE) == "true",
     }
     if isinstance(op, LogicalTopicPut):
         return LogicalTopic(
@@ -289,6 +292,7 @@ class Topics:
         "changes",
         "deleted",
         "highest",
+        "kept",
         "last_deleted",
         "logical",
         "sorted_names",
@@ -320,6 +324,8 @@ class Topics:
         """For each topic, the value of `_forgotten` at its creation, if any. Older records are a predecessor's."""
         self.logical: dict[str, LogicalTopic] = {}
         """The topics with logical queues. Complete only in the applied state."""
+        self.kept: dict[str, Topic] = {}
+        """The same for the topics that are kept until done."""
         self.sorted_names = SortedNames()
         """Only for the applied state."""
         self.changes = 0
@@ -395,6 +401,9 @@ class Topics:
             self._retries.add(part, info.name)
         if isinstance(info, LogicalTopic):
             self.logical[info.name] = info
+        self.kept.pop(info.name, None)
+        if info.is_kept:
+            self.kept[info.name] = info
         self.highest = max(self.highest, info.tid)
         self._changed(info.name)
 
@@ -405,6 +414,7 @@ class Topics:
             return None
         del self.by_id[tid]
         self.logical.pop(info.name, None)
+        self.kept.pop(info.name, None)
         name = info.name.encode()
         del self.by_name[name]
         if self._base is None:
@@ -437,6 +447,7 @@ class Topics:
         self.by_name.clear()
         self.by_id.clear()
         self.logical.clear()
+        self.kept.clear()
         self.sorted_names.clear()
         self._retries.clear()
         self.highest = self._forgotten = 0

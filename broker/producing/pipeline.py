@@ -36,6 +36,7 @@ __all__ = [
     "ATOMIC",
     "BATCH",
     "OCCURRENCE",
+    "ONCE",
     "REPLY",
     "SCHEDULE",
     "SEND",
@@ -67,6 +68,7 @@ class RequestKind:
 SEND: Final = RequestKind("a send", defers=True, closed=())
 BATCH: Final = RequestKind("a batch", closed=(names.RETRY_PREFIX.encode(),), closed_code=ResponseCode.MESSAGE_ILLEGAL)
 ATOMIC: Final = RequestKind("an atomic send")
+ONCE: Final = RequestKind("a send with an idempotency key", defers=True)
 REPLY: Final = RequestKind("a reply")
 SCHEDULE: Final = RequestKind("a schedule")
 OCCURRENCE: Final = RequestKind("a schedule", approved=True)

@@ -52,6 +52,7 @@ _SENDS: Final = frozenset(
         Code.SEND_MESSAGE_V2,
         Code.SEND_BATCH_MESSAGE,
         Code.SEND_ATOMIC,
+        Code.SEND_ONCE,
         Code.SEND_REPLY_MESSAGE,
         Code.SEND_REPLY_MESSAGE_V2,
     }

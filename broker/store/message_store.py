@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Seque
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -47,6 +47,7 @@ from trimq.message.record import unpack_record
 
 __all__ = [
     "Found",
+    "KeptSpace",
     "MessageStore",
     "NeedDisk",
     "StoreConfig",
@@ -103,6 +104,13 @@ class StoreConfig:
     tier: TierConfig | None = None
 
 
+class KeptSpace(NamedTuple):
+    """The size of the unfinished messages in topics that are kept until done, and who holds the most."""
+
+    size: int = 0
+    holder: str = ""
+
+
 class MessageStore:
     """One replica's log, indexes, dispatch, snapshots and retention. Create it with `open_message_store`."""
 
@@ -154,6 +162,11 @@ class MessageStore:
 
         Retention spares it even if the disk is full, because rejecting writes is better than losing messages.
         """
+        self.oldest_unfinished: Callable[[], Awaitable[int | None]] | None = None
+        """The same for the topics that are kept until done. Raises like `QueueIndex.units`."""
+        self.kept = KeptSpace()
+        self.expired_below = 0
+        """The position below which retention would delete the log now, if no message had to be kept."""
         self.on_failure: Callable[[Exception], None] | None = None
         self.space = (0, 0)
         """The free and total bytes of the disk, as last measured."""
@@ -514,7 +527,8 @@ class MessageStore:
                 await self.snapshot()
             removable = min(self._snapshots[-1] if len(self._snapshots) > 1 else 0, self.dispatched)
         removable = min([removable, *(pin - 1 for pin in self.pins)])
-        for oldest in (*self.waiting, self._oldest_compacted):
+        unneeded = removable
+        for oldest in (*self.waiting, self._oldest_unfinished, self._oldest_compacted):
             position = await oldest()
             if position is not None:
                 spared = [info.base_index - 1 for info in infos if info.end_position > position]
@@ -527,23 +541,34 @@ class MessageStore:
         if self.tier is not None:
             rules = replace(rules, disk_share_force=1.0)
         for number, info in enumerate(infos):
-            deleted = deleted and info.last_index <= removable and not await self.queues.holds_below(info.end_position)
+            deleted = deleted and info.last_index <= unneeded and not await self.queues.holds_below(info.end_position)
             newest_ms = young_ms or (0 if deleted else await self._newest_ms_at_most(infos[number:]))
             if self.tier is not None and self.clock.wall_ms() - newest_ms < rules.reserved_ms:
                 young_ms = newest_ms  # it and all later segments stay, so fetch none from the tier
             segments.append(SealedSegment(info.last_index, newest_ms, share, deleted))
-        count = expired(
+        count_up_to = partial(
+            expired,
             segments,
             replace(rules, delete_hours=frozenset(range(24))) if any_hour else rules,
             now_ms=self.clock.wall_ms(),
             used_share=1 - free / total if total else 0.0,
-            removable=removable,
         )
+        wanted, count = count_up_to(removable=unneeded), count_up_to(removable=removable)
+        self.expired_below = infos[wanted - 1].end_position if wanted else 0
         if count:
             await self.log.drop_first_segments(count)
             await self.forget_removed()
             log.info("segments removed", extra={"count": count, "first_index": self.log.first_index})
         return count
+
+    async def _oldest_unfinished(self) -> int | None:
+        try:
+            return None if self.oldest_unfinished is None else await self.oldest_unfinished()
+        except LookupError:
+            return 0  # rewritten or deleted meanwhile, so leave it to the next run
+        except (IndexDamaged, TierDamaged) as error:
+            await self._repair_as_os_error(error)
+            return 0
 
     async def _oldest_compacted(self) -> int | None:
         """Return the oldest position that compacted topics need.

@@ -133,9 +133,11 @@ class Pulls:
         offset = max(offset, self._queues.first_offset(key))
         blocks = self._queues.compacted.get(key)
         block = blocks.find(offset) if blocks is not None else None
+        if block is None and blocks is not None and blocks.is_kept:
+            offset = max(offset, self._queues.first_unit(key))
         try:
             if block is not None:
-                data = await self._log.read_bytes(block.position, block.size)
+                data = await self._log.read_bytes(block.position, block.size) if block.size else b""
                 return _from_block(block, data, offset, wanted, _Picked(test, max_count, max_bytes))
             if test is not None:
                 return await self._read_tested(key, offset, _Picked(test, max_count, max_bytes))
@@ -145,7 +147,8 @@ class Pulls:
             parts = [await self._log.read_bytes(position, size) for position, size in ranges]
         except LookupError:
             if blocks is not None:  # nothing expires in a compacted queue, so nothing may be skipped
-                if blocks.find(offset) != block:
+                has_expired = blocks.is_kept and block is None and offset < self._queues.first_unit(key)
+                if has_expired or blocks.find(offset) != block:
                     return await self.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
                 raise OSError(errno.EAGAIN, f"this replica does not have the location of offset {offset} yet") from None
             # Retention removed the data during the read. The caller checks the bounds again.
@@ -229,11 +232,11 @@ def _from_block(block: Block, data: bytes, offset: int, wanted: Container[int] |
         if head.queue_offset < offset:
             continue
         if picked.is_full(head.size):
-            break
+            return picked.up_to(offset)
         offset = head.queue_offset + 1
         if wanted is None or tags_code(properties.get(head.properties, b"TAGS") or b"") in wanted:
             picked.check(memoryview(with_position(data[head.at : head.at + head.size], block.position + head.at)))
-    return picked.up_to(offset)
+    return picked.up_to(block.end)
 
 
 def _runs(words: array[int]) -> list[tuple[int, list[int]]]:

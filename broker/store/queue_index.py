@@ -18,6 +18,7 @@ A merge writes the union of adjacent files under the name of their combined rang
 and the files within its range are removed. So no manifest is needed, and a crash at any point leaves a complete index.
 
 A queue of a compacted topic has units only for its newest messages. The remaining older ones are in `Blocks`.
+So are the old unfinished messages of a topic that is kept until done.
 """
 
 from __future__ import annotations
@@ -273,9 +274,12 @@ class Block(NamedTuple):
 
 @dataclass(slots=True)
 class Blocks:
-    """The compacted part of a queue, starting at offset 0."""
+    """The compacted part of a queue."""
 
     rows: list[Block] = field(default_factory=list)
+    first: int = 0
+    is_kept: bool = False
+    """Whether they hold unfinished messages. The queue's later messages then expire as usual, which leaves a gap."""
 
     @property
     def end(self) -> int:
@@ -294,6 +298,10 @@ class Blocks:
     def put(self, first: int, block: Block) -> None:
         """Replace the blocks from offset `first` with `block`. A partly covered block stays for its later offsets."""
         self.rows[self.row_of(first) : self.row_of(block.end)] = [block]
+
+    def drop_below(self, first: int) -> None:
+        del self.rows[: self.row_of(first)]
+        self.first = max(self.first, first)
 
 
 class _Queue:
@@ -365,7 +373,7 @@ class QueueIndex:
         """Log index up to which units are in sealed files."""
         self._frozen: Sealing | None = None
         self.compacted: Mapping[int, Blocks] = {}
-        """The queues of compacted topics. The state machine maintains this mapping."""
+        """The queues that have blocks, or are compacted. The state machine maintains this mapping."""
         self._holder = 0
         """The queue that satisfied the last `holds_below`, which is checked first next time."""
         self.moved: Container[str] = ()
@@ -390,8 +398,10 @@ class QueueIndex:
 
     def first_offset(self, key: int) -> int:
         """Return the oldest readable offset, or 0 for an unknown or compacted queue."""
+        if key in self.compacted:
+            return self.compacted[key].first
         queue = self._queues.get(key)
-        return queue.low if queue is not None and key not in self.compacted else 0
+        return queue.low if queue is not None else 0
 
     def first_unit(self, key: int) -> int:
         """Return the oldest offset that has a unit."""
@@ -468,6 +478,8 @@ class QueueIndex:
         if (blocks := self.compacted.get(key)) is not None and start < min(end, blocks.end):
             total = sum(block.size for block in blocks.rows[blocks.row_of(start) : blocks.row_of(end - 1) + 1])
             start = blocks.end
+        if blocks is not None:
+            start = max(start, self.first_unit(key))
         while queue is not None and start < end:
             count = min(end - start, _ROW_UNITS - start % _ROW_UNITS)
             found = queue.sums.get(start) if queue.sums and count == _ROW_UNITS else None
@@ -509,8 +521,20 @@ class QueueIndex:
     async def oldest_position(self, key: int) -> int | None:
         """Return the oldest log position that a compacted queue needs, or None if it is empty. Raises like `units`."""
         positions = [block.position for block in self.compacted[key].rows]
-        positions += (await self.units(key, self.first_unit(key), 1))[:1]
+        if not self.compacted[key].is_kept:
+            positions += (await self.units(key, self.first_unit(key), 1))[:1]
         return min(positions, default=None)
+
+    async def offset_at_position(self, key: int, position: int) -> int:
+        """Return the first offset with a unit at or after a log position, or the queue's end. Raises like `units`."""
+        low, high = self.first_unit(key), self.next_offset(key)
+        while low < high:
+            middle = (low + high) // 2
+            if (await self.units(key, middle, 1))[0] < position:
+                low = middle + 1
+            else:
+                high = middle
+        return low
 
     async def indexed_position(self, key: int, offset: int) -> int | None:
         """Return the log position of an offset, even a trimmed one, or None if the index no longer has it.

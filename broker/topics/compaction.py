@@ -40,7 +40,7 @@ from trimq.message import properties
 from trimq.message.record import RecordHead, iter_records, unpack_record
 from trimq.wire.body.topic_config import CLEANUP_POLICY
 
-__all__ = ["Compaction"]
+__all__ = ["BLOCK_BYTES", "READ_BYTES", "READ_COUNT", "Compaction"]
 
 log = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ class Compaction(Component):
             with trio.move_on_after(POLL_INTERVAL_S):
                 await self._poll_now.wait()
             self._credit, self._poll_now = CREDIT_BYTES, trio.Event()
-            queues = self._state.compacted
+            queues = {key: blocks for key, blocks in self._state.compacted.items() if not blocks.is_kept}
             reach = self._store.log.segment_bytes + GROWTH * sum(blocks.size for blocks in queues.values())
             due = [each for each in sorted(queues.items()) if await self._tried(self._is_due, *each, reach)]
             for first in range(0, len(due), QUEUES_AT_ONCE):

@@ -95,6 +95,12 @@ class TopicRetention(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} is a system topic and cannot be compacted")
         await self._peers.raise_level(LEVEL_4, "compaction")
 
+    async def allow_keeping(self, topic: str) -> None:
+        """The same for keeping a topic's messages until they are done."""
+        if names.is_system_topic(topic) or names.is_derived(topic):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} is a system topic: keep its source instead")
+        await self._peers.require_level_7("keeping messages until they are done")
+
     @route(RequestCode.PURGE_TOPIC, right=DELETE_TOPIC, destructive=True)
     async def purge(self, request: Request) -> bytes:
         """Delete all of a topic's messages, or those stored before a time. Its queues and offsets are kept."""

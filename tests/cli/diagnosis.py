@@ -193,6 +193,18 @@ async def _(p):
     p.disk(1).capacity = total
 
 
+@fault("unfinished jobs fill a disk", "the disk of n1 .* is nearly full.*for topic kept", {"TrimqDiskFills"})
+async def _(p):
+    await p.site.succeed("topic create kept --until-done -q 1")
+    await p.site.succeed(f"send kept {' '.join([random.randbytes(4_000).hex()] * 40)}")
+    free, total = await p.disk(1).space()
+    p.disk(1).capacity = total - free
+    yield
+    p.advises("purge those messages")
+    await p.site.succeed("topic purge kept --yes")
+    p.disk(1).capacity = total
+
+
 @fault("a disk hangs", "n0 of broker-a is unhealthy.*disk hangs", {"TrimqReplicaUnhealthy"})
 async def _(p):
     p.disk(0).stall("sync", p.patience_s + 60, times=1)

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 import trio
 
+from tests.client.helpers.outages import restart_with
 from tests.spec.deployment import simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
 from trimq import DeadLetter, Message, Queue, Start, outbox
@@ -21,16 +22,6 @@ A, B = "broker-a", "broker-b"
 QUEUES = [Queue("t", group, number) for group in (A, B) for number in range(2)]
 KEYS = [f"k{number}" for number in range(8)]
 two_groups = simulate(seeds=1, settings=SimSettings(nodes=1, groups=2, broker={"admin_allow": (CLIENT_IP,)}))
-
-
-async def restart_with(sim, *groups, after=0, down_s=0):
-    await trio.sleep(after)
-    await sim.nodes[0].kill()
-    await trio.sleep(down_s)
-    sim.groups[:] = groups
-    await sim.nodes[0].start()
-    assert await sim.until(lambda: all(map(sim.leader, groups)), 30)
-    await trio.sleep(0.5)
 
 
 async def by_producer(sim, mq, key, folder):

@@ -61,6 +61,7 @@ RIGHTS: Final = {
     "use": ("Group", "Sub"),
     "look": ("Cluster", "Get"),
     "configure": ("Group", "Create"),
+    "create": ("Topic", "Create"),
 }
 
 Rights = list[tuple[str, str]]
@@ -360,7 +361,7 @@ class AccountAdmin(AdminBase):
         await self.session.request(target, RequestCode.AUTH_UPDATE_USER, ext, user.to_json())
 
     async def check_access(self, name: str, action: str, resource: str = "*", *, address: str = "") -> list[Access]:
-        """Check whether an account may `send`, `read`, `use`, `configure` or `look`, from `address` or from here."""
+        """Check whether an account has a right, such as `send` or `use`, when it connects from here or `address`."""
         if action not in RIGHTS:
             raise BadRequest(f"unknown right {action!r}", advice=f"valid rights: {', '.join(RIGHTS)}")
         kind, verb = RIGHTS[action]
@@ -643,12 +644,20 @@ def rights_of(
     use: Sequence[str] = (),
     look: bool = False,
     configure: Sequence[str] = (),
+    create: Sequence[str] = (),
 ) -> Rights:
-    """Build the rights to send to and read topics, use and configure consumer groups, and view the cluster's state.
+    """Build the rights to send to, read and create topics, use and configure consumer groups, and view the cluster.
 
     Names may end in `*`.
     """
-    named = {"send": send, "read": read, "use": use, "look": ("*",) if look else (), "configure": configure}
+    named = {
+        "send": send,
+        "read": read,
+        "use": use,
+        "look": ("*",) if look else (),
+        "configure": configure,
+        "create": create,
+    }
     return [(f"{RIGHTS[word][0]}:{name}", RIGHTS[word][1]) for word, names in named.items() for name in names]
 
 

@@ -22,7 +22,7 @@ from trimq.client.model import Position, Queue, Start, to_ms
 from trimq.client.requests import ANONYMOUS, BrokerApi
 from trimq.client.retries import get_policy
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute
-from trimq.message.imports import REDRIVE_PREFIX
+from trimq.message.imports import REDRIVE_PREFIX, redrive_group
 from trimq.message.names import (
     MAX_GROUP_BYTES,
     check_group,
@@ -77,7 +77,6 @@ __all__ = [
     "new_group",
     "progress_at",
     "put_group",
-    "redrive_group",
     "replayed_and_skipped",
     "running_info_at",
     "settings_at",
@@ -574,11 +573,6 @@ async def new_group(
 def is_internal_group(name: str) -> bool:
     """Return whether a consumer group belongs to RocketMQ's or trimq's tools."""
     return is_system_group(name) or name == ANONYMOUS or name.startswith(REDRIVE_PREFIX)
-
-
-def redrive_group(group: str) -> str:
-    """Return the internal consumer group whose offsets record which dead letters of `group` were redriven."""
-    return f"{REDRIVE_PREFIX}{group}"[:MAX_GROUP_BYTES]
 
 
 async def _has_remains(session: Session, group: str, address: str) -> bool:

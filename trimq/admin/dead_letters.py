@@ -28,7 +28,7 @@ from typing import Literal
 from msgspec import to_builtins
 
 from trimq.admin.base import AdminBase
-from trimq.admin.consumers import GroupAdmin, put_group, redrive_group
+from trimq.admin.consumers import GroupAdmin, put_group
 from trimq.admin.messages import FOREVER_MS, read_page
 from trimq.admin.retry_queues import RetryQueues
 from trimq.admin.session import Session, in_parallel, optional
@@ -43,6 +43,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.retries import get_policy
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
 from trimq.logs import library_log
+from trimq.message.imports import redrive_group
 from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic
 from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
 from trimq.message.record import unpack_records
@@ -117,6 +118,10 @@ class Buried:
     def has_reason(self, error_type: str, reason: str) -> bool:
         """Return whether this dead letter is counted under the `Reason` with these fields."""
         return error_type == self.error_type and reason in (self.reason, _pattern(self.reason))
+
+    def mentions(self, text: str) -> bool:
+        """Return whether its error type or reason contains this text, in which `#` may stand for numbers and ids."""
+        return any(text in f"{self.error_type}: {reason}" for reason in (self.reason, _pattern(self.reason)))
 
     def edited(
         self,

@@ -26,6 +26,8 @@ CLOCK_MS = 2_000
 """The tolerated clock skew between brokers, and the tolerated jump of one clock."""
 SLOW_MS = 100
 """A disk is slow if its median write takes longer than this."""
+KEPT_SHARE = 0.1
+"""Unfinished messages are blamed for a full disk if they take more of the log than this."""
 FULL = 0.9
 RENEW_MS = 30 * 86_400_000
 """A certificate is reported this long before it expires. The alert uses the same period."""
@@ -109,14 +111,8 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
                 "run iostat -x 1 on that machine; meanwhile, move leadership with trimq broker transfer "
                 f"{machine.group}",
             )
-        used = float(machine.figures.get("commitLogDiskRatio", 0))
-        if used > FULL:
-            yield Finding(
-                f"the disk of {machine.name} is nearly full",
-                f"{used:.0%} used. {machine.figures.get('commitLogDirCapacity', '')}".strip(),
-                "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot "
-                "store messages",
-            )
+        if float(machine.figures.get("commitLogDiskRatio", 0)) > FULL:
+            yield _full_disk(machine.name, machine.figures)
     for problems, names in unregistered.items():
         advice = (
             "check that the broker can reach that name server, and see its log; if it is running and refuses a large "
@@ -196,3 +192,16 @@ def _of_quotas(machine: Machine) -> Iterator[Finding]:
             f"reduce its use, or raise the limit with trimq account quota {quote(account)} "
             f"--{quota.replace('_', '-')} {max(1, 2 * limit)}",
         )
+
+
+def _full_disk(name: str, figures: Mapping[str, str]) -> Finding:
+    what, used = f"the disk of {name} is nearly full", f"{float(figures['commitLogDiskRatio']):.0%} used"
+    logged = int(figures.get("commitLogMaxOffset", 0)) - int(figures.get("commitLogMinOffset", 0))
+    kept = int(figures.get("keptBytes", 0))
+    if kept > logged * KEPT_SHARE:
+        seen = f"{used}; {kept / 2**20:,.1f} MiB of messages are kept until done, most of them for {figures['keptFor']}"
+        return Finding(what, seen, "run its consumers, or redrive or purge those messages; a full disk refuses sends")
+    advice = (
+        "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot store messages"
+    )
+    return Finding(what, f"{used}. {figures.get('commitLogDirCapacity', '')}".strip(), advice)

@@ -30,6 +30,7 @@ from trimq.wire.body.topic_config import (
     COMPACTION,
     KEEP_BYTES,
     KEEP_TIME,
+    KEEP_UNTIL_DONE,
     TopicConfig,
     TopicConfigTable,
 )
@@ -86,6 +87,8 @@ class Retention:
 
     age: str | None
     queue_size: str | None
+    until_done: bool = False
+    """Whether unfinished messages are kept beyond the log's retention."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +104,8 @@ class TopicSettings:
 
     @property
     def retention(self) -> Retention:
-        return Retention(self.attributes.get(KEEP_TIME), self.attributes.get(KEEP_BYTES))
+        until_done = self.attributes.get(KEEP_UNTIL_DONE) == "true"
+        return Retention(self.attributes.get(KEEP_TIME), self.attributes.get(KEEP_BYTES), until_done)
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +198,7 @@ class TopicAdmin(AdminBase):
         priority: bool = False,
         compacted: bool = False,
         lite: bool = False,
+        until_done: bool = False,
     ) -> Topic:
         """Create or update a topic with `queues` queues in each replica group that is not drained, or in `groups`.
 
@@ -201,6 +206,7 @@ class TopicAdmin(AdminBase):
         - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never
           change, so once the topic has messages it stays in its replica groups.
         - `lite`: the topic is a parent of lite topics (see `Client.lite`), and its number of queues is fixed.
+        - `until_done`: unfinished messages and open dead letters are kept, whatever their age and the disk's usage.
 
         Returns once every replica group has the topic. The name server lists it shortly afterwards. Raises the error of
         the first replica group that rejects it. The call is safe to retry.
@@ -224,7 +230,7 @@ class TopicAdmin(AdminBase):
                     advice="copy it to a new topic",
                 )
             chosen = sorted(kept.intersection(groups or known))
-        attributes = topic_attributes(priority=priority, lite=lite, compacted=compacted)
+        attributes = topic_attributes(priority=priority, lite=lite, compacted=compacted, until_done=until_done)
         header = CreateTopicHeader(
             topic=name,
             read_queue_nums=queues,
@@ -513,11 +519,17 @@ class TopicAdmin(AdminBase):
         *,
         age: str | None = None,
         queue_size: str | None = None,
+        until_done: bool | None = None,
         cluster: str | None = None,
         broker: str | None = None,
     ) -> list[Outcome]:
-        """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit."""
+        """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit.
+
+        `until_done` turns keeping unfinished messages on or off.
+        """
         wanted = _limits(age, queue_size)
+        if until_done is not None:
+            wanted[KEEP_UNTIL_DONE] = "true" if until_done else "off"
         if not wanted:
             raise BadRequest(_LIMITS_EXPECTED)
         attributes = ",".join(f"-{key}" if value == "off" else f"+{key}={value}" for key, value in wanted.items())
@@ -588,6 +600,7 @@ def topic_attributes(
     compacted: bool = False,
     age: str | None = None,
     queue_size: str | None = None,
+    until_done: bool = False,
 ) -> dict[str, str | None]:
     """Return the attributes of a new topic, with None for those that it must lack. Raises `BadRequest`."""
     if lite and priority:
@@ -597,6 +610,7 @@ def topic_attributes(
         CLEANUP_POLICY: COMPACTION if compacted else None,
         KEEP_TIME: None,
         KEEP_BYTES: None,
+        KEEP_UNTIL_DONE: "true" if until_done else None,
     } | {key: value for key, value in _limits(age, queue_size).items() if value != "off"}
 
 

@@ -61,6 +61,7 @@ class Admin:
         priority: bool = False,
         compacted: bool = False,
         lite: bool = False,
+        until_done: bool = False,
         timeout: float | None = None,
     ) -> Topic:
         """Create or update a topic with `queues` queues in each replica group that is not drained, or in `groups`.
@@ -69,6 +70,7 @@ class Admin:
         - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never
           change, so once the topic has messages it stays in its replica groups.
         - `lite`: the topic is a parent of lite topics (see `Client.lite`), and its number of queues is fixed.
+        - `until_done`: unfinished messages and open dead letters are kept, whatever their age and the disk's usage.
 
         Returns once every replica group has the topic. The name server lists it shortly afterwards. Raises the error of
         the first replica group that rejects it. The call is safe to retry.
@@ -82,6 +84,7 @@ class Admin:
                 priority=priority,
                 compacted=compacted,
                 lite=lite,
+                until_done=until_done,
             ),
             timeout,
         )
@@ -219,13 +222,25 @@ class Admin:
         *,
         age: str | None = None,
         queue_size: str | None = None,
+        until_done: bool | None = None,
         cluster: str | None = None,
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit."""
+        """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit.
+
+        `until_done` turns keeping unfinished messages on or off.
+        """
         return self._portal.call(
-            partial(self._inner.set_retention, name, age=age, queue_size=queue_size, cluster=cluster, broker=broker),
+            partial(
+                self._inner.set_retention,
+                name,
+                age=age,
+                queue_size=queue_size,
+                until_done=until_done,
+                cluster=cluster,
+                broker=broker,
+            ),
             timeout,
         )
 
@@ -859,7 +874,7 @@ class Admin:
     def check_access(
         self, name: str, action: str, resource: str = "*", *, address: str = "", timeout: float | None = None
     ) -> list[Access]:
-        """Check whether an account may `send`, `read`, `use`, `configure` or `look`, from `address` or from here."""
+        """Check whether an account has a right, such as `send` or `use`, when it connects from here or `address`."""
         return self._portal.call(partial(self._inner.check_access, name, action, resource, address=address), timeout)
 
     def audit(self, account: str = "", *, timeout: float | None = None) -> list[AuditEntry]:

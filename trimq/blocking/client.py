@@ -689,6 +689,11 @@ class Received:
         return self._inner.flag
 
     @property
+    def idempotency_key(self) -> str | None:
+        """Within the topic's window, a later send with this key stores nothing, and returns the first one's receipt."""
+        return self._inner.idempotency_key
+
+    @property
     def content_type(self) -> str | None:
         """The body's media type, or None if the sender set none. Objects are sent as `application/json`."""
         return self._inner.content_type
@@ -1184,7 +1189,8 @@ class SendStream:
         """Queue one message, without waiting for it to be stored.
 
         Blocks while the producer has `max_in_flight` unacknowledged messages. If the message is queued but then fails,
-        the error is raised by `drain` or at the end of the stream's block.
+        the error is raised by `drain` or at the end of the stream's block. A message with an idempotency key is not
+        queued: the call waits for it and for all earlier ones.
         """
         self._portal.call(partial(self._inner.send, message, queue=queue), timeout)
 

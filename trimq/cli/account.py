@@ -68,6 +68,12 @@ def _rights_options(command: Callable[..., Any]) -> Callable[..., Any]:
             help="Allow changing this group's settings, such as its retry policy (or PREFIX*). Repeatable.",
         ),
         click.option(
+            "--create",
+            multiple=True,
+            metavar="TOPIC",
+            help="Allow creating and changing this topic (or PREFIX*). Repeatable.",
+        ),
+        click.option(
             "--use", multiple=True, metavar="GROUP", help="Allow consuming as this group (or PREFIX*). Repeatable."
         ),
         click.option(
@@ -184,7 +190,9 @@ def _rights(app: str | None, **named: Any) -> Rights:  # Any: the arguments of `
 
 
 def _named_rights(**named: Any) -> Rights:
-    return _rights(**named) or fail("specify at least one of --send, --read, --use, --configure, --look or --app")
+    return _rights(**named) or fail(
+        "specify at least one of --send, --read, --create, --use, --configure, --look or --app"
+    )
 
 
 def _report(as_json: bool, document: object, *lines: str) -> None:

@@ -139,7 +139,7 @@ def load_app(target: str) -> App:
         found = [f"{name}:{each}" for each, value in vars(module).items() if isinstance(value, App)]
         fail(f"{name}:{attribute} is not a trimq.app.App" + (f"; did you mean {found[0]}?" if found else ""), 2)
     if not app._groups:
-        fail(f"{name}:{attribute} has no handlers; declare one with @{attribute}.on(topic, group=...)", 2)
+        fail(f"{name}:{attribute} has no handlers; declare one with @{attribute}.task or @{attribute}.on", 2)
     return app
 
 

@@ -12,7 +12,7 @@ import msgspec
 from trimq.client.aliases import exchanges_keys, has_write_only_keys, with_readable_keys
 from trimq.errors import BadRequest
 
-__all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode"]
+__all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode", "encode_value", "explain"]
 
 CONTENT_TYPE: Final = "contentType"
 """The property that holds a body's media type."""
@@ -34,7 +34,10 @@ def _from_builtin(kind: Any, value: object) -> object:
         return value
     if not _is_pydantic(kind):
         raise NotImplementedError(f"cannot decode JSON into {kind!r}")
-    return kind.model_validate_json(msgspec.json.encode(value))
+    try:
+        return kind.model_validate_json(msgspec.json.encode(value))
+    except ValueError as error:
+        raise ValueError(explain(error)) from error
 
 
 def _is_json_base(kind: Any) -> bool:
@@ -69,6 +72,18 @@ def encode(body: object) -> tuple[bytes, str | None]:
             f"cannot encode the body: {error}",
             advice="send bytes, text, a dict, a list, a dataclass, or a msgspec or pydantic model",
         ) from error
+
+
+def encode_value(value: object) -> bytes:
+    """Return any value as JSON, also text and None. Raises `BadRequest`."""
+    return encode([value])[0][1:-1]
+
+
+def explain(error: BaseException) -> str:
+    """Describe a validation error. pydantic's own text quotes the input, which differs each time and may be private."""
+    if not (type(error).__module__.startswith("pydantic") and hasattr(error, "errors")):
+        return str(error)
+    return "; ".join(f"{'.'.join(map(str, each['loc'])) or 'the value'}: {each['msg']}" for each in error.errors())
 
 
 @lru_cache(maxsize=512)

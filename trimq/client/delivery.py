@@ -20,7 +20,7 @@ import anyio.abc
 from trimq.client.admin_requests import ConsumerStats
 from trimq.client.connection import Instance
 from trimq.client.crash_guard import CrashGuard
-from trimq.client.encoding import DELAY_LEVELS_S, delay_level
+from trimq.client.encoding import DELAY_LEVELS_S
 from trimq.client.handlers import CLOSE_GRACE_S, InProcess, ReadyQueue
 from trimq.client.holds import Holds
 from trimq.client.model import Queue, Rebalance, Received
@@ -453,8 +453,8 @@ class HandlerQueue:
         if self._options.ordered or self._options.broadcast:  # no other member may get it, so retry locally
             await self._offer_later(lease, message, delay_s)
         else:
-            level = 0 if after is None else delay_level(min(after, RETRY_MAX))
-            send = partial(self._retries.send_back, message, policy, level, cause, self._retries.new_request_id())
+            delay = None if after is None else min(after, RETRY_MAX)
+            send = partial(self._retries.send_back, message, policy, delay, cause, self._retries.new_request_id())
             await self._send_patiently(lease, message, send, due=self._now() + delay_s)
 
     async def _dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:

@@ -77,13 +77,21 @@ class Outgoing(msgspec.Struct, gc=False):
 
 
 def prepare(
-    message: Message, compress_over: int, method: str = "zlib", *, half_of: str = "", stored: str | None = None
+    message: Message,
+    compress_over: int,
+    method: str = "zlib",
+    *,
+    half_of: str = "",
+    stored: str | None = None,
+    once: bool = False,
 ) -> Outgoing:
     """Validate and encode one message. Raises `BadRequest`, or `BadName` for the topic.
 
     `half_of` makes it a half message of that producer group. `stored` is the property string of a message that was
-    stored before, and replaces the encoded properties.
+    stored before, and replaces the encoded properties. `once` means that the caller honours an idempotency key.
     """
+    if message.idempotency_key is not None and not once:
+        raise BadRequest("a one-way send, transaction, request or schedule cannot have an idempotency key")
     body = message.body
     if not isinstance(body, bytes):
         raise BadRequest(

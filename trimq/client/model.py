@@ -32,7 +32,7 @@ from typing import (
     runtime_checkable,
 )
 
-from trimq.client.bodies import CONTENT_TYPE, decoder, encode
+from trimq.client.bodies import CONTENT_TYPE, decoder, encode, explain
 from trimq.client.callbacks import report_failure, report_recovery
 from trimq.client.telemetry import API, Operation, begin_processing
 from trimq.errors import BadRequest, TrimqError
@@ -216,7 +216,7 @@ class BodyReader:
             return decode(self._bytes.removeprefix(BOM_UTF8))
         except (ValueError, RecursionError) as error:
             wanted = "JSON" if type is Any else f"{getattr(type, '__name__', type)}"
-            raise InvalidBody(f"cannot decode the body as {wanted}: {error}") from error
+            raise InvalidBody(f"cannot decode the body as {wanted}: {explain(error)}") from error
 
 
 class MessageFields(TypedDict, total=False):
@@ -234,6 +234,7 @@ class MessageFields(TypedDict, total=False):
     properties: Mapping[str, str]
     id: str
     flag: int
+    idempotency_key: str | None
     content_type: str | None
 
 
@@ -278,6 +279,8 @@ class Message(BodyReader):
     id: str = field(default_factory=new_message_id)
     flag: int = 0
     """RocketMQ's 32-bit application flag, which is passed through unchanged."""
+    idempotency_key: str | None = None
+    """Within the topic's window, a later send with this key stores nothing, and returns the first one's receipt."""
     _sent_to: Queue | None = field(default=None, init=False, repr=False, compare=False)
     """The queue to which the message was first transmitted. Set by the producer."""
     _sent_through: str = field(default="", init=False, repr=False, compare=False)
@@ -364,8 +367,8 @@ class Retry(Exception):
     Args:
         reason: Why the attempt failed.
         after: The delay before the retry. By default the consumer group's retry policy applies, which backs off from 10
-            s to 2 h unless it was changed. When a push consumer retries through the broker, the delay is rounded up to
-            a delay level (1 s, 5 s, 10 s, 30 s, 1 min, ... 2 h).
+            s to 2 h unless it was changed. For a push consumer it is at most 2 h, and a RocketMQ broker rounds it up to
+            a delay level (1 s, 5 s, 10 s, 30 s, 1 min, ...).
     """
 
     def __init__(self, reason: str = "", *, after: timedelta | None = None) -> None:

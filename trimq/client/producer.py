@@ -35,6 +35,7 @@ from trimq.client.batcher import GivenUp, Slot, StoredBatch
 from trimq.client.connection import Instance
 from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, Receipt
+from trimq.client.once import OnceSender, key_of
 from trimq.client.options import ProducerOptions
 from trimq.client.partitioner import Partitioner, Partitioners
 from trimq.client.requests import BrokerApi
@@ -62,7 +63,9 @@ class SendStream:
         self,
         admit: Callable[[Message, Queue | None, SendStream], Awaitable[Slot]],
         give_up: Callable[[Slot, str], None],
+        send: Callable[..., Awaitable[Receipt]] | None = None,
     ) -> None:
+        self._send = send
         self._admit = admit
         self._give_up = give_up
         self._pending: dict[Slot, None] = {}
@@ -75,8 +78,18 @@ class SendStream:
         """Queue one message, without waiting for it to be stored.
 
         Blocks while the producer has `max_in_flight` unacknowledged messages. If the message is queued but then fails,
-        the error is raised by `drain` or at the end of the stream's block.
+        the error is raised by `drain` or at the end of the stream's block. A message with an idempotency key is not
+        queued: the call waits for it and for all earlier ones.
         """
+        if message.idempotency_key is not None and self._send is not None:
+            await self._wait_idle()
+            try:
+                await self._send(message, queue=queue)
+            except (NotStored, SendUnknown) as error:
+                self._errors.append(error)
+            else:
+                self.stored += 1
+            return
         slot = await self._admit(message, queue, self)
         if slot.outcome is not None:
             self._count(slot)
@@ -100,14 +113,17 @@ class SendStream:
         Raises:
             ExceptionGroup: with the error of each send that failed since the last call.
         """
-        if self._pending:
-            self._idle = anyio.Event()
-            await self._idle.wait()
-        else:
-            await anyio.lowlevel.checkpoint()
+        await self._wait_idle()
         if self._errors:
             errors, self._errors = self._errors, []
             raise ExceptionGroup(f"{len(errors)} of the stream's messages failed", errors)
+
+    async def _wait_idle(self) -> None:
+        if self._pending:
+            self._idle = self._idle or anyio.Event()
+            await self._idle.wait()
+        else:
+            await anyio.lowlevel.checkpoint()
 
     def _settled(self, slot: Slot) -> None:
         """Record a message's outcome. Called by the producer."""
@@ -168,6 +184,7 @@ class Producer:
         self._in_flight = InFlight(instance, options, tasks, self._tracer)
         self._partitioners = self._in_flight.partitioners
         self._sink = self._in_flight.settled
+        self._once = OnceSender(instance, options.group, self._partitioners)
 
     # Sending
 
@@ -189,6 +206,9 @@ class Producer:
             NoRoute: if no broker is available for the topic.
             Denied: if the account or the topic does not permit the send.
         """
+        if message.idempotency_key is not None:
+            with sending((message,), self._instance.client_id):
+                return (await self._send_once([message], queue))[0]
         operation = None
         if API in sys.modules and self.group != TRACE_GROUP:
             operation = begin_send((message,), self._instance.client_id)
@@ -209,6 +229,24 @@ class Producer:
         if operation is not None:
             operation.end()
         return receipt
+
+    async def _send_once(
+        self, messages: Sequence[Message], queue: Queue | None, *, is_batch: bool = False
+    ) -> list[Receipt]:
+        self._in_flight.check_open()
+        self._instance.loop.require_current()
+        outgoing = [prepare(message, self._compress_over, self._compression, once=True) for message in messages]
+        began = anyio.current_time()
+        try:
+            receipts = await self._once.send(outgoing, queue, is_batch=is_batch)
+        except TrimqError as error:
+            self._in_flight.count_outcome(error, len(messages))
+            raise
+        self._in_flight.count_outcome(receipts[0], len(messages))
+        if self._tracer is not None and not receipts[0].duplicate:
+            for message, receipt in zip(messages, receipts, strict=True):
+                self._tracer.sent(message, self.group, receipt.leader, anyio.current_time() - began, receipt)
+        return receipts
 
     async def send_batch(self, messages: Sequence[Message], /, *, queue: Queue | None = None) -> Sequence[Receipt]:
         """Store several messages atomically, at consecutive offsets of one queue, and return their receipts.
@@ -234,6 +272,8 @@ class Producer:
         if any(map(is_postponed, messages)):
             raise BadRequest("a batch cannot be delayed", advice="send delayed messages one by one")
         _check_no_priority(messages)
+        if key_of(messages) is not None:
+            return await self._send_once(messages, queue, is_batch=True)
         outgoing = [prepare(message, NEVER_COMPRESS) for message in messages]
         sent_to = next((message._sent_to for message in messages if message._sent_to is not None), None)
         deadline, bounded = bounded_deadline(self._instance.default_timeout)
@@ -275,6 +315,8 @@ class Producer:
         if any(map(is_postponed, messages)):
             raise BadRequest("an atomic send cannot be delayed")
         _check_no_priority(messages)
+        if key_of(messages) is not None:
+            return await self._send_once(messages, None)
         outgoing = [prepare(message, self._compress_over, self._compression) for message in messages]
         routes = self._instance.routes
         self._instance.loop.require_current()
@@ -320,7 +362,7 @@ class Producer:
         The stream's `send` returns as soon as the message is queued. Leaving the block waits for all acknowledgements,
         and raises an `ExceptionGroup` of the errors if any send failed.
         """
-        stream = SendStream(self._admit, self._in_flight.give_up)
+        stream = SendStream(self._admit, self._in_flight.give_up, self.send)
         try:
             yield stream
             await stream.drain()
@@ -757,6 +799,16 @@ class InFlight:
             slot.stream._settled(slot)
         if self._wait_queue:
             self._admit_waiting()
+
+    def count_outcome(self, outcome: Receipt | TrimqError, messages: int) -> None:
+        """Count messages that had no slots."""
+        if isinstance(outcome, Receipt):
+            self.stored += messages
+            self.duplicates += messages * outcome.duplicate
+        elif isinstance(outcome, SendUnknown):
+            self.unknown += messages
+        else:
+            self.not_stored += messages
 
     def _trace(self, slot: Slot, tracer: Tracer) -> None:
         receipt = slot.outcome.receipt(slot) if isinstance(slot.outcome, StoredBatch) else None

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import anyio
@@ -23,18 +24,20 @@ import anyio
 from trimq.client.bodies import CONTENT_TYPE
 from trimq.client.connection import Instance, Links
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, prepare
-from trimq.client.model import BodyReader, Message, Receipt, Received
+from trimq.client.model import BodyReader, DeadLetter, Message, Receipt, Received, Retry, Suspend
+from trimq.client.retries import DEFAULT_DELAYS
 from trimq.client.timing import Backoff, bounded_deadline, deadline_for
-from trimq.errors import BadRequest, BrokerError, Disconnected, NoReply, ProtocolError, TrimqError
+from trimq.errors import BadRequest, BrokerError, Disconnected, NoReply, ProtocolError, RequestFailed, TrimqError
 from trimq.message import properties
 from trimq.message.compression import decompress
 from trimq.message.names import reply_topic
+from trimq.message.retry import DEFAULT_POLICY, Failure, RetryPolicy
 from trimq.message.sysflag import COMPRESSED
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import FLAG_RESPONSE, Command
 from trimq.wire.headers.send import PushReplyHeader, SendHeader
 
-__all__ = ["PendingReplies", "Reply", "send_reply"]
+__all__ = ["PendingReplies", "Reply", "refuse_late_retry", "send_reply"]
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +46,8 @@ REPLY_PRODUCER = "TRIMQ_REPLY"
 COMPRESS_OVER = 4096
 ONE_TRY_S = 0.1
 """An undelivered reply is not retried with less time than this left."""
+ACCEPTS_ERRORS, ERROR = "acceptsErrorReply", "replyError"
+"""The properties of a request whose sender tells an error from a reply, and of such an error."""
 REACHABLE_S = 0.25
 """The interval between checks for lost broker connections while requests are pending."""
 
@@ -84,6 +89,8 @@ class PendingReplies:
 
     async def request(self, send: Callable[[Message], Awaitable[Receipt]], message: Message) -> Reply:
         """Send a request and wait for its reply. See `Client.request`."""
+        if message.idempotency_key is not None:
+            raise BadRequest("a request cannot have an idempotency key, because a repeat would get no reply")
         deadline, _ = bounded_deadline(self._instance.default_timeout)
         left_ms = max(1, round((deadline - anyio.current_time()) * 1000))
         number = f"{self._instance.rng.getrandbits(128):032x}"
@@ -91,6 +98,7 @@ class PendingReplies:
             properties.CORRELATION_ID: number,
             properties.REPLY_TO_CLIENT: self._instance.client_id,
             properties.TTL: str(left_ms),
+            ACCEPTS_ERRORS: "1",
         }
         object.__setattr__(message, "_carried", carried)
         waiting = self._open[number] = _Open()
@@ -106,6 +114,8 @@ class PendingReplies:
             raise NoReply(
                 f"timed out waiting for a reply to request {message.id} on topic {message.topic}", id=message.id
             )
+        if (reason := waiting.reply.properties.get(ERROR)) is not None:
+            raise RequestFailed(f"request {message.id} on topic {message.topic} failed: {reason}", id=message.id)
         return waiting.reply
 
     async def _be_reachable(self, topic: str) -> None:
@@ -182,6 +192,32 @@ async def send_reply(
         broker_name=request.queue.group,
     )
     await _deliver(instance, instance.routes.owner(request.queue), header, outgoing.body)
+
+
+async def refuse_late_retry(
+    instance: Instance, request: Received, error: Exception, policy: RetryPolicy | None
+) -> None:
+    """If a failed request would not run again while its sender waits, tell the sender, and raise `DeadLetter`."""
+    timeout_ms, policy = request.all_properties.get(properties.TTL, ""), policy or DEFAULT_POLICY
+    if isinstance(error, Suspend) or not timeout_ms.isdecimal():
+        return
+    delay_s = policy.delay_after(request.attempt)
+    if isinstance(error, Retry) and error.after is not None:
+        delay_s = error.after.total_seconds()
+    left_s = (request.born_ms + int(timeout_ms) - instance.clock.wall_ms()) / 1000
+    is_final = isinstance(error, DeadLetter) or policy.is_last(request.attempt)
+    if not is_final and (DEFAULT_DELAYS[0] if delay_s is None else delay_s) < left_s:
+        return
+    cause = Failure.of(error)
+    reason = f"{cause.error_type}: {cause.reason}"
+    if ACCEPTS_ERRORS in request.all_properties and left_s > 0:
+        with anyio.move_on_after(min(left_s, instance.default_timeout)), suppress(TrimqError):
+            await send_reply(instance, request, b"failed", tag=None, own={ERROR: reason})
+    if not is_final:
+        log.warning(
+            "request failed, and its sender will not wait for a retry", extra={"id": request.id}, exc_info=error
+        )
+        raise DeadLetter(f"no time was left to retry the request: {reason}") from error
 
 
 _COPIED = (properties.CORRELATION_ID, properties.REPLY_TO_CLIENT, properties.TTL)

@@ -379,6 +379,7 @@ class BrokerApi:
         cause: Failure,
         popped: tuple[str, Handle] | None = None,
         request_id: int = 0,
+        delay_ms: int = -1,
     ) -> bool:
         """Send a failed message back to the broker.
 
@@ -400,6 +401,7 @@ class BrokerApi:
             handle="" if popped is None else str(popped[1]),
             handle_topic="" if popped is None else popped[0],
             request_id=request_id,
+            delay_ms=delay_ms,
             bname=group,
         )
         response = await self._request(group, RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 from itertools import count
 from typing import Final
 
@@ -11,6 +12,7 @@ import anyio
 import anyio.abc
 
 from trimq.client.connection import Instance, refusal
+from trimq.client.encoding import delay_level
 from trimq.client.model import Queue, Received
 from trimq.client.options import ConsumerOptions
 from trimq.client.requests import BrokerApi
@@ -115,10 +117,11 @@ class Retries:
         return policy
 
     async def send_back(
-        self, message: Received, policy: RetryPolicy, level: int, cause: Failure, request_id: int
+        self, message: Received, policy: RetryPolicy, after: timedelta | None, cause: Failure, request_id: int
     ) -> None:
-        """Have the broker redeliver a message after delay `level`, or by the group's policy if `level` is 0."""
-        await self._send(message, level, retry_max_times(policy), cause, None, request_id)
+        """Have the broker redeliver a message after this delay, or else by the group's policy."""
+        level, delay_ms = (0, -1) if after is None else (delay_level(after), round(after.total_seconds() * 1000))
+        await self._send(message, level, retry_max_times(policy), cause, None, request_id, delay_ms)
 
     async def dead_letter(
         self, message: Received, cause: Failure, popped: tuple[str, Handle] | None = None, request_id: int = 0
@@ -145,6 +148,7 @@ class Retries:
         cause: Failure,
         popped: tuple[str, Handle] | None,
         request_id: int,
+        delay_ms: int = -1,
     ) -> bool:
         return await self._api.send_back(
             message.queue,
@@ -158,6 +162,7 @@ class Retries:
             cause=cause,
             popped=popped,
             request_id=request_id,
+            delay_ms=delay_ms,
         )
 
 

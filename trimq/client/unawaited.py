@@ -10,14 +10,14 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import anyio.lowlevel
 
 from trimq.client.callbacks import as_async, is_async
 from trimq.client.model import Received
 
-__all__ = ["Calls", "as_handler", "checking_calls", "recording", "require_awaited"]
+__all__ = ["Calls", "as_handler", "checking_calls", "is_in_handler", "noted", "noting", "recording", "require_awaited"]
 
 Calls: TypeAlias = list[Coroutine[Any, Any, object]]
 
@@ -26,6 +26,37 @@ PASSES_TO_START = 2
 
 _message_calls: ContextVar[Calls] = ContextVar("message_calls")
 """The coroutines that the current handler has created by calling its message's methods."""
+
+
+_handler_calls: ContextVar[list[Calls]] = ContextVar("handler_calls")
+"""Holds the current handler's sends while it runs. Afterwards it is empty, also for tasks that have inherited it."""
+
+C = TypeVar("C", bound=Coroutine[Any, Any, object])
+
+
+def noted(call: C) -> C:
+    """Return a coroutine. If an application's handler has created it, that fails unless it awaits it."""
+    for calls in _handler_calls.get(()):
+        calls.append(call)
+    return call
+
+
+async def noting(handle: Callable[[], Awaitable[object]], mistake: str) -> object:
+    """Run a handler, and raise `TypeError(mistake)` if it has not awaited a call that was `noted`."""
+    calls: Calls = []
+    token = _handler_calls.set(holder := [calls])
+    try:
+        result = await handle()
+    finally:
+        holder.clear()
+        _handler_calls.reset(token)
+    if calls:
+        await require_awaited(calls, mistake)
+    return result
+
+
+def is_in_handler() -> bool:
+    return bool(_handler_calls.get(()))
 
 
 def recording(function: Callable[..., Any], calls: Calls) -> Callable[..., Any]:

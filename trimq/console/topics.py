@@ -138,4 +138,4 @@ def _queues_each(info: TopicInfo) -> int:
 
 def _retention(info: TopicInfo) -> Row:
     age, size = ("" if each in (None, "-1") else each for each in (info.retention.age, info.retention.queue_size))
-    return {"compacted": info.compacted, "age": age, "size": size}
+    return {"compacted": info.compacted, "until_done": info.retention.until_done, "age": age, "size": size}

@@ -11,9 +11,17 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from trimq.message import properties
-from trimq.message.names import RETRY_PREFIX, TRANSIT_TOPIC, is_derived
+from trimq.message.names import MAX_GROUP_BYTES, RETRY_PREFIX, TRANSIT_TOPIC, is_derived
 
-__all__ = ["COPY_GROUP", "REDRIVE_PREFIX", "first_stored_ms", "is_import", "properties_for", "real_topic"]
+__all__ = [
+    "COPY_GROUP",
+    "REDRIVE_PREFIX",
+    "first_stored_ms",
+    "is_import",
+    "properties_for",
+    "real_topic",
+    "redrive_group",
+]
 
 COPY_GROUP: Final = "TRIMQ_COPY"
 """The producer group of restore and mirror."""
@@ -22,6 +30,11 @@ REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
 
 _EXPIRES: Final = properties.EXPIRES.encode()
 _EXCEPT_ORIGIN: Final = tuple(name for name in properties.BROKER_OWNED if name not in properties.ORIGIN)
+
+
+def redrive_group(group: str) -> str:
+    """Return the internal consumer group whose offsets record which dead letters of `group` were redriven."""
+    return f"{REDRIVE_PREFIX}{group}"[:MAX_GROUP_BYTES]
 
 
 def is_import(producer_group: str) -> bool:

@@ -243,6 +243,10 @@ class RequestCode(IntEnum):
     """trimq extension: list a topic's logical queues for a replica group that has lost the end of its log."""
     SHORTEN_ITEMS = 9097
     """trimq extension: make a logical queue's owner skip the messages that such a replica group has lost."""
+    HAND_OVER_KEYS = 9098
+    """trimq extension: list a topic's idempotency keys for a replica group that changes their placement."""
+    SEND_ONCE = 9099
+    """trimq extension: store messages unless their idempotency key is known. Body: `trimq.wire.body.once`."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

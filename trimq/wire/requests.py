@@ -33,7 +33,7 @@ from trimq.wire.headers.client import HelloHeader
 from trimq.wire.headers.offset import QueryOffsetHeader, UpdateOffsetHeader
 from trimq.wire.headers.pop import AckHeader, ChangeInvisibleHeader, NotificationHeader, PopHeader
 from trimq.wire.headers.pull import PullHeader
-from trimq.wire.headers.send import AtomicHeader, SendHeader, SendHeaderV2
+from trimq.wire.headers.send import AtomicHeader, OnceHeader, SendHeader, SendHeaderV2
 
 __all__ = [
     "PULL_CODES",
@@ -48,6 +48,7 @@ __all__ = [
     "decode_pull",
     "decode_query_offset",
     "decode_send",
+    "decode_send_once",
     "decode_update_offset",
     "decoder_of",
     "peek",
@@ -212,6 +213,7 @@ decode_query_offset: Final = decoder_of(QueryOffsetHeader, frozenset({int(Reques
 
 decode_atomic_send: Final = decoder_of(AtomicHeader, frozenset({int(RequestCode.SEND_ATOMIC)}))
 """Code 9021."""
+decode_send_once: Final = decoder_of(OnceHeader, frozenset({int(RequestCode.SEND_ONCE)}))
 
 _send_v1_json = _json_decoder(SendHeader)
 _send_v2_json = _json_decoder(SendHeaderV2)

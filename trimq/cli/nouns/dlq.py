@@ -151,19 +151,26 @@ def show(group: str, id: str | None, namesrv: str, as_json: bool) -> None:
 @_group
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @click.option("-a", "--all", "everything", is_flag=True, help="Redrive all open dead letters of the group.")
+@click.option("--reason", metavar="TEXT", help="Redrive the open dead letters whose error or reason contains this.")
 @_to
 @common_options
 @with_admin
 async def redrive(
-    admin: Admin, group: str, ids: tuple[str, ...], everything: bool, to: Literal["group", "topic"], as_json: bool
+    admin: Admin,
+    group: str,
+    ids: tuple[str, ...],
+    everything: bool,
+    reason: str | None,
+    to: Literal["group", "topic"],
+    as_json: bool,
 ) -> None:
     """Deliver dead letters again.
 
     Their attempt count is reset. Exits with status 1 if any could not be sent.
     """
-    if everything == bool(ids):
-        raise click.UsageError("specify either dead letter IDs or --all")
-    await shared.redrive(admin, group, ids, to, None, as_json)
+    if everything + bool(ids) + bool(reason) != 1:
+        raise click.UsageError("specify either dead letter IDs, --reason or --all")
+    await shared.redrive(admin, group, ids, to, None, as_json, reason=reason)
 
 
 @command.command()

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trimq.admin.api import Admin
     from trimq.admin.session import Outcome
     from trimq.admin.topics import TopicDetails, TopicInfo
+from trimq.wire.body.once import WINDOW
 
 __all__ = ["command"]
 
@@ -63,6 +64,8 @@ def _summary(info: TopicInfo) -> dict[str, Any]:
 
 
 def _retention(info: TopicInfo) -> str:
+    if info.retention.until_done:
+        return "until done"
     age, queue_size = info.retention.age, info.retention.queue_size
     return ", ".join(filter(None, [age, queue_size and f"{queue_size} per queue"])) or "default"
 
@@ -145,6 +148,7 @@ def show(topic: str, namesrv: str, as_json: bool) -> None:
 @click.option("--lite", is_flag=True, help="Make it a parent of lite topics (many ordered channels).")
 @_age
 @_queue_size
+@click.option("--until-done", is_flag=True, help="Keep unfinished messages, whatever their age and the disk's usage.")
 @broker_option
 @click.option("--if-missing", is_flag=True, help="Succeed without changes if the topic exists.")
 @common_options
@@ -156,6 +160,7 @@ def create(
     lite: bool,
     age: str | None,
     queue_size: str | None,
+    until_done: bool,
     broker: str | None,
     if_missing: bool,
     namesrv: str,
@@ -169,7 +174,9 @@ def create(
     from trimq.admin.topics import topic_attributes
 
     try:
-        settings = topic_attributes(priority=priority, lite=lite, compacted=compacted, age=age, queue_size=queue_size)
+        settings = topic_attributes(
+            priority=priority, lite=lite, compacted=compacted, age=age, queue_size=queue_size, until_done=until_done
+        )
     except BadRequest as error:
         fail(error.message, 2)
     outcomes = call(
@@ -188,6 +195,7 @@ def create(
 @click.option("-q", "--queues", type=click.IntRange(1), metavar="N", help="Queues in each replica group.")
 @click.option("--write-queues", type=click.IntRange(1), metavar="N", help="Send to the first N queues only.")
 @click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="Allow clients to read, write or both.")
+@click.option("--idempotency-window", metavar="DURATION", help="Remember idempotency keys for this long, up to 1d.")
 @broker_option
 @common_options
 def update(
@@ -195,22 +203,28 @@ def update(
     queues: int | None,
     write_queues: int | None,
     permission: str | None,
+    idempotency_window: str | None,
     broker: str | None,
     namesrv: str,
     as_json: bool,
 ) -> None:
-    """Change a topic's number of queues or its permission.
+    """Change a topic's number of queues, its permission or its idempotency window.
 
     Changing the number of queues maps order keys to different queues. To remove queues that have unread messages, lower
     --write-queues first, then lower --queues once consumers have drained them.
     """
-    if queues is None and write_queues is None and permission is None:
-        raise click.UsageError("nothing to change: pass --queues, --write-queues or --permission")
+    if queues is None and write_queues is None and permission is None and idempotency_window is None:
+        raise click.UsageError("nothing to change: pass --queues, --write-queues, --permission or --idempotency-window")
+    if "," in (idempotency_window or ""):
+        raise click.UsageError("--idempotency-window needs a duration such as 10m or 1d")
+    attributes = "" if idempotency_window is None else f"+{WINDOW}={idempotency_window}"
     perm = None if permission is None else PERMISSIONS[permission]
 
     async def change(admin: Admin) -> list[Outcome]:
         await admin.topic_info(topic)
-        return await admin.update_topic(topic, queues=queues, write_queues=write_queues, perm=perm, broker=broker)
+        return await admin.update_topic(
+            topic, queues=queues, write_queues=write_queues, perm=perm, attributes=attributes, broker=broker
+        )
 
     report(f"updated topic {topic}", call(namesrv, change), as_json)
 
@@ -238,25 +252,39 @@ def extend(topic: str, to: tuple[str, ...], namesrv: str, as_json: bool) -> None
 @_topic
 @_age
 @_queue_size
+@click.option(
+    "--until-done", type=click.Choice(["on", "off"]), help="Keep unfinished messages beyond fileReservedTime."
+)
 @broker_option
 @yes_option
 @common_options
 def retention(
-    topic: str, age: str | None, queue_size: str | None, broker: str | None, yes: bool, namesrv: str, as_json: bool
+    topic: str,
+    age: str | None,
+    queue_size: str | None,
+    until_done: str | None,
+    broker: str | None,
+    yes: bool,
+    namesrv: str,
+    as_json: bool,
 ) -> None:
     """Show or set how long a topic keeps messages.
 
     Messages over a limit are deleted, whether or not they were consumed. The value `off` removes a limit. The broker's
-    fileReservedTime always applies.
+    fileReservedTime applies too, except to the unfinished messages of a topic that is kept until done.
     """
-    if age is None and queue_size is None:
+    if age is None and queue_size is None and until_done is None:
         shared.print_retention(call(namesrv, lambda admin: admin.topic_info(topic, broker=broker)), as_json)
         return
-    if not yes and {age, queue_size} - {None, "off"}:
+    if not yes and ({age, queue_size} - {None, "off"} or until_done == "off"):
         warning = "Messages over the limit will be deleted, whether or not they were consumed."
         confirm_on_cluster(f"Set the retention of topic {topic}", *_at_stake(namesrv, topic, broker), warning)
-    outcomes = call(namesrv, lambda admin: admin.set_retention(topic, age=age, queue_size=queue_size, broker=broker))
-    words = {"reserve.time": "age", "reserve.bytes": "queue size"}  # use the option names
+    is_kept = None if until_done is None else until_done == "on"
+    outcomes = call(
+        namesrv,
+        lambda admin: admin.set_retention(topic, age=age, queue_size=queue_size, until_done=is_kept, broker=broker),
+    )
+    words = {"reserve.time": "age", "reserve.bytes": "queue size", "reserve.until.done": "until done"}
     outcomes = [replace(it, changes={words.get(key, key): pair for key, pair in it.changes.items()}) for it in outcomes]
     report(f"set the retention of {topic}", outcomes, as_json)
 

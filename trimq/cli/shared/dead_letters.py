@@ -102,7 +102,14 @@ async def edit(
 
 
 async def redrive(
-    admin: Admin, group: str, ids: Sequence[str], to: Literal["group", "topic"], edit: Edit | None, as_json: bool
+    admin: Admin,
+    group: str,
+    ids: Sequence[str],
+    to: Literal["group", "topic"],
+    edit: Edit | None,
+    as_json: bool,
+    *,
+    reason: str | None = None,
 ) -> None:
     from trimq.admin.dead_letters import require_group
 
@@ -112,6 +119,8 @@ async def redrive(
     with progress("redriving", len(ids) or None, shown=silent) as moved:
         async with admin.dead_letters(group) as letters:
             chosen = await letters.find_all(ids) if ids else None
+            if reason:
+                chosen = [letter async for letter in letters.read(again=False) if letter.mentions(reason)]
             async for done in letters.redrive(chosen, to=to, edit=edit, mark=True):
                 moved(1)
                 place = {"queue": str(done.receipt.queue), "offset": done.receipt.offset} if done.receipt else {}
@@ -129,7 +138,7 @@ async def redrive(
     if as_json:
         print_json(results)
     elif not results:
-        echo(f"{group} has no dead letters to redrive")
+        echo(f"{group} has no dead letters to redrive{' with that reason' if reason else ''}")
     failed = sum(not result["ok"] for result in results)
     if failed:
         fail(f"failed to redrive {failed} of {plural(len(results), 'dead letter')}")

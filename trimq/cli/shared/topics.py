@@ -59,10 +59,11 @@ async def _apply(placement: Placement, wanted: Mapping[int, str], yes: bool, as_
 
 
 def print_retention(info: TopicInfo, as_json: bool) -> None:
+    kept = {name: settings.retention for name, settings in info.brokers.items()}
     rows = [
-        [name, each.retention.age or "off", each.retention.queue_size or "off"] for name, each in info.brokers.items()
+        [name, it.age or "off", it.queue_size or "off", "on" if it.until_done else "off"] for name, it in kept.items()
     ]
     if as_json:
-        print_json([dict(zip(("broker", "age", "queue_size"), row, strict=True)) for row in rows])
+        print_json([dict(zip(("broker", "age", "queue_size", "until_done"), row, strict=True)) for row in rows])
     else:
-        print_table(["broker", "age", "queue size"], rows)
+        print_table(["broker", "age", "queue size", "until done"], rows)

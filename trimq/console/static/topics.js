@@ -69,7 +69,8 @@ async function remove(name) {
   });
 }
 
-function retentionText({ age, size, compacted }, otherwise) {
+function retentionText({ age, size, compacted, until_done: untilDone }, otherwise) {
+  if (untilDone) return t('until done');
   if (compacted) return t('compacted');
   return [age ? age.replace(/^\d+$/, '$&h') : otherwise, size ? t('{size} per queue', { size }) : null].filter(Boolean).join(', ');
 }

@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 import msgspec
 
 from trimq.wire.body.base import I64, Body
-from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME, KEEP_UNTIL_DONE
 
 __all__ = [
     "ACCOUNT",
@@ -124,14 +124,18 @@ def topic_kind(attributes: Mapping[str, str], *, logical: bool) -> str:
         "prioritised": attributes.get("message.type") == "PRIORITY",
         "lite": attributes.get("message.type") == "LITE",
         "limited": any(attributes.get(key, "-1") != "-1" for key in (KEEP_TIME, KEEP_BYTES)),
+        "kept until done": attributes.get(KEEP_UNTIL_DONE) == "true",
     }
     return ", ".join(name for name, holds in traits.items() if holds)
 
 
 def kind_conflict(topic: str, wanted: str, elsewhere: Mapping[str, str]) -> str:
-    """Return why a topic cannot be of the kind `wanted`, given its kinds by replica group, or "". Limits may differ."""
+    """Return why a topic cannot be of the kind `wanted`, given its kinds by replica group, or "".
+
+    Its retention may differ.
+    """
     for group, kind in sorted(elsewhere.items()):
-        if not {*kind.split(", ")} ^ {*wanted.split(", ")} <= {"", "limited"}:
+        if not {*kind.split(", ")} ^ {*wanted.split(", ")} <= {"", "limited", "kept until done"}:
             return (
                 f"topic {topic} is {kind or 'plain'} in replica group {group}, so it cannot be {wanted or 'plain'} in "
                 "another: create it with the same kind, or choose another name"

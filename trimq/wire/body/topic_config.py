@@ -10,6 +10,7 @@ __all__ = [
     "COMPACTION",
     "KEEP_BYTES",
     "KEEP_TIME",
+    "KEEP_UNTIL_DONE",
     "LOGICAL_QUEUES_MAX",
     "CreateTopicList",
     "MoveQueues",
@@ -27,6 +28,8 @@ KEEP_TIME = "reserve.time"
 """A topic attribute for the age at which messages are deleted. RocketMQ uses it for tiered storage, in hours."""
 KEEP_BYTES = "reserve.bytes"
 """A trimq topic attribute for the maximum size of each queue."""
+KEEP_UNTIL_DONE = "reserve.until.done"
+"""A trimq topic attribute. If it is `true`, unfinished messages are not deleted for their age or for disk space."""
 
 LOGICAL_QUEUES_MAX = 1_024
 

@@ -20,6 +20,7 @@ from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
     "AtomicHeader",
+    "OnceHeader",
     "PushReplyHeader",
     "SendBackHeader",
     "SendBackResponse",
@@ -154,7 +155,7 @@ class SendResponse(Header, frozen=True, kw_only=True):
 class SendBackHeader(Header, frozen=True, kw_only=True):
     """Code 36: a consumer failed to process a message. Old C++ clients send only the first three fields."""
 
-    quiet = frozenset({"attempt", "request_id"})
+    quiet = frozenset({"attempt", "request_id", "delay_ms"})
 
     offset: I64
     """The message's log position."""
@@ -178,6 +179,8 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
     """The topic under which that message would be acknowledged."""
     request_id: I64 = 0
     """trimq extension: a random number, by which the broker recognises a repeat of a request without a handle."""
+    delay_ms: I64 = -1
+    """trimq extension: the exact delay, which `delay_level` rounds up."""
 
 
 class SendBackResponse(Header, frozen=True, kw_only=True):
@@ -203,6 +206,16 @@ class AtomicHeader(Header, frozen=True, kw_only=True):
     again: bool = False
 
     sequence = property(_sequence)
+
+
+class OnceHeader(Header, frozen=True, kw_only=True):
+    """Code 9099. The body is that of an atomic send."""
+
+    producer_group: str = ""
+    born_timestamp: I64
+    key: str
+    placement: I64
+    """The checksum of the placement by which the key has selected the first message's queue."""
 
 
 class PushReplyHeader(SendHeader, frozen=True, kw_only=True):

@@ -1,0 +1,126 @@
+"""The leader's bookkeeping for the remembered keys: how many there are, and when each is forgotten.
+
+Keys are timed on the leader's monotonic clock, so a wall clock that jumps forgets none early.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from heapq import heappop, heappush
+from typing import Final
+
+import trio
+
+from broker.hooks import Component, leader_task, on_term_end
+from broker.log.admission import Admission
+from broker.log.requests import Refused
+from broker.metadata.idempotency import KEYS, RememberedKey
+from broker.metadata.ops import Op
+from broker.metadata.topics import Topic
+from broker.replication.replicator import RaftReplicator
+from broker.store.age_clock import AgeClock
+from trimq.wire.body.once import WINDOW_MAX_MS, StoredRow
+from trimq.wire.codes import ResponseCode
+from trimq.wire.reasons import Reason
+
+__all__ = ["Keys"]
+
+SWEEP_S: Final = 1.0
+SLICE: Final = 256
+
+
+class Keys(Component):
+    def __init__(self, limit: int, admission: Admission, replicator: RaftReplicator, ages: AgeClock) -> None:
+        """`limit` counts messages, because a key of a batch has a receipt for each."""
+        self._limit = limit
+        self._admission = admission
+        self._replicator = replicator
+        self._ages = ages
+        self._due: list[tuple[float, int, str, int]] = []
+        """A heap of the time at which to forget a key, its topic id, its digest and its number of messages."""
+        self._counts = Counter[int]()
+        self.total = 0
+        self._is_loaded = False
+        self._added = trio.Event()
+        admission.state.on_topic_removed.append(self._topic_removed)
+
+    def get(self, tid: int, digest: str) -> RememberedKey | None:
+        return self._admission.view.tables.rows.get(KEYS, (tid, digest))
+
+    def left_ms(self, key: RememberedKey) -> int:
+        return min(max(0, key.until_ms - self._ages.now_ms()), WINDOW_MAX_MS)
+
+    def require_room(self, topic: Topic, messages: int) -> None:
+        """Raise `Refused` if a new key does not fit. One topic may take half of the room."""
+        if not self._is_loaded:
+            raise Refused(ResponseCode.SYSTEM_BUSY, "the new leader is still counting the idempotency keys")
+        if self.total + messages > self._limit or self._counts[topic.tid] + messages > self._limit // 2:
+            raise Refused(
+                ResponseCode.SYSTEM_BUSY,
+                f"no room for more idempotency keys: {topic.name} has {self._counts[topic.tid]:,} of at most "
+                f"{self._limit // 2:,}, and all topics {self.total:,}; shorten its window, or raise idempotencyKeysMax",
+                Reason.KEYS_FULL.ext,
+            )
+
+    def remember(self, tid: int, digest: str, rows: Sequence[StoredRow], for_ms: int) -> Op:
+        """Count a new key, and return the op that stores it. The caller must write that in the same step."""
+        self._count(tid, digest, len(rows), for_ms)
+        return KEYS.put((tid, digest), RememberedKey(self._ages.now_ms() + for_ms, tuple(rows)))
+
+    def _count(self, tid: int, digest: str, messages: int, for_ms: int) -> None:
+        heappush(self._due, (trio.current_time() + for_ms / 1000, tid, digest, messages))
+        self._added.set()
+        self._counts[tid] += messages
+        self.total += messages
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether keys may be added."""
+        return self._is_loaded
+
+    @leader_task
+    async def run_term(self) -> None:
+        if not self._is_loaded:
+            await self._load()
+        while True:
+            if not self._due:
+                self._added = trio.Event()
+                await self._added.wait()
+            await trio.sleep(SWEEP_S)
+            while self._due and self._due[0][0] <= trio.current_time():
+                await self._replicator.capacity()
+                self._forget_due()
+
+    async def _load(self) -> None:
+        self.end_term()
+        for number, (tid, digest) in enumerate(self._admission.view.tables.rows.keys(KEYS), 1):
+            if (key := self.get(tid, digest)) is not None:
+                self._count(tid, digest, len(key.rows), self.left_ms(key))
+            if number % SLICE == 0:
+                await trio.lowlevel.checkpoint()
+        self._is_loaded = True
+
+    def _forget_due(self) -> None:
+        due, now = list[tuple[float, int, str, int]](), trio.current_time()
+        while self._due and self._due[0][0] <= now and len(due) < SLICE:
+            due.append(heappop(self._due))
+        try:
+            if ops := [KEYS.delete((tid, digest)) for _, tid, digest, _ in due if tid in self._counts]:
+                self._admission.put_ops(ops)
+        except BaseException:
+            for key in due:
+                heappush(self._due, key)
+            raise
+        for _, tid, _, messages in due:
+            if tid in self._counts:
+                self._counts[tid] -= messages
+                self.total -= messages
+
+    def _topic_removed(self, tid: int) -> None:
+        self.total -= self._counts.pop(tid, 0)
+
+    @on_term_end
+    def end_term(self) -> None:
+        self._due, self.total, self._is_loaded = [], 0, False
+        self._counts.clear()

@@ -1,0 +1,159 @@
+"""Sends with an idempotency key. The key and its receipts are in the same entry as the messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final
+
+from broker.auth import rights
+from broker.cluster.idempotency.keys import Keys
+from broker.cluster.idempotency.placement import Placements
+from broker.config import BrokerConfig
+from broker.hooks import Component
+from broker.log.admission import Admission
+from broker.log.charging import current_payer
+from broker.log.requests import Placed, PutMessage, Response, born_host, illegal
+from broker.metadata.idempotency import KEYS, window_ms
+from broker.metadata.ops import Op
+from broker.metadata.topics import Topic
+from broker.producing.pipeline import ATOMIC, ONCE, Pipeline
+from broker.server.metrics import Counters
+from broker.server.request import Refused, TypedRequest, later
+from broker.server.routes import Needs, hot_route
+from trimq.errors import ProtocolError
+from trimq.message import names, properties
+from trimq.message.ids import offset_message_id
+from trimq.remoting.server import ReplyTo
+from trimq.wire.body.atomic import decode_atomic
+from trimq.wire.body.once import KEY_MAX, StoredOnce, StoredRow
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import encode_response
+from trimq.wire.headers.send import OnceHeader
+from trimq.wire.requests import decode_send_once
+
+__all__ = ["OnceProcessor"]
+
+ID_MAX: Final = 128
+ROW_BYTES: Final = 1_024
+"""Upper bound on one message's part of a key's op."""
+_UNSUPPORTED: Final = (b"TRAN_MSG", b"TIMER_DEL_UNIQKEY")
+
+
+class OnceProcessor(Component):
+    """Requires a leader that admits writes."""
+
+    def __init__(
+        self,
+        config: BrokerConfig,
+        admission: Admission,
+        counters: Counters,
+        pipeline: Pipeline,
+        keys: Keys,
+        placements: Placements,
+    ) -> None:
+        self._config = config
+        self._admission = admission
+        self._counters = counters
+        self._pipeline = pipeline
+        self._keys = keys
+        self._placements = placements
+
+    @hot_route(RequestCode.SEND_ONCE, decoder=decode_send_once, needs=Needs.ADMITTING, right=rights.SEND_ALL)
+    def send(self, request: TypedRequest[OnceHeader], reply: ReplyTo) -> bytes | None:
+        """Store the messages unless their key is known. Raises `Refused` before anything is stored."""
+        messages, response = _decode(request, reply), later(request, reply, is_trimq=True)
+        topic, digest = self._topic(messages[0]), _digest(request.header.key)
+        if (known := self._keys.get(topic.tid, digest)) is not None:
+            self._counters.duplicates += len(known.rows)
+            response.ok_frame = _frame(response, known.rows, is_duplicate=True)
+            if self._admission.state.rows.get(KEYS, (topic.tid, digest)) is not None:
+                return response.ok_frame
+            self._admission.put_ops([KEYS.put((topic.tid, digest), known)], responses=[response])  # it is in flight
+            return None
+        correction = self._placements.correction(topic, request.header.placement, messages[0].queue_id)
+        if correction is not None:
+            code = ResponseCode.NOT_LEADER_FOR_QUEUE
+            return encode_response(response.opaque, response.serialize, code, {}, "", correction.to_json())
+        try:
+            self._store(topic, digest, messages, response)
+        except Refused:
+            self._counters.put_refused += 1
+            raise
+        return None
+
+    def _topic(self, message: PutMessage) -> Topic:
+        """Return the topic that the key belongs to. Create it as a send would."""
+        if (topic := self._admission.view.topic(message.topic)) is not None:
+            return topic
+        self._pipeline.validate(ONCE, message)
+        return self._admission.ensure_topic(message.topic)
+
+    def _store(self, topic: Topic, digest: str, messages: list[PutMessage], response: Response) -> None:
+        kind, topics = ONCE if len(messages) == 1 else ATOMIC, [message.topic for message in messages]
+        for message in messages:
+            self._pipeline.validate(kind, message)
+        self._keys.require_room(topic, len(messages))
+        for message in messages:
+            self._pipeline.prepare(kind, message)
+
+        def conclude(places: Sequence[Placed]) -> tuple[Op, bytes]:
+            rows = list(map(self._row, topics, messages, places))
+            op = self._keys.remember(topic.tid, digest, rows, window_ms(topic.attributes))
+            return op, _frame(response, rows, is_duplicate=False)
+
+        self._admission.sends.put_concluded(messages, response, conclude, ROW_BYTES * len(messages))
+        for name, message in zip(topics, messages, strict=True):
+            self._counters.took(1, len(message.body), name.decode())
+
+    def _row(self, name: bytes, message: PutMessage, place: Placed) -> StoredRow:
+        topic, (queue, offset, position) = self._admission.view.topic(name), place
+        return StoredRow(
+            _id_of(message).decode(errors="replace"),
+            name.decode(),
+            names.LOGICAL_GROUP if topic is not None and topic.renumbers else self._config.broker_name,
+            queue if message.response_queue is None else message.response_queue,
+            offset,
+            offset_message_id(self._admission.leader_term.config.store_host, position),
+            message.recall_handle,
+        )
+
+
+def _decode(request: TypedRequest[OnceHeader], reply: ReplyTo) -> list[PutMessage]:
+    header, host = request.header, born_host(reply.peer)
+    if not 0 < len(header.key) <= KEY_MAX:
+        raise illegal(f"an idempotency key must have 1 to {KEY_MAX} characters")
+    try:
+        rows = decode_atomic(request.body)
+    except ProtocolError as error:
+        raise illegal(str(error)) from None
+    messages = [
+        PutMessage(
+            topic.encode(), queue, body, raw, flag, sys_flag, header.born_timestamp, host,
+            producer_group=header.producer_group,
+        )
+        for topic, queue, sys_flag, flag, raw, body in rows
+    ]  # fmt: skip
+    for message in messages:
+        if any(properties.get(message.properties, name) is not None for name in _UNSUPPORTED):
+            raise illegal("a transaction or a cancellation cannot have an idempotency key")
+        if not 0 < len(_id_of(message)) <= ID_MAX:
+            raise illegal(f"a message with an idempotency key needs an id of at most {ID_MAX} bytes")
+    return messages
+
+
+def _id_of(message: PutMessage) -> bytes:
+    return properties.get(message.properties, b"UNIQ_KEY") or b""
+
+
+def _digest(key: str) -> str:
+    """Return the name of a key of the current request's account."""
+    payer = current_payer()
+    account = None if payer is None else payer.account()
+    owner = b"" if account is None else account.name.encode()
+    return blake2b(b"%d %b %b" % (len(owner), owner, key.encode(errors="surrogatepass")), digest_size=16).hexdigest()
+
+
+def _frame(response: Response, rows: Sequence[StoredRow], *, is_duplicate: bool) -> bytes:
+    ext = {"dup": "1"} if is_duplicate else {}
+    return encode_response(response.opaque, response.serialize, 0, ext, "", StoredOnce(rows=tuple(rows)).to_json())

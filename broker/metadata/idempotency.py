@@ -1,0 +1,44 @@
+"""The rows that remember idempotency keys, and the window of a topic."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker.metadata.rows import Part, RowKind, as_bytes, packed
+from trimq import typed_values
+from trimq.wire.body.once import WINDOW, WINDOW_DEFAULT_MS, WINDOW_MAX_MS, Placement, StoredRow
+
+__all__ = ["KEYS", "PLACEMENTS", "KeyPlacement", "RememberedKey", "window_ms"]
+
+
+class RememberedKey(NamedTuple):
+    until_ms: int
+    rows: tuple[StoredRow, ...]
+
+
+class KeyPlacement(NamedTuple):
+    placement: Placement
+    is_ready: bool
+    """Whether the other replica groups have handed over their keys, and accept no other placement."""
+
+
+KEYS: Final = RowKind[tuple[int, str], RememberedKey](
+    "idempotency key",
+    (Part.TOPIC, Part.TEXT),
+    as_bytes(msgspec.msgpack.encode, msgspec.msgpack.Decoder(RememberedKey).decode),
+)
+"""By topic, and by a digest of the account and the key."""
+PLACEMENTS: Final = RowKind[int, KeyPlacement]("key placement", (Part.TOPIC,), packed(KeyPlacement))
+
+
+def window_ms(attributes: Mapping[str, str]) -> int:
+    """Return for how long a topic remembers keys. Raises `ValueError`."""
+    if WINDOW not in attributes:
+        return WINDOW_DEFAULT_MS
+    found = typed_values.milliseconds(attributes[WINDOW])
+    if not 1_000 <= found <= WINDOW_MAX_MS:
+        raise ValueError(f"{attributes[WINDOW]!r} is not between 1s and 1d")
+    return found

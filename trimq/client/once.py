@@ -1,0 +1,177 @@
+"""Sends with an idempotency key.
+
+They bypass the producer's accumulators, because the key makes every retry safe. The key selects its queue by the
+topic's placement, which the brokers confirm or correct (`broker.cluster.idempotency.placement`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
+
+import anyio
+
+from trimq.client.connection import Instance, refusal
+from trimq.client.encoding import Outgoing, atomic_body
+from trimq.client.model import Message, Queue, Receipt, SendStatus, from_ms
+from trimq.client.partitioner import Partitioner, Partitioners
+from trimq.client.routes import Route
+from trimq.client.timing import Backoff, deadline_for
+from trimq.errors import BadRequest, Denied, NotStored, SendUnknown, TrimqError
+from trimq.message.keys import pick_by_key
+from trimq.message.names import LOGICAL_GROUP
+from trimq.wire.body.once import KEY_MAX, Placement, StoredOnce
+from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.send import OnceHeader
+from trimq.wire.reasons import Reason, reason_of
+
+__all__ = ["OnceSender", "check_key", "key_of"]
+
+_STALE_ROUTE = (Reason.NO_SUCH_QUEUE, Reason.READ_ONLY)
+
+
+def check_key(key: object) -> None:
+    if not isinstance(key, str) or not 0 < len(key) <= KEY_MAX or not key.isprintable():
+        raise BadRequest(f"idempotency_key must be a str of 1 to {KEY_MAX} printable characters, got {key!r:.60}")
+
+
+def key_of(messages: Sequence[Message]) -> str | None:
+    """Return the idempotency key of messages that are stored together, which is that of the first."""
+    key = messages[0].idempotency_key
+    if any(message.idempotency_key not in (None, key) for message in messages):
+        raise BadRequest("a batch or an atomic send has one idempotency key", advice="put it on its first message")
+    return key
+
+
+def _placement_of(route: Route | None, partitioner: Partitioner) -> Placement:
+    if route is not None and route.owners:
+        return Placement(owners=route.owners)
+    counts = {queue.group: queue.id + 1 for queue in partitioner.sorted}
+    return Placement(groups=tuple(sorted(counts.items())))
+
+
+class OnceSender:
+    """One producer's sends with a key."""
+
+    def __init__(self, instance: Instance, producer_group: str, partitioners: Partitioners) -> None:
+        self._instance = instance
+        self._producer_group = producer_group
+        self._partitioners = partitioners
+        self._corrected: dict[str, tuple[Placement, Placement]] = {}
+        """By topic, the placement that its route suggests, and the one that a broker has returned for it."""
+        self._turns: WeakValueDictionary[tuple[str, str], anyio.Lock] = WeakValueDictionary()
+
+    async def send(self, outgoing: Sequence[Outgoing], queue: Queue | None, *, is_batch: bool) -> list[Receipt]:
+        """Store messages together unless their key is known, and return the receipts of the first send.
+
+        A batch goes to one queue. Raises the errors of `Producer.send`.
+        """
+        head = outgoing[0].message
+        check_key(head.idempotency_key)
+        deadline = deadline_for(self._instance.default_timeout)
+        async with self._in_order(head):
+            response = await self._request(outgoing, queue, deadline, is_batch=is_batch)
+        status, is_duplicate = SendStatus(response.code), "dup" in response.ext
+        at = from_ms(self._instance.clock.wall_ms())
+        receipts = []
+        for row in StoredOnce.from_json(response.body).rows:
+            self._instance.routes.stored(row.topic, row.group)
+            stored_in = Queue(row.topic, row.group, row.queue)
+            leader = self._instance.routes.group(self._instance.routes.owner(stored_in)).leader or ""
+            receipts.append(
+                Receipt(
+                    row.id, stored_in, row.offset, status, is_duplicate, at, row.offset_id, leader, row.recall_handle
+                )
+            )
+        return receipts
+
+    @asynccontextmanager
+    async def _in_order(self, message: Message) -> AsyncIterator[None]:
+        """Let the concurrent sends of one order key go one at a time, in call order."""
+        if (key := message.lite_topic or message.order_key) is None:
+            yield
+            return
+        async with self._turns.setdefault((message.topic, key), anyio.Lock(fast_acquire=True)):
+            yield
+
+    async def _request(
+        self, outgoing: Sequence[Outgoing], queue: Queue | None, deadline: float, *, is_batch: bool
+    ) -> Command:
+        head, backoff = outgoing[0].message, Backoff(self._instance.rng)
+        while True:
+            partitioner = await self._partitioners.find(head.topic)
+            suggested = _placement_of(self._instance.routes.known(head.topic), partitioner)
+            corrected = self._corrected.get(head.topic)
+            placement = corrected[1] if corrected is not None and corrected[0] == suggested else suggested
+            group, first = self._choose(placement, partitioner, head, queue)
+            queues = [first if is_batch else await self._within(group, each.message) for each in outgoing[1:]]
+            header = OnceHeader(
+                producer_group=self._producer_group,
+                born_timestamp=self._instance.clock.wall_ms(),
+                key=head.idempotency_key or "",
+                placement=placement.checksum,
+            )
+            body = atomic_body(zip([first, *queues], outgoing, strict=True))
+            response = await self._call(group, header, body, head, deadline)
+            if response.code in STORED_CODES:
+                return response
+            if response.code == ResponseCode.NOT_LEADER_FOR_QUEUE and response.body:
+                self._corrected[head.topic] = suggested, Placement.from_json(response.body)
+            elif response.code == ResponseCode.NOT_LEADER_FOR_QUEUE or reason_of(response) in _STALE_ROUTE:
+                await self._instance.routes.refresh(head.topic)
+                if self._partitioners.known.get(head.topic) is partitioner:
+                    raise _error_of(response, group, head)
+            else:
+                raise _error_of(response, group, head)
+            if anyio.current_time() + (pause := backoff.next_s()) >= deadline:
+                raise SendUnknown(f"message {head.id}: the queues of {head.topic} keep changing", id=head.id)
+            await anyio.sleep(pause)
+
+    def _choose(
+        self, placement: Placement, partitioner: Partitioner, message: Message, given: Queue | None
+    ) -> tuple[str, Queue]:
+        """Return the replica group and the queue for a message."""
+        if given is not None:
+            return placement.owners[given.id % len(placement.owners)] if placement.owners else given.group, given
+        if not (queues := placement.queues()):
+            raise Denied(f"topic {message.topic!r} has no writable queue", reason=Reason.READ_ONLY)
+        group, number = pick_by_key(queues, partitioner.key_of(message) or message.idempotency_key or "")
+        return group, Queue(message.topic, LOGICAL_GROUP if placement.owners else group, number)
+
+    async def _within(self, group: str, message: Message) -> Queue:
+        """Return the queue for a further message of an atomic send."""
+        partitioner = await self._partitioners.find(message.topic)
+        if not partitioner.logical:
+            return partitioner.within(message, group)
+        candidates = partitioner.sorted if partitioner.key_of(message) is None else (partitioner.choose(message),)
+        if not (owned := [queue for queue in candidates if self._instance.routes.owner(queue) == group]):
+            raise BadRequest(
+                f"the queue for topic {message.topic!r} is not in replica group {group}, which the key selects",
+                advice="an atomic send needs all its queues in one replica group",
+            )
+        return pick_by_key(owned, message.topic)
+
+    async def _call(self, group: str, header: OnceHeader, body: bytes, head: Message, deadline: float) -> Command:
+        command = Command(code=RequestCode.SEND_ONCE, ext=header.to_ext(), body=body)
+        try:
+            return await self._instance.call(group, command, deadline=deadline)
+        except BadRequest:
+            raise
+        except TrimqError as error:
+            text = f"message {head.id} to {group}, which its idempotency key selects: {error.message}"
+            if error._is_unconfirmed:
+                raise SendUnknown(text, id=head.id) from error
+            raise NotStored(text, reason=error.reason) from error
+
+
+def _error_of(response: Command, group: str, message: Message) -> TrimqError:
+    match response.code:
+        case ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            return BadRequest(f"{group} does not support idempotency keys", advice="upgrade it to trimq 0.4")
+        case ResponseCode.MESSAGE_ILLEGAL | ResponseCode.INVALID_PARAMETER:
+            return BadRequest(f"the broker rejected the message: {response.remark}", reason=reason_of(response))
+        case ResponseCode.NO_PERMISSION | ResponseCode.TOPIC_NOT_EXIST | ResponseCode.NOT_LEADER_FOR_QUEUE:
+            return refusal(response, group)
+    return SendUnknown(f"message {message.id} to {group}: {response.remark}", id=message.id)

@@ -1,0 +1,7 @@
+"""Background jobs. Declare a task with `@app.task` of a `trimq.app.App`."""
+
+from trimq.tasks.resources import injected
+from trimq.tasks.results import JobFailed
+from trimq.tasks.task import BlockingJob, Job, Task
+
+__all__ = ["BlockingJob", "Job", "JobFailed", "Task", "injected"]

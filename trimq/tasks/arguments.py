@@ -1,0 +1,81 @@
+"""The arguments of a job, which its message holds as one JSON object, by name."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from trimq.client.bodies import check_decodable, decoder, encode, explain
+from trimq.client.model import InvalidBody, Received, Retry
+from trimq.errors import BadRequest
+from trimq.tasks.resources import Resources, annotations_of, injected
+
+__all__ = ["Arguments"]
+
+_decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class Arguments:
+    """The parameters of one task. Raises `BadRequest` for one that no job could supply."""
+
+    def __init__(self, name: str, function: Callable[..., object], resources: Resources) -> None:
+        self._name = name
+        self._signature = inspect.signature(function)
+        hints = annotations_of(function)
+        self.returns: Any = hints.get("return", type(None))
+        self.supplied: dict[str, Any] = {}
+        """The types of the parameters that the worker supplies: resources, and the message."""
+        self._decoders: dict[str, Callable[[bytes], object]] = {}
+        for parameter in self._signature.parameters.values():
+            kind = hints.get(parameter.name, Any)
+            if kind is Received or parameter.default is injected or resources.provides(kind):
+                self.supplied[parameter.name] = kind
+            else:
+                self._decoders[parameter.name] = self._decoder(parameter.name, kind)
+        sent = [each for each in self._signature.parameters.values() if each.name in self._decoders]
+        self._sent = self._signature.replace(parameters=sent)
+        self.required = [each.name for each in sent if each.default is each.empty]
+
+    def _decoder(self, name: str, kind: Any) -> Callable[[bytes], object]:
+        try:
+            check_decodable(kind)
+        except (BadRequest, TypeError) as error:
+            advice = "use a type that JSON can hold, or declare it with @app.resource"
+            reason = error.message if isinstance(error, BadRequest) else error
+            raise BadRequest(f"parameter {name} of task {self._name}: {reason}", advice=advice) from None
+        return decoder(kind)
+
+    def encode(self, positional: Sequence[object], named: Mapping[str, object]) -> bytes:
+        """Return the body of a job, if a worker would accept it. Raises `BadRequest`."""
+        try:
+            body, _ = encode(dict(self._sent.bind(*positional, **named).arguments))
+            self._validated(_decode_object(body))
+        except (TypeError, InvalidBody) as error:
+            raise BadRequest(f"cannot send task {self._name}: {error}", advice="") from None
+        return body
+
+    def decode(self, message: Received, supply: Callable[[Any], object]) -> inspect.BoundArguments:
+        """Return the arguments for a job. `supply` returns the resource of a type. Raises `InvalidBody` or `Retry`."""
+        given = message.json(dict[str, msgspec.Raw])
+        if unknown := sorted(given.keys() - self._decoders.keys()):
+            raise Retry(f"this worker's version of {self._name} has no parameter {unknown[0][:80]}")
+        if missing := [name for name in self.required if name not in given]:
+            raise InvalidBody(f"argument {missing[0]} is missing")
+        bound = self._signature.bind_partial()
+        bound.arguments.update(self._validated(given))
+        for name, kind in self.supplied.items():
+            bound.arguments[name] = message if kind is Received else supply(kind)
+        bound.apply_defaults()
+        return bound
+
+    def _validated(self, given: Mapping[str, msgspec.Raw]) -> dict[str, object]:
+        values = {}
+        for name, raw in given.items():
+            try:
+                values[name] = self._decoders[name](bytes(raw))
+            except (ValueError, RecursionError) as error:
+                raise InvalidBody(f"argument {name}: {explain(error)}") from error
+        return values

@@ -1,0 +1,156 @@
+"""The options of `App.task`, and what a worker does for a task beside calling its function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, overload
+
+import msgspec
+
+from trimq.client.bodies import encode_value, explain
+from trimq.client.client import Client
+from trimq.client.model import Received, Start
+from trimq.client.pop_consumer import PopConsumer
+from trimq.errors import BadRequest, TrimqError
+from trimq.logs import library_log
+from trimq.message import properties
+from trimq.message.names import check_group, check_topic, dlq_topic
+from trimq.message.retry import RetryPolicy
+from trimq.tasks.results import Failed, Outcome, ResultWriter
+from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
+from trimq.tasks.topics import declare_topic
+
+__all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
+
+log = library_log(__name__)
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+PRIORITIES_MAX: Final = 64
+SCHEDULE: Final = "task"
+"""The name of a task's cron schedule."""
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task`."""
+
+    topic: str
+    """By default, the function's name."""
+    group: str
+    """The consumer group. By default, the topic's name."""
+    timeout: float
+    """The seconds after which an attempt is cancelled, and has failed. By default there is no limit."""
+    retry: RetryPolicy
+    concurrency: int
+    """The most jobs that run at once in one process, 20 by default."""
+    results: bool
+    """Whether results are stored. By default they are if the return annotation is other than None."""
+    priorities: int
+    """The number of priorities. It cannot be added to a topic that exists."""
+    cron: str
+    """A cron expression, on which the brokers send a job without arguments."""
+    zone: str
+    """Its time zone, UTC by default."""
+    until_done: bool
+    """False leaves the topic's retention alone, so that unfinished jobs may expire."""
+
+
+class TaskDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSettings:
+    """Apply the defaults. Raises `BadRequest`."""
+    if not callable(function):
+        raise BadRequest(f"@app.task takes keyword options only, got {function!r:.60}", advice="write topic=...")
+    name = getattr(function, "__name__", "")
+    if "topic" not in options and not (name.isascii() and name.isidentifier()):
+        raise BadRequest(f"{function!r:.60} has no name that a topic can have", advice="write @app.task(topic=...)")
+    topic = check_topic(options.get("topic", name))
+    group, priorities = options.get("group", topic), options.get("priorities")
+    check_topic(f"{topic}-results")
+    check_group(f"{group}-results")
+    if priorities is not None and priorities not in range(2, PRIORITIES_MAX + 1):
+        raise BadRequest(f"priorities must be 2 to {PRIORITIES_MAX}, got {priorities!r}")
+    timeout: object = options.get("timeout")
+    if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
+        raise BadRequest(f"timeout must be a positive number of seconds, got {timeout!r}")
+    if "zone" in options and "cron" not in options:
+        raise BadRequest("zone has no effect without cron")
+    return TaskSettings(
+        topic=topic,
+        group=group,
+        results=options.get("results"),
+        priorities=priorities,
+        until_done=options.get("until_done", True),
+        cron=options.get("cron"),
+        zone=options.get("zone", "UTC"),
+    )
+
+
+class TaskWorker:
+    """One task in one running application."""
+
+    def __init__(self, task: Definition, client: Client) -> None:
+        self._task = task
+        self._client = client
+        self._results = ResultWriter(client, task.results_topic)
+
+    @staticmethod
+    def needed_rights(task: Definition) -> Iterator[tuple[str, str]]:
+        """Yield the rights to send and run a task, beside those that every handler needs."""
+        topic, group = task.settings.topic, task.settings.group
+        yield from (("create", topic), ("send", topic))
+        if task.has_results:
+            yield from ((right, task.results_topic) for right in ("create", "send", "read"))
+            yield "use", f"{group}-results"
+
+    @classmethod
+    async def start(cls, task: Definition, client: Client) -> TaskWorker:
+        """Set up the task's topics and schedule. Raises `TrimqError`."""
+        settings = task.settings
+        if settings.cron is not None and task.arguments.required:
+            missing = task.arguments.required[0]
+            raise BadRequest(f"task {task.name} has a cron schedule, so its parameter {missing} needs a default")
+        await task.declare(client)
+        if task.has_results:
+            await declare_topic(client, task.results_topic, 1, until_done=False)
+        if settings.cron is not None:
+            await client.repeat(settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone)
+        else:
+            with suppress(TrimqError):  # a worker need not have the right to send
+                if await client.admin.cancel_schedule(settings.topic, SCHEDULE):
+                    log.warning("cancelled the schedule of a task that no longer has one", extra={"task": task.name})
+        return cls(task, client)
+
+    async def store_result(self, job: Received, result: object) -> None:
+        if WANTS_RESULT not in job.properties or not self._task.has_results:
+            return
+        try:
+            value = encode_value(result)
+            self._task.decode_result(value)
+            outcome = Outcome(value=msgspec.Raw(value))
+        except (BadRequest, ValueError) as error:
+            reason = error.message if isinstance(error, BadRequest) else explain(error)
+            log.error("a task has returned an invalid result", extra={"task": self._task.name, "error": reason})
+            outcome = Outcome(error=Failed(f"the job has run, but its result is invalid: {reason}"))
+        await self._results.store(job.id, outcome)
+
+    def open_dead_letters(self) -> AbstractAsyncContextManager[PopConsumer] | None:
+        """Return the consumer for `store_failure`, if there are results. Only a broker knows that a job has ended."""
+        group = self._task.settings.group
+        if not self._task.has_results:
+            return None
+        return self._client.pop(dlq_topic(group), group=f"{group}-results", start=Start.FIRST)
+
+    async def store_failure(self, letter: Received) -> None:
+        if WANTS_RESULT in letter.properties:
+            found = letter.all_properties
+            failed = Failed(found.get(properties.DLQ_REASON, ""), found.get(properties.DLQ_ERROR_TYPE, ""))
+            await self._client._sender.send(self._results.message(letter.id, Outcome(error=failed)))

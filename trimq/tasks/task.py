@@ -1,0 +1,281 @@
+"""A task, which is a function that workers run, and its jobs. A job is an ordinary message, popped by one group."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from copy import copy
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from functools import cached_property, partial, update_wrapper
+from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+
+import anyio
+
+from trimq.client.bodies import JSON, check_decodable, decoder, explain
+from trimq.client.client import Client
+from trimq.client.connection import Instance
+from trimq.client.model import Message, MessageFields, Receipt
+from trimq.client.unawaited import noted
+from trimq.errors import BadRequest
+from trimq.tasks.arguments import Arguments
+from trimq.tasks.resources import Resources
+from trimq.tasks.results import JobFailed, ResultReader
+from trimq.tasks.topics import declare_topic
+
+__all__ = ["WANTS_RESULT", "BlockingJob", "Definition", "Host", "Job", "Task", "TaskSettings"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+QUEUES: Final = 4
+WANTS_RESULT: Final = "wantsResult"
+"""The property of a job whose result is stored."""
+
+
+class Host(Protocol):
+    """What a task needs of its application: a way to call a function with a client, in that client's event loop."""
+
+    async def _with_client(self, work: Callable[[Client], Awaitable[T]]) -> T: ...
+
+    def _with_client_blocking(self, work: Callable[[Client], Awaitable[T]], timeout: float | None) -> T: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskSettings:
+    """The arguments of `App.task` that its consumer does not use."""
+
+    topic: str
+    group: str
+    results: bool | None
+    priorities: int | None
+    until_done: bool
+    cron: str | None
+    zone: str
+
+
+@dataclass(slots=True)
+class _ClientState:
+    """What the tasks remember for one client."""
+
+    instance: Instance
+    declared: set[str] = field(default_factory=set)
+    declaring: dict[str, anyio.Lock] = field(default_factory=dict)
+    readers: dict[str, ResultReader] = field(default_factory=dict)
+
+
+class Definition:
+    """The part of a task that its senders, jobs and workers share."""
+
+    def __init__(
+        self, host: Host, function: Callable[..., object], settings: TaskSettings, resources: Resources
+    ) -> None:
+        self.host = host
+        self.function = function
+        self.settings = settings
+        self.name: str = getattr(function, "__name__", settings.topic)
+        self.results_topic = f"{settings.topic}-results"
+        self._resources = resources
+        for parameter in inspect.signature(function).parameters.values():
+            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                raise BadRequest(f"task {self.name} cannot have {parameter}", advice="name each parameter")
+
+    @cached_property
+    def arguments(self) -> Arguments:
+        """They are examined at the first use, because resources and types may be declared after the task."""
+        return Arguments(self.name, self.function, self._resources)
+
+    @cached_property
+    def has_results(self) -> bool:
+        returns, chosen = self.arguments.returns, self.settings.results
+        if (returns is type(None) and chosen is None) or chosen is False:
+            return False
+        check_decodable(returns)
+        return True
+
+    @cached_property
+    def decode_result(self) -> Callable[[bytes], Any]:
+        is_annotated = inspect.signature(self.function).return_annotation is not inspect.Signature.empty
+        return decoder(self.arguments.returns if is_annotated else Any)
+
+    async def declare(self, client: Client) -> None:
+        """Set up the topic, once for each client."""
+        state, settings = client.instance.feature(_ClientState), self.settings
+        if settings.topic in state.declared:
+            return
+        async with state.declaring.setdefault(settings.topic, anyio.Lock()):
+            if settings.topic not in state.declared:
+                queues, has_priorities = settings.priorities or QUEUES, settings.priorities is not None
+                await declare_topic(
+                    client, settings.topic, queues, until_done=settings.until_done, priority=has_priorities
+                )
+                state.declared.add(settings.topic)
+
+    async def send(self, message: Message, client: Client) -> Receipt:
+        await self.declare(client)
+        return await client._sender.send(message)
+
+    async def result(self, job: str, client: Client) -> Any:
+        readers = client.instance.feature(_ClientState).readers
+        if self.results_topic not in readers:
+            readers[self.results_topic] = ResultReader(client, self.results_topic)
+        outcome = await readers[self.results_topic].wait(job)
+        if (error := outcome.error) is not None:
+            raise JobFailed(f"job {job} of {self.name} failed: {error.reason}", id=job, error_type=error.type)
+        try:
+            return self.decode_result(bytes(outcome.value))
+        except ValueError as invalid:
+            raise BadRequest(f"the result of job {job} has another type: {explain(invalid)}") from invalid
+
+
+@dataclass(frozen=True, slots=True)
+class _JobBase:
+    _task: Definition = field(repr=False)
+    id: str
+    """The id of the job's message. With it, `Task.job` finds the job in any process."""
+    receipt: Receipt | None = field(default=None, compare=False)
+    """The result of sending it, unless it comes from `Task.job`."""
+    _wants_result: bool = field(default=True, repr=False, compare=False)
+
+    def _reading(self) -> Callable[[Client], Awaitable[Any]]:
+        if not self._task.has_results:
+            advice = "annotate its return type, or declare it with results=True"
+            raise BadRequest(f"task {self._task.name} stores no results", advice=advice)
+        if not self._wants_result:
+            raise BadRequest(f"job {self.id} was sent with result=False", advice="")
+        return partial(self._task.result, self.id)
+
+
+class Job(_JobBase, Generic[R]):
+    """One call of a task, which has been sent."""
+
+    __slots__ = ()
+
+    async def result(self) -> R:
+        """Wait for the job to end, and return what the task returned. Limit the wait with a cancel scope or timeout.
+
+        Raises:
+            JobFailed: if the job has become a dead letter.
+            Denied: if the account may not read the task's results.
+        """
+        result: R = await self._task.host._with_client(self._reading())
+        return result
+
+
+class BlockingJob(_JobBase, Generic[R]):
+    """A `Job` for code without an event loop."""
+
+    __slots__ = ()
+
+    def result(self, *, timeout: float | None = None) -> R:
+        """Like `Job.result`. Raises `TimeoutError` after `timeout` seconds, and the job continues."""
+        result: R = self._task.host._with_client_blocking(self._reading(), timeout)
+        return result
+
+
+class _Sender(Generic[P]):
+    def __init__(self, task: Definition, fields: MessageFields | None = None, *, wants_result: bool = True) -> None:
+        self._task = task
+        self._fields: MessageFields = fields or {}
+        self._wants_result = wants_result
+
+    def options(
+        self,
+        *,
+        delay: timedelta | None = None,
+        at: datetime | None = None,
+        priority: int | None = None,
+        idempotency_key: str | None = None,
+        result: bool | None = None,
+    ) -> Self:
+        """Return the task with options for its sends, as in `task.options(priority=2).send(...)`.
+
+        Args:
+            delay: Run the job this much later.
+            at: Run the job at this time.
+            priority: From 0 up to, but not including, the task's `priorities`. Higher ones run first.
+            idempotency_key: Within the topic's window, a second send with this key returns the first job.
+            result: False if nobody will ask for the result, which is then not stored.
+        """
+        priorities = self._task.settings.priorities
+        if priority is not None and priority not in range(priorities or 0):
+            known = f"priorities 0 to {priorities - 1}" if priorities else "no priorities"
+            raise BadRequest(
+                f"task {self._task.name} has {known}", advice="set their number with @app.task(priorities=)"
+            )
+        given = {"delay": delay, "at": at, "priority": priority, "idempotency_key": idempotency_key}
+        changed = copy(self)
+        changed._fields = cast(MessageFields, self._fields | {name: it for name, it in given.items() if it is not None})
+        changed._wants_result = self._wants_result if result is None else result
+        return changed
+
+    def message(self, *args: P.args, **kwargs: P.kwargs) -> Message:
+        """Return the message of a job, for `trimq.outbox.put` or a producer. Its `id` is that of the job.
+
+        Raises `BadRequest` if the arguments do not match the task's parameters.
+        """
+        task = self._task
+        body = task.arguments.encode(args, kwargs)
+        fields: MessageFields = {**self._fields, "content_type": JSON}
+        if task.settings.priorities is not None:
+            fields.setdefault("priority", 0)
+        if task.has_results and self._wants_result:
+            fields["properties"] = {WANTS_RESULT: "1"}
+        return Message.of(task.settings.topic, body, **fields)
+
+
+class BlockingTask(_Sender[P], Generic[P, R]):
+    """A task for code without an event loop, such as the views of Django and Flask."""
+
+    def send(self, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
+        """Like `Task.send`. If the application is not running, this uses `trimq.blocking.shared`."""
+        receipt = self._task.host._with_client_blocking(partial(self._task.send, self.message(*args, **kwargs)), None)
+        return BlockingJob(self._task, receipt.id, receipt, self._wants_result)
+
+    def job(self, id: str) -> BlockingJob[R]:
+        """Return the job with this id, which any process may have sent."""
+        return BlockingJob(self._task, _checked_id(id))
+
+
+class Task(_Sender[P], Generic[P, R]):
+    """A function that workers run in the background. `App.task` creates it."""
+
+    def __init__(self, host: Host, function: Callable[P, object], settings: TaskSettings, resources: Resources) -> None:
+        super().__init__(Definition(host, function, settings, resources))
+        update_wrapper(self, function, updated=())
+        self.topic = settings.topic
+        self.group = settings.group
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:  # Any: a result, or a coroutine that returns one
+        """Call the function here and now, as in a unit test. Nothing is sent or injected."""
+        return self._task.function(*args, **kwargs)
+
+    def __repr__(self) -> str:
+        return f"<task {self._task.name}>"
+
+    def send(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Job[R]]:
+        """Send a job, and return it once it is stored. Await the result.
+
+        Raises `BadRequest` if the arguments do not match the task's parameters, and the errors of `Client.send`.
+        """
+        return noted(self._send(self.message(*args, **kwargs)))
+
+    async def _send(self, message: Message) -> Job[R]:
+        receipt = await self._task.host._with_client(partial(self._task.send, message))
+        return Job(self._task, receipt.id, receipt, self._wants_result)
+
+    def job(self, id: str) -> Job[R]:
+        """Return the job with this id, which any process may have sent."""
+        return Job(self._task, _checked_id(id))
+
+    @property
+    def blocking(self) -> BlockingTask[P, R]:
+        """The same task, with methods that need no `await`."""
+        return BlockingTask(self._task, self._fields, wants_result=self._wants_result)
+
+
+def _checked_id(id: object) -> str:
+    if not isinstance(id, str) or not (id.isascii() and id.isalnum()):
+        raise BadRequest(f"{id!r:.60} is not the id of a job", advice="pass job.id")
+    return id
