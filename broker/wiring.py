@@ -549,7 +549,6 @@ class Wiring:
             leaderless,
             subscriptions,
             cursors,
-            rewind,
             lambda: store.log.lineage,
         )
         return _Consuming(

@@ -205,8 +205,9 @@ def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQu
         queues, left_ms = group.topics.get(topic), round((group.since + KEYED_S - now) * 1000)
         if queues is not None and group.wiped:
             queues = replace(queues, perm=queues.perm & ~PERM_WRITE)
-        if queues is not None and left_ms > 0 and takes_keys(queues.perm, queues.sys_flag):
-            found.append(MissingQueues(brokerName=group.name, writeQueueNums=queues.write_queues, waitMs=left_ms))
+        if left_ms > 0 and (queues is None or (queues.write_queues and takes_keys(queues.perm, queues.sys_flag))):
+            count = 0 if queues is None else queues.write_queues
+            found.append(MissingQueues(brokerName=group.name, writeQueueNums=count, waitMs=left_ms))
     return found
 
 

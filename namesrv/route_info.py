@@ -178,11 +178,9 @@ class MissingGroup:
     addrs: Mapping[int, str]
     """The address of the last replica, by broker id."""
     topics: Mapping[str, TopicQueues]
-    """The group's topics. Empty if none of its leaders ever registered here."""
+    """The group's topics. Empty if none of its leaders ever registered here, and then it may have any."""
     since: float
     wiped: bool = False
-    is_hearsay: bool = False
-    """Whether only other groups have reported it. It then holds up no topic, so that new ones can be created."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,9 +338,9 @@ class RouteTable:
         return self._remove_where(lambda replica: replica.expires_at() <= now, now)
 
     def expect(self, name: str, cluster: str, addr: str, *, now: float) -> None:
-        """Record a replica group that another one knows as missing, until it registers."""
-        if name not in self._groups and name not in self._missing:
-            self._missing[name] = MissingGroup(name, cluster, {LEADER_ID: addr}, {}, now, is_hearsay=True)
+        """Record a replica group that only another one has named as missing, until its leader registers."""
+        if name not in self._missing:
+            self._missing[name] = MissingGroup(name, cluster, {LEADER_ID: addr}, {}, now)
             self._limit_missing()
 
     # -- updates from administrators -------------------------------------------------------------------------------
@@ -427,7 +425,7 @@ class RouteTable:
         """Return the groups with no registered replica, or those that the route of `topic` may lack, sorted by name."""
         found = [group for _, group in sorted(self._missing.items())]
         if topic:
-            return [group for group in found if topic in group.topics or not (group.topics or group.is_hearsay)]
+            return [group for group in found if topic in group.topics or not group.topics]
         return [group for group in found if group.name not in self._groups]
 
     def group(self, broker_name: str) -> BrokerGroup | None:

@@ -204,6 +204,15 @@ def group_is_down(*names: str) -> NoRoute:
     )
 
 
+def keys_are_unplaced(topic: str, *groups: str) -> NoRoute:
+    """Return the error for an order key whose queue depends on replica groups that a restarted name server lacks."""
+    return NoRoute(
+        f"the queue of a key in topic {topic!r} is unknown, because replica group {', '.join(groups)} has had no leader"
+        " since the name server started",
+        advice="start its brokers, or retry in a minute, when its keys move to the other groups",
+    )
+
+
 def no_name_server(*failures: str) -> NoRoute:
     """Return the error for when every name server has failed. `failures` are the individual error messages."""
     reason = "; ".join(failures) or "no address was given"

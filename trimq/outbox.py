@@ -65,7 +65,7 @@ from trimq.client.once import check_key
 from trimq.client.routes import Route, pick_by_key
 from trimq.client.telemetry import carried
 from trimq.client.timing import open_background
-from trimq.errors import BadRequest, Denied, NoRoute, TrimqError, group_is_down
+from trimq.errors import BadRequest, Denied, NoRoute, TrimqError, group_is_down, keys_are_unplaced
 from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.properties import EXPIRES
@@ -590,6 +590,8 @@ class Relay:
     def _check_routable(self, route: Route, row: _Row) -> None:
         if not route.write_queues:
             raise NoRoute(f"topic {route.topic!r} has no writable queue", advice="check the topic's permission")
+        if route.unknown and (row.message.order_key or row.message.lite_topic):
+            raise keys_are_unplaced(route.topic, *route.unknown)
         if route.missing and (queue := self._target(route.write_queues, route.key_queues, row)) in route.missing:
             raise group_is_down(queue.group)
 

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from broker.consuming.leaderless import Leaderless
     from broker.consuming.offsets import OffsetCommits
     from broker.consuming.pending_offsets import PendingCollector
-    from broker.consuming.rewinding import RecoveryRewind
     from broker.consuming.subscriptions import SubscriptionRegistry
     from broker.log.admission import Admission
     from broker.metadata.clients import ClientTable
@@ -93,7 +92,6 @@ class QueueHolds(Component):
         leaderless: Leaderless,
         subscriptions: SubscriptionRegistry,
         cursors: Cursors,
-        rewind: RecoveryRewind,
         lineage: Callable[[], int],
     ) -> None:
         self._admission = admission
@@ -105,7 +103,6 @@ class QueueHolds(Component):
         self._leaderless = leaderless
         self._subscriptions = subscriptions
         self._cursors = cursors
-        self._rewind = rewind
         self._lineage = lineage
         self._wishes: dict[tuple[int, int], _Wish] = {}
         """By consumer group id and queue key, in the order in which they were last asked for."""
@@ -149,7 +146,8 @@ class QueueHolds(Component):
                 results.append(key)
                 continue
             if change.offset is not None:
-                self._rewind.rewind_unknown(body.consumerGroup, change.mq.topic, change.mq.queueId, change.offset)
+                place = body.consumerGroup, change.mq.topic, change.mq.queueId
+                self._commits.rewind_unknown(place, change.offset, peer)
             facts = self._facts(body, change, (gid, key), peer)
             decision = decide(body, change, facts)
             ops += self._ops(body, change, (gid, key), facts, decision)

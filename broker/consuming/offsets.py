@@ -62,6 +62,8 @@ class _Puller:
     """The connection that made a consumer group's latest pull of a queue."""
 
     peer: str
+    first: int
+    """The offset of its first pull."""
     given: int = 0
     """The offset after the messages that were delivered on this connection."""
 
@@ -113,7 +115,7 @@ class OffsetCommits(Component):
         if header.set_back and queue is not None:
             self._forget_progress(header.consumer_group, queue.key)
         elif not is_tool:
-            self._rewind.rewind_unknown(*key, header.commit_offset)
+            self.rewind_unknown(key, header.commit_offset, header.origin or reply.peer)
         self._admission.commit_offset(
             header.consumer_group,
             header.topic,
@@ -130,6 +132,12 @@ class OffsetCommits(Component):
         """Return whether this connection made the consumer group's latest pull of a queue."""
         newest = self._newest.get((group, topic, queue))
         return newest is not None and newest.peer == peer
+
+    def rewind_unknown(self, place: tuple[str, str, int], offset: int, peer: str) -> None:
+        """Call `RecoveryRewind.rewind_unknown` for a connection's commit."""
+        newest = self._newest.get(place)
+        first = newest.first if newest is not None and newest.peer == peer else None
+        self._rewind.rewind_unknown(place, offset, pulled_from=first)
 
     def _forget_progress(self, name: str, key: int) -> None:
         """Forget what push consumers have finished above the offset, because a client is seeking."""
@@ -208,7 +216,7 @@ class OffsetCommits(Component):
         if newest is None or newest.peer != peer:
             if len(self._newest) >= PULLERS_MAX and newest is None:
                 del self._newest[next(iter(self._newest))]
-            self._newest[key] = _Puller(peer)
+            self._newest[key] = _Puller(peer, header.queue_offset)
             if self._is_member(header):
                 self._commit(header, reply, header.queue_offset, first_poll=True)
         if self._admission.fenced:
@@ -252,9 +260,12 @@ class OffsetCommits(Component):
         return is_pushed or bool(header.sys_flag & PullFlag.LITE_PULL)
 
     def _commit(self, header: PullHeader, reply: ReplyTo, offset: int, *, first_poll: bool) -> None:
-        place, is_commit = (header.consumer_group, header.topic, header.queue_id), _has_commit(header)
+        place = header.consumer_group, header.topic, header.queue_id
         try:
-            self._rewind.rewind_unknown(*place, header.commit_offset if is_commit else offset, is_commit=is_commit)
+            if _has_commit(header):
+                self.rewind_unknown(place, header.commit_offset, header.origin or reply.peer)
+            else:
+                self._rewind.rewind_unknown(place, offset, pulled_from=offset, is_commit=False)
             self._admission.commit_offset(*place, offset, newest_puller=not first_poll, first_poll=first_poll)
         except (Refused, NotLeading, Overloaded):
             # This commit was not acknowledged, and the client's next one supersedes it.

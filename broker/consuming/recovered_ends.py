@@ -9,11 +9,12 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+import trio
+
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
 from broker.log.requests import Refused
 from broker.metadata.row_kinds import RECOVERED_AT, REWOUND_AT
-from broker.metadata.topics import Topic
 from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.topics.queue import Queue
@@ -33,11 +34,18 @@ class RecoveredEnds(Component):
         self._queues = queues
         self.by_key: dict[int, int] = {}
         """A queue that is not listed is newer than the recovery, or has not been looked up yet."""
+        self._term_began: tuple[int, float] | None = None
+        """In log time and on the monotonic clock, so that a clock that leaps forward does not end the wait."""
 
-    def apply_to(self, topic: Topic) -> bool:
-        """Return whether a topic's consumers are still expected back. Logical queues resume some time later."""
-        since_ms = self._admission.view.tables.rows.single(REWOUND_AT if topic.renumbers else RECOVERED_AT)
-        return since_ms is not None and self._admission.log_time() < since_ms + RETURN_MS
+    @property
+    def apply(self) -> bool:
+        """Whether consumers are still expected back. The time counts from when the last logical queue has resumed."""
+        rows, now_ms = self._admission.view.tables.rows, self._admission.log_time()
+        if (recovered_ms := rows.single(RECOVERED_AT)) is None:
+            return False
+        if self._term_began is not None:
+            now_ms = min(now_ms, self._term_began[0] + round((trio.current_time() - self._term_began[1]) * 1000))
+        return now_ms < max(recovered_ms, rows.single(REWOUND_AT) or 0) + RETURN_MS
 
     def of(self, queue: Queue) -> int:
         """Return a queue's end at the recovery, or its first offset if that is unknown."""
@@ -48,8 +56,9 @@ class RecoveredEnds(Component):
         recovered_ms = self._admission.view.tables.rows.single(RECOVERED_AT)
         if recovered_ms is None:
             return
-        async for topic in Sliced(self._admission.state.topics.all(), 64):
-            async for queue in Sliced(self._queues.served(topic) if self.apply_to(topic) else (), 16):
+        self._term_began = self._admission.log_time(), trio.current_time()
+        async for topic in Sliced(self._admission.state.topics.all() if self.apply else (), 64):
+            async for queue in Sliced(self._queues.served(topic), 16):
                 try:
                     self.by_key[queue.key] = await queue.offset_at(recovered_ms)
                 except (LookupError, OSError, Refused, StoreError) as error:
@@ -58,3 +67,4 @@ class RecoveredEnds(Component):
     @on_term_end
     def end_term(self) -> None:
         self.by_key.clear()
+        self._term_began = None

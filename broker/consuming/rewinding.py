@@ -15,6 +15,7 @@ from broker.consuming.subscriptions import SubscriptionRegistry, Usage
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.metadata.groups import GroupInfo
+from broker.metadata.holds import HOLDS
 from broker.metadata.lite import bound_topic
 from broker.metadata.ops import Reset, key_of
 from broker.metadata.row_kinds import DOUBTED_FOR, REWOUND_AT, REWOUND_FOR
@@ -61,27 +62,40 @@ class RecoveryRewind(Component):
         await self._admission.settle()
         await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
 
+    @property
+    def is_recent(self) -> bool:
+        """Whether the consumers of the previous recovery are still expected back."""
+        return self._ends.apply
+
     async def rewind_queues(self, topic: Topic, ends: Mapping[int, int]) -> None:
         """Do the same for logical queues in doubt, before they resume. `ends` are their ends, by number."""
-        self._ends.by_key |= {key_of(topic.tid, number): end for number, end in ends.items()}
+        for number, end in ends.items():
+            self._ends.by_key.setdefault(key_of(topic.tid, number), end)
         async for group in Sliced(self._state.groups.all(), 64):
             await self._reset(group, self._positions(group, topic, ends, self._state.offsets.of_group(group.gid)))
         await self._admission.apply([REWOUND_AT.put(self._admission.log_time())])
 
-    def rewind_unknown(self, group: str, topic: str, number: int, offset: int, *, is_commit: bool = True) -> None:
+    def rewind_unknown(
+        self, place: tuple[str, str, int], offset: int, *, pulled_from: int | None = None, is_commit: bool = True
+    ) -> None:
         """Do the same for a consumer that commits or pulls at `offset` soon after, if its group has no offset there.
 
+        `place` is its group, topic and queue, and `pulled_from` the offset of its first pull from this process.
         Raises the errors of `Admission.put_ops`.
         """
-        info = self._admission.view.topic(topic.encode())
-        if info is None or not self._ends.apply_to(info) or not 0 <= number < info.queue_count:
+        group, topic, number = place
+        info = self._admission.view.topic(topic.encode()) if self._ends.apply else None
+        if info is None or not 0 <= number < info.queue_count:
             return
         queue, gid = self._queues.find(key_of(info.tid, number)), self._admission.ensure_group(group).gid
         if queue is None or self._admission.committed(gid, queue.key) is not None:
             return
         self._subscriptions.ensure(group, topic, Usage(), "client")
         end = self._ends.of(queue)
-        if not is_commit and offset > end:
+        is_held = self._admission.view.tables.rows.get(HOLDS, (gid, queue.key)) is not None
+        if is_held or (pulled_from is not None and pulled_from <= end):
+            return  # it has started in this store, and has read nothing that was lost
+        if not is_commit:
             offset = self._start_of(group, queue, default=end)  # it may have finished none of what it has pulled
         target = max(queue.bounds()[0], min(offset, end))
         self._admission.put_ops([Reset(gid, [(info.tid, number, target)], "recovered")])

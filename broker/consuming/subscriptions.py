@@ -271,7 +271,7 @@ class SubscriptionRegistry(Component):
         if start == "last" and self.by_pattern(info, name) is not None:
             start = "client"  # start at the time of the pattern subscription
         queues = () if start == "first" else self._queues.served(topic)
-        if self._recovered.apply_to(topic):
+        if self._recovered.apply:
             ends = {queue.number: self._recovered.of(queue) for queue in queues}
         else:
             ends = {queue.number: queue.bounds()[1] for queue in queues}

@@ -36,7 +36,7 @@ from broker.replication.base import Gate
 from broker.server.access import Access
 from broker.topics.keys import KeyRouter, implied_key
 from trimq.env import Clock
-from trimq.errors import BadRequest, RecordError
+from trimq.errors import BadRequest, NoRoute, RecordError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.decisions import transaction_id
@@ -428,7 +428,10 @@ class Sending:
                 yield from self._learn_route(topic)
             elif self._keys.claim_refresh(topic, trio.current_time()):
                 self._start(exchange.client, self._learn_route(topic))
-        owner, queue = self._keys.choose(topic, key)
+        try:
+            owner, queue = self._keys.choose(topic, key)
+        except NoRoute as error:
+            raise Refusal(Code.INTERNAL_SERVER_ERROR, str(error)) from None
         if owner == config.broker_name:
             return "", queue
         if self._access.on and not config.inner_account and (known := self._state.topics.get(topic.encode())):

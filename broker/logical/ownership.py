@@ -28,7 +28,7 @@ from broker.consuming.rewinding import RecoveryRewind
 from broker.hooks import Component, leader_task
 from broker.log.admission import Admission
 from broker.logical.moves import HandOver, Moves
-from broker.metadata.ops import LEVEL_OF, LogicalTopicPut, Op, TopicPut, key_of
+from broker.metadata.ops import LEVEL_OF, ConfigPut, LogicalTopicPut, Op, TopicPut, key_of
 from broker.metadata.queue_mapping import OPEN, Chain, ChainItem, QueueMapping, decided, read_chain, shortened
 from broker.metadata.row_kinds import DOUBTED_FOR, OTHER_GROUPS, RECOVERED_AT, RESOLVED_FOR
 from broker.metadata.topics import LogicalTopic, Topic
@@ -145,7 +145,10 @@ class OwnershipCheck(Component):
                     yield info.changed(replace(mapping, leaving=mapping.leaving | ending_here), physical)
             if self._copied:
                 yield OTHER_GROUPS.put({})
-            yield RECOVERED_AT.put(self._admission.log_time())
+            if tables.settings.get("maintenanceNode"):  # a new machine may get that name
+                yield ConfigPut("maintenanceNode", "", "recovered")
+            if not self._rewind.is_recent:
+                yield RECOVERED_AT.put(self._admission.log_time())
             yield DOUBTED_FOR.put(loss)
 
     def _within_copies(self, info: LogicalTopic) -> tuple[QueueMapping, int]:

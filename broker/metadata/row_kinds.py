@@ -189,7 +189,7 @@ REWOUND_AT: Final = SingleRow("recovery", "rewound at", NUMBER)
 DOUBTED_FOR: Final = SingleRow("recovery", "doubted", NUMBER)
 """The term of the last accepted loss. Its leader writes this first, after it has put the logical queues in doubt."""
 RECOVERED_AT: Final = SingleRow("recovery", "recovered at", NUMBER)
-"""The log time of that entry."""
+"""The log time of that entry, or of the first one if several losses followed each other within minutes."""
 RESOLVED_FOR: Final = SingleRow("recovery", "resolved", NUMBER)
 """The term of that loss, once the logical queues' owners are known."""
 

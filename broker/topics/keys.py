@@ -20,6 +20,7 @@ from broker.metadata.ops import Op
 from broker.metadata.row_kinds import ADOPTED_KEY_RULE, HIGHEST_OLD_TOPIC
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
+from trimq.errors import keys_are_unplaced
 from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, takes_keys
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.wire.body.route import TopicRouteData
@@ -105,6 +106,8 @@ class _Placement:
     queues: Sequence[tuple[str, int]] = ()
     """The sorted candidate queues, valid while this replica group has `own` queues."""
     own: int | None = None
+    unknown: tuple[str, ...] = ()
+    """The replica groups whose queues no route has listed yet. Without those, no key can be placed."""
 
 
 class KeyRouter:
@@ -121,7 +124,7 @@ class KeyRouter:
         """Return whether `learn` must be called before `choose`."""
         placement = self._placements.get(name)
         outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local != self._local(name)
-        return outdated and self._uses_route(name)
+        return (outdated or bool(placement and placement.unknown)) and self._uses_route(name)
 
     def _local(self, name: str) -> tuple[int, int, int]:
         topic = self._tables.topics.get(name.encode())
@@ -154,8 +157,11 @@ class KeyRouter:
             for each in route.queueDatas
         }
         missing = {group: (count, min(since, now)) for group, (count, since) in placement.groups.items()}
+        if placement.unknown or not placement.groups:
+            placement.unknown = tuple(down.brokerName for down in route.missingQueues or () if not down.writeQueueNums)
         for down in route.missingQueues or ():
-            missing[down.brokerName] = down.writeQueueNums, now + down.waitMs / 1000 - KEYED_S
+            if down.writeQueueNums:
+                missing[down.brokerName] = down.writeQueueNums, now + down.waitMs / 1000 - KEYED_S
         placement.groups = {group: row for group, row in missing.items() if now - row[1] < KEYED_S}
         placement.groups |= {group: (count, math.inf) for group, count in there.items()}
         placement.own = None
@@ -188,11 +194,13 @@ class KeyRouter:
         return placement
 
     def choose(self, name: str, key: str) -> tuple[str, int]:
-        """Return the replica group and the queue for an order key."""
+        """Return the replica group and the queue for an order key. Raises `NoRoute`."""
         topic = self._tables.topics.get(name.encode())
         if isinstance(topic, LogicalTopic):
             return self._name, pick_by_key(range(topic.write_count), key)  # sends are forwarded to the queue's owner
         placement = self._placements.get(name) or _Placement()
+        if placement.unknown:
+            raise keys_are_unplaced(name, *placement.unknown)
         # Prefer the local queue count, because the route lags behind local changes.
         own = None if topic is None else topic.write_count if self._takes_keys(topic) else 0
         if own is None or own != placement.own:

@@ -25,7 +25,7 @@ async def name_server(world):
         nursery.cancel_scope.cancel()
 
 
-async def test_it_counts_as_down_until_it_is_deleted(monkeypatch, autojump_clock):
+async def test_it_counts_as_down_until_it_is_deleted(monkeypatch, autojump_clock, tmp_path):
     world = Processes()
     run_commands_in(world, monkeypatch, autojump_clock)
     async with open_cluster(2, world=world, namesrv=(SERVER,), admin_allow=(OPERATOR,), **SLOW_TIMERS) as cluster:
@@ -41,6 +41,10 @@ async def test_it_counts_as_down_until_it_is_deleted(monkeypatch, autojump_clock
         async with name_server(world):
             assert "broker-b is down" in (await site.run("doctor")).stdout
             await site.succeed("send jobs one")
+            for partial_result in ("topic delete jobs --yes", "topic purge jobs --yes", f"backup {tmp_path}/b -t jobs"):
+                refused = await site.run(partial_result)
+                assert refused.exit_code == 1
+                assert "broker-b is down" in refused.stderr
             await site.succeed("broker delete broker-b --force --yes")
             await trio.sleep(5)
         async with name_server(world):

@@ -12,7 +12,7 @@ from tests.spec.deployment import simulated_tools
 from tests.spec.grpc_calls import GrpcCaller
 from trimq import DeadLetter, Message, Queue, Start, outbox
 from trimq.admin.placement import Placement
-from trimq.errors import TrimqError
+from trimq.errors import NoRoute, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.message.keys import KEYED_S, pick_by_key
 from trimq.sim import SimSettings, simulate
@@ -67,6 +67,46 @@ async def test_a_sender_that_starts_during_an_outage_keeps_keys_in_their_queues(
     async with sim.client() as mq, mq.pull() as reader:
         found = {message.text: message.queue async for message in reader.iterate("t")}
     assert found == {key: pick_by_key(QUEUES, key) for key in KEYS}
+
+
+async def forget_a_replica_group(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2)
+        await trio.sleep(5)
+    await restart_with(sim, A)
+    await sim.restart_name_server()
+    await trio.sleep(8)
+
+
+@pytest.mark.parametrize("send", [by_producer, by_atomic_send, by_outbox, by_grpc])
+@two_groups
+async def test_so_it_does_after_a_restart_of_the_name_server(sim, send, tmp_path):
+    async def insist(key):
+        while True:
+            with suppress(NoRoute):
+                return await send(sim, mq, key, tmp_path)
+            await trio.sleep(1)
+
+    await forget_a_replica_group(sim)
+    with simulated_tools():
+        async with sim.client() as mq, trio.open_nursery() as nursery:
+            await mq.send("t", "no key")
+            for key in KEYS:
+                nursery.start_soon(insist, key)
+            await restart_with(sim, A, B, after=3)
+    async with sim.client() as mq, mq.pull() as reader:
+        found = {message.text: message.queue async for message in reader.iterate("t") if message.text in KEYS}
+    assert found == {key: pick_by_key(QUEUES, key) for key in KEYS}
+
+
+@two_groups
+async def test_a_replica_group_with_unknown_queues_holds_up_keys_for_a_minute(sim):
+    await forget_a_replica_group(sim)
+    async with sim.client() as mq:
+        with pytest.raises(NoRoute, match="broker-b has had no leader since the name server started"):
+            await mq.send("t", "x", order_key="k")
+        await trio.sleep(KEYED_S)
+        assert (await mq.send("t", "x", order_key="k")).queue.group == A
 
 
 @two_groups

@@ -20,6 +20,7 @@ from tests.spec.recovery import GROUP, SETTINGS, add_again, env_of, explore, is_
 from tests.support.seeds import tiered
 from trimq import Start
 from trimq.admin.placement import Placement
+from trimq.backup.cluster import set_offsets
 from trimq.errors import TrimqError
 from trimq.sim import SimNode, SimSettings, run_simulation, simulate
 from trimq.sim.cluster import PEER_PORT
@@ -186,9 +187,9 @@ async def lose_three_messages(sim, mq, survivor):
 
 
 @pytest.mark.parametrize("mode", ["subscribe", "pop"])
-@pytest.mark.parametrize("sent", [2, 8])
+@pytest.mark.parametrize(("sent", "then"), [(2, ""), (8, ""), (8, "clock leap"), (8, "recovery")])
 @in_cluster
-async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mode, sent):
+async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mode, sent, then):
     received = []
 
     async def handle(message):
@@ -209,8 +210,16 @@ async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mod
             sim.net.partition(host, survivor.ip)
             await survivor.start()
             await trio.sleep(3)
+            if then == "clock leap":
+                survivor.clock.jump_ms = 3_600_000
             for _ in range(sent):
                 await mq.send("jobs", "new")
+            if then == "recovery":
+                await trio.sleep(1)
+                await survivor.kill()
+                await recover(survivor)
+                await survivor.start()
+                await trio.sleep(3)
             sim.net.heal()
             await trio.sleep(90)
             nursery.cancel_scope.cancel()
@@ -240,6 +249,36 @@ async def test_so_does_a_rocketmq_consumer(sim, first):
         pull |= {"suspendTimeoutMillis": "0", "subscription": "*", "subVersion": "0"}
         response = await mq.admin.invoke(address, Command(code=RequestCode.PULL_MESSAGE, ext=pull))
         assert response.ext["nextBeginOffset"] == "1"
+
+
+@in_cluster
+async def test_new_groups_and_restored_offsets_are_not_sent_back(sim):
+    received = []
+    async with sim.client() as mq:
+        survivor = await outdated_store(sim, mq)
+        await lose_three_messages(sim, mq, survivor)
+        await survivor.start()
+        await trio.sleep(3)
+        queue = (await mq.send("jobs", "new")).queue
+        with trio.move_on_after(30):
+            async with mq.subscribe("jobs", group="g", start=Start.FIRST) as jobs:
+                await jobs.run(lambda message: received.append(message.text))
+        assert sorted(received) == ["before", "new"]
+        await set_offsets(mq, {("restored", queue): 2}, lambda *_: False)
+        async with mq.pull(group="restored") as reader:
+            assert await reader.committed(queue) == 2
+
+
+@in_cluster
+async def test_a_recovery_ends_maintenance(sim):
+    async with sim.client() as mq:
+        await mq.send("other", "x")
+        await mq.admin.set_broker_config("maintenanceNode", "n9")
+        survivor = await outdated_store(sim, mq)
+        await lose_three_messages(sim, mq, survivor)
+        await survivor.start()
+        await trio.sleep(3)
+        assert not survivor.replicas()[0].state.settings.get("maintenanceNode")
 
 
 @in_cluster

@@ -343,8 +343,10 @@ async def set_offsets(
         rewinds = current is not None and current > offsets[key]
         if rewinds and not may_rewind(key, current or 0):
             ahead.add(key)
-        else:  # without set_back, the broker keeps a higher offset that a consumer commits concurrently
-            await api.commit(group, queue, offsets[key], set_back=rewinds)
+        else:
+            # Without set_back, the broker keeps a higher offset that a consumer commits concurrently. But after a
+            # recovery, it takes a group's first commit for that of a consumer that is ahead of the store.
+            await api.commit(group, queue, offsets[key], set_back=rewinds or current is None)
 
     await map_concurrently(one, list(offsets), most=AT_ONCE)
     return ahead

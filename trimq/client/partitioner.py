@@ -17,7 +17,7 @@ from trimq.client.encoding import DEFAULT_TOPIC_QUEUES
 from trimq.client.model import Message, Queue
 from trimq.client.routes import LEADER_ID, Route, interleave
 from trimq.client.timing import Backoff, deadline_for
-from trimq.errors import BadRequest, NoRoute
+from trimq.errors import BadRequest, NoRoute, keys_are_unplaced
 from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key
 from trimq.message.names import LOGICAL_GROUP, check_topic
 
@@ -51,6 +51,7 @@ class Partitioner:
         "queues",
         "sorted",
         "sys_flag",
+        "unknown",
     )
 
     def __init__(
@@ -63,7 +64,10 @@ class Partitioner:
         keyed_until: float = 0.0,
         missing: tuple[Queue, ...] = (),
         sys_flag: int = 0,
+        unknown: tuple[str, ...] = (),
     ) -> None:
+        self.unknown = unknown
+        """The replica groups whose queues no route has listed yet. Without those, no key can be placed."""
         self.sys_flag = sys_flag
         self.compacted = bool(sys_flag & COMPACTED_FLAG)
         self.sorted = queues
@@ -120,9 +124,12 @@ class Partitioner:
         return message.lite_topic or message.order_key
 
     def choose(self, message: Message) -> Queue:
-        """Return the queue for the message's key, or the current queue if it has none."""
-        key = self.key_of(message)
-        return self.current if key is None else pick_by_key(self._for_keys(), key)
+        """Return the queue for the message's key, or the current queue if it has none. Raises `NoRoute`."""
+        if (key := self.key_of(message)) is None:
+            return self.current
+        if self.unknown:
+            raise keys_are_unplaced(message.topic, *self.unknown)
+        return pick_by_key(self._for_keys(), key)
 
     def atomic_key_of(self, message: Message) -> str | None:
         """Like `key_of`, for a message in an atomic send."""
@@ -207,7 +214,9 @@ class Partitioners:
             last_try = late and await self._any_leader()
             try:
                 route, exists = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-                return self.known.get(topic) or self._open(topic, route, exists=exists)
+                if late or not route.unknown or topic in self.known:
+                    return self.known.get(topic) or self._open(topic, route, exists=exists)
+                await self._instance.routes.refresh(topic)  # the cluster may be starting
             except NoRoute:
                 if last_try:
                     raise
@@ -231,6 +240,8 @@ class Partitioners:
             )
         until = 0.0 if exists else anyio.current_time() + PROVISIONAL_S
         start = self._instance.rng.randrange(len(queues))
+        if topic not in self.known:
+            self._instance.routes.want(topic)
         partitioner = self.known[topic] = Partitioner(
             queues,
             start=start,
@@ -239,8 +250,8 @@ class Partitioners:
             keyed_until=route.missing_until,
             missing=route.missing,
             sys_flag=route.sys_flag,
+            unknown=route.unknown,
         )
-        self._instance.routes.want(topic)
         for enter in self.awaited.pop(topic, ()):
             enter(partitioner)
         return partitioner
@@ -287,6 +298,9 @@ class Partitioners:
         if partitioner is None or route is None:
             return
         queues = route.write_queues
+        if queues and partitioner.unknown:
+            self._open(topic, route, exists=True)
+            return
         if not queues or (queues == partitioner.sorted and route.sys_flag == partitioner.sys_flag):
             partitioner.missing = route.missing
             return

@@ -98,6 +98,8 @@ class Route:
     """The writable queues of the replica groups that have just gone down. Order keys stay with them."""
     missing_until: float = field(default=0.0, compare=False)
     """Until when they do, on the event loop's clock."""
+    unknown: tuple[str, ...] = ()
+    """The replica groups that are down, and whose queues the name server does not know."""
 
     def group(self, name: str) -> GroupRoute | None:
         return next((group for group in self.groups if group.name == name), None)
@@ -198,7 +200,9 @@ def read_route(topic: str, data: TopicRouteData, now: float = 0.0) -> Route:
         return Route(topic, tuple(groups), tuple(owners.get(number, anyone) for number in range(data.logical_queues)))
     down = data.missingQueues or []
     missing = tuple(Queue(topic, group.brokerName, number) for group in down for number in range(group.writeQueueNums))
-    return Route(topic, tuple(groups), (), missing, now + max((group.waitMs for group in down), default=0) / 1000)
+    until = now + max((group.waitMs for group in down), default=0) / 1000
+    unknown = tuple(group.brokerName for group in down if not group.writeQueueNums)
+    return Route(topic, tuple(groups), (), missing, until, unknown)
 
 
 def interleave(queues: Iterable[Queue]) -> list[Queue]:
@@ -526,7 +530,7 @@ class Routes:
         if topic in self._wanted and (before is None or not before.has_queues_of(route)):
             seen_to_change = before is not None or topic in self._absent
             self._refresh_soon(topic, ROUTE_EXPECTED_S if seen_to_change else ROUTE_DISCOVERED_S)
-        if route.missing and topic in self._wanted:  # its keys wait for the next route
+        if (route.missing or route.unknown) and topic in self._wanted:  # its keys wait for the next route
             self._refresh_within(topic, max((route.missing_until - anyio.current_time()) / 2, ROUTE_EXPECTED_S))
         self._absent.discard(topic)
         if topic in self._created:

@@ -219,7 +219,8 @@ class Table(Mapping[str, bytes]):
         return Batch(messages, pulled.next_offset, pulled.first_offset, pulled.end_offset)
 
     def _recreated(self, queue: Queue) -> None:
-        self._fail(BadRequest(f"the topic of {queue} was deleted and recreated", advice="open the table again"))
+        cause = f"the topic of {queue} was deleted and recreated, or has lost messages in a recovery"
+        self._fail(BadRequest(cause, advice="open the table again"))
 
     def _fail(self, error: TrimqError) -> None:
         log.error("table is no longer being updated", extra={"topic": self.topic, "error": error})

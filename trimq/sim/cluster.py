@@ -409,13 +409,25 @@ class Simulation:
         clock.rates.update({node.name: rate for node, rate in zip(self.nodes, rates, strict=True) if rate != 1.0})
         self._clients: HostNetwork | None = None
         self._client_count = 0
+        self._name_server = trio.CancelScope()
 
     async def start(self) -> None:
         """Boot the name server and all nodes."""
-        namesrv = self.net.boot(NAMESRV_IP)
-        await self.nursery.start(serve_namesrv, NamesrvConfig(bind_address=NAMESRV_IP), namesrv)
+        await self.nursery.start(self._serve_names)
         for node in self.nodes:
             await node.start()
+
+    async def _serve_names(self, task_status: trio.TaskStatus[int]) -> None:
+        with trio.CancelScope() as self._name_server:
+            config = NamesrvConfig(bind_address=NAMESRV_IP)
+            await serve_namesrv(config, self.net.boot(NAMESRV_IP), task_status=task_status)
+
+    async def restart_name_server(self) -> None:
+        """Kill the name server, and start it again with empty tables."""
+        self.net.kill(NAMESRV_IP, dark=False)
+        self._name_server.cancel()
+        await trio.sleep(0.2)
+        await self.nursery.start(self._serve_names)
 
     def dying(self, node: SimNode) -> None:
         """Hook called when a node is killed, before any of its state changes. Does nothing by default."""

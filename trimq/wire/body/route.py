@@ -60,6 +60,7 @@ class MissingQueues(Body, frozen=True, kw_only=True):
 
     brokerName: str
     writeQueueNums: I32
+    """0 if the name server does not know the group's topics, because it has restarted since."""
     waitMs: I32
 
 
