@@ -36,10 +36,10 @@ from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
 from broker.replication.base import ReplicatorError
 from broker.replication.replicator import RaftReplicator
-from broker.server.metrics import Family, gauge
 from broker.store.message_store import MessageStore, open_message_store
 from broker.wiring import Wired, Wiring
 from trimq.grpc.calls import GrpcClients
+from trimq.prometheus import Family, gauge
 from trimq.remoting.address_page import fetch_addresses
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.gateway import Gateway, GatewayStatistics

@@ -38,7 +38,20 @@ from fnmatch import fnmatchcase
 from functools import partial
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 import anyio
 import anyio.abc
@@ -121,6 +134,19 @@ class HandlerOptions(TypedDict, total=False):
     invisible: float
 
 
+class _Monitor(Protocol):
+    """What `trimq run` adds to a supervised worker."""
+
+    def counting(self, group: str, handler: CallNext) -> CallNext:
+        """Return a group's handler, wrapped."""
+
+    def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
+        """Receive the consumers, before any handler runs."""
+
+    async def run(self, client: Client, topics: Sequence[str]) -> None:
+        """Return when the application should stop."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Handler:
     function: Callable[..., object]
@@ -180,6 +206,7 @@ class App:
         self._resources = Resources()
         self._tasks: list[Definition] = []
         self._runs: list[_Run] = []
+        self._monitor: _Monitor | None = None
         self._hosted = False
         """True while a test fixture runs the application."""
 
@@ -389,6 +416,9 @@ class App:
                 topics = {topic: handler.filter for topic, handler in group.handlers.items()}
                 opening = (client.pop if group.pop else client.subscribe)(topics, group=name, **group.options)
                 run.consumers.append(await stack.enter_async_context(opening))
+            if self._monitor is not None:
+                self._monitor.watch(run.consumers)
+                handlers = {name: (self._monitor.counting(name, call), most) for name, (call, most) in handlers.items()}
             for worker in workers.values():
                 if (letters := worker.open_dead_letters()) is not None:
                     run.consumers.append(consumer := await stack.enter_async_context(letters))
@@ -457,12 +487,21 @@ class App:
         """Handle messages until Ctrl-C or SIGTERM. Pass `backend="asyncio"` if the handlers need asyncio."""
         self._run(backend, threading.Event(), lambda: None)
 
-    def _run(self, backend: str, stop: threading.Event, started: Callable[[], None]) -> None:
+    def _run(
+        self, backend: str, stop: threading.Event, started: Callable[[], None], monitor: _Monitor | None = None
+    ) -> None:
+        self._monitor = monitor
         with stopping_at_signals(stop):
             anyio.run(self._serve, stop, started, backend=backend)
 
     async def _serve(self, stop: threading.Event, started: Callable[[], None]) -> None:
-        async with self.open():
+        async def monitor(until: _Monitor) -> None:
+            await until.run(self.mq, [topic for group in self._groups.values() for topic in group.handlers])
+            stop.set()
+
+        async with self.open(), open_background() as tasks:
+            if self._monitor is not None:
+                tasks.start_soon(monitor, self._monitor)
             address = self.namesrv or default_namesrv()
             groups = "; ".join(f"{', '.join(each.handlers)} (group {name})" for name, each in self._groups.items())
             where = address if isinstance(address, str) else ";".join(address)

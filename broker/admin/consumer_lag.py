@@ -22,12 +22,12 @@ from broker.log.requests import Refused
 from broker.metadata.retry_topics import is_retry
 from broker.metadata.state import GroupState
 from broker.replication.replicator import RaftReplicator
-from broker.server.metrics import Family, gauge
 from broker.store.errors import StoreError
 from broker.store.message_store import MessageStore
 from trimq.env import Clock
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import is_system_group, is_system_topic
+from trimq.prometheus import Family, gauge
 
 __all__ = ["ConsumerLag"]
 

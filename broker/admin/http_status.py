@@ -28,8 +28,9 @@ from broker.histogram import Histogram, Latencies, Timings
 from broker.replication.base import Replicator
 from broker.replication.readiness import CAUGHT_UP_BYTES, why_not_ready
 from broker.server.access import Access
-from broker.server.metrics import LABELLED_MAX, Family, counted, gauge, histogram, text_lines
+from broker.server.metrics import LABELLED_MAX, counted
 from trimq.env import BROKEN, Network, Stream, TaskStatus
+from trimq.prometheus import Family, gauge, histogram, text_lines
 from trimq.remoting.tls import ServerTls
 from trimq.remoting.unknown_protocols import FirstBytes, sniff
 from trimq.wire.codes import RequestCode, code_name

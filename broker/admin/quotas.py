@@ -9,11 +9,11 @@ from broker.admin.accounts import AccountAdmin
 from broker.auth.rights import LOGIN
 from broker.hooks import Component
 from broker.metadata.state import GroupState
-from broker.server.metrics import Family
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.server.throttle import Throttle
 from broker.slices import Sliced
+from trimq.prometheus import Family
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.quotas import RATES, Quota, QuotaRow, check_quotas
 from trimq.wire.codes import RequestCode, ResponseCode

@@ -20,10 +20,10 @@ from broker.log.steady_time import stored_shift_ms
 from broker.metadata.ops import key_of
 from broker.metadata.state import GroupState
 from broker.replication.replicator import RaftReplicator
-from broker.server.metrics import Family, gauge
 from broker.store.errors import StoreError
 from broker.store.message_store import MessageStore
 from trimq.env import Clock
+from trimq.prometheus import Family, gauge
 
 __all__ = ["StoreMetrics"]
 

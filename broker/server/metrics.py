@@ -8,16 +8,16 @@ takes every 10 s, so this module reads no clock.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from typing import Final
 
-from broker.histogram import Histogram, Latencies
+from broker.histogram import Latencies
 from broker.metadata.state import Deleted
-from trimq.escape import escape
 from trimq.message.names import is_system_group, is_system_topic
+from trimq.prometheus import Family
 
-__all__ = ["LABELLED_MAX", "SAMPLE_S", "Counters", "Family", "Rates", "counted", "gauge", "histogram", "text_lines"]
+__all__ = ["LABELLED_MAX", "SAMPLE_S", "Counters", "Rates", "counted"]
 
 
 SAMPLE_S = 10.0
@@ -25,7 +25,6 @@ LABELLED_MAX = 2_000
 """Maximum number of series per metric with a topic or consumer group label."""
 _LABELS_MAX = 512
 """Maximum combined length of topic and consumer group. A request may contain names longer than any valid one."""
-_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 @dataclass(slots=True)
@@ -211,58 +210,3 @@ _EXPORTED: Final = {
     "task_failures": "Unexpected errors in background tasks, which are retried.",
     "replies": "Request-reply responses accepted, whether or not they reached their client.",
 }
-
-
-class Family(NamedTuple):
-    """A metric family: all series with one name."""
-
-    name: str
-    kind: str
-    """gauge, counter or histogram."""
-    help: str
-    samples: Sequence[tuple[Mapping[str, str], float]]
-    """(labels, value) pairs, without the common labels. `_PART` distinguishes the series of a histogram."""
-
-
-def gauge(name: str, help: str, value: float) -> Family:
-    """Return a gauge with a single value."""
-    return Family(name, "gauge", help, [({}, value)])
-
-
-_PART: Final = "\0"
-"""A pseudo-label that holds the suffix which a histogram's series adds to the name."""
-
-
-def histogram(name: str, help: str, found: Histogram | Iterable[tuple[Mapping[str, str], Histogram]]) -> Family:
-    """Return a family of one histogram, or of several with their labels."""
-    samples: list[tuple[Mapping[str, str], float]] = []
-    for labels, each in [({}, found)] if isinstance(found, Histogram) else found:
-        total = 0
-        for bound, count in zip((*map(str, each.bounds), "+Inf"), each.counts, strict=True):
-            total += count
-            samples.append(({**labels, _PART: "_bucket", "le": bound}, total))
-        samples += ({**labels, _PART: "_sum"}, each.sum), ({**labels, _PART: "_count"}, total)
-    return Family(name, "histogram", help, samples)
-
-
-def text_lines(labels: Mapping[str, str], families: Iterable[Family]) -> Iterator[str]:
-    """Yield the lines of the metrics page. `labels` are added to every series."""
-    common = _text(labels)
-    for family in families:
-        yield f"# HELP {family.name} {family.help}\n# TYPE {family.name} {family.kind}\n"
-        for own, value in family.samples:
-            both = ",".join(filter(None, (common, _text(own))))
-            yield f"{family.name}{own.get(_PART, '')}{{{both}}} {_number(value)}\n"
-
-
-def _text(labels: Mapping[str, str]) -> str:
-    return ",".join(f'{name}="{_label(value)}"' for name, value in sorted(labels.items()) if name != _PART)
-
-
-def _label(value: str) -> str:
-    """Escape a value for the text format, which itself has no escapes for most control characters."""
-    return (value if value.isprintable() else "\n".join(map(escape, value.split("\n")))).translate(_ESCAPES)
-
-
-def _number(value: float) -> str:
-    return str(int(value)) if isinstance(value, int) or value.is_integer() else repr(value)

@@ -11,9 +11,10 @@ from trio.testing import MockClock
 
 from broker.admin.http_status import make_pages
 from broker.histogram import Histogram, PutTimes
-from broker.server.metrics import Counters, Family, Rates, counted, gauge, histogram, text_lines
+from broker.server.metrics import Counters, Rates, counted
 from broker.server.worker_pool import WorkerPool
 from tests.broker.support import open_local
+from trimq.prometheus import Family, gauge, histogram, text_lines
 
 
 def text_page(labels: dict[str, str], families: list[Family]) -> str:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import time
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,10 @@ import pytest
 from tests.cli.helpers.run import ready, running
 from tests.support.ports import free_port
 from trimq import blocking
+from trimq.cli.workers.pages import PAGES, Status, WorkerStatus
+from trimq.cli.workers.report import Report
+from trimq.platform import resident_bytes
+from trimq.standalone import BrokerThread
 
 pytestmark = pytest.mark.slow
 
@@ -53,6 +60,74 @@ def test_a_worker_that_dies_is_replaced_and_none_outlives_the_supervisor(mq, pro
         assert len(first | {ready(process)}) == 3
         process.kill()
         assert process.stderr.read() == "", "the workers have closed it"
+
+
+def page(port: int, path: str) -> tuple[int, str]:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def wait_for_page(port: int, path: str, status: int, text: str) -> None:
+    for _ in range(600):
+        if (found := page(port, path))[0] == status and text in found[1]:
+            return
+        time.sleep(0.05)  # noqa: TID251
+    raise AssertionError(found)
+
+
+@pytest.mark.parametrize(("option", "limit"), [("--max-jobs", "jobs"), ("--max-memory", "memory")])
+def test_a_worker_at_its_limit_finishes_its_jobs_and_is_replaced(mq, project: Path, option: str, limit: str) -> None:
+    if limit == "memory" and resident_bytes() is None:
+        pytest.skip("needs /proc")
+    port = free_port()
+    options = ["-n", mq.namesrv, "--http", str(port), option, "2", "--shutdown-timeout", "0"]
+    with blocking.connect(mq.namesrv) as client, running(project, "billing", *options) as process:
+        first = ready(process)
+        client.send("orders", {"seconds": 1.5})
+        assert process.stderr.readline() == "begun\n"
+        client.send("orders", {"seconds": 0})
+        assert process.stderr.readline() == "begun\n"
+        assert process.stderr.readline() == f"trimq: worker {first} has reached its limit on {limit}, restarting\n"
+        assert ready(process) != first
+        client.send("orders", {})
+        wait_for_page(port, "/metrics", 200, 'trimq_worker_jobs_total{group="billing",outcome="failed"} 1')
+        metrics = page(port, "/metrics")[1]
+        assert 'trimq_worker_jobs_total{group="billing",outcome="succeeded"} 2' in metrics
+        assert f'trimq_worker_restarts_total{{reason="{limit}"}}' in metrics
+        assert 'trimq_worker_job_seconds_bucket{group="billing",le="0.5"} 2' in metrics
+
+
+def test_a_worker_without_brokers_is_alive_but_not_ready(project: Path) -> None:
+    port, broker = free_port(), ExitStack()
+    with (
+        broker,
+        running(project, "billing", "-n", broker.enter_context(BrokerThread()).namesrv, f"--http={port}") as run,
+    ):
+        ready(run)
+        wait_for_page(port, "/readyz", 200, '"problems":[]')
+        broker.close()
+        wait_for_page(port, "/readyz", 503, "cannot read orders")
+        assert (page(port, "/livez")[0], page(port, "/")[0]) == (200, 404)
+
+
+def test_a_blocked_event_loop_is_not_alive() -> None:
+    workers = [WorkerStatus(1, Report(), 0), WorkerStatus(2, Report(), 31)]
+    status = Status(workers, {}, {}, is_stopping=False)
+    assert (PAGES["/livez"](status)[0], PAGES["/readyz"](status)[0]) == (503, 200)
+
+
+def test_options_override_the_shutdown_timeout_and_the_log_level(mq, project: Path) -> None:
+    options = ["-n", mq.namesrv, "--shutdown-timeout", "0.1", "--log-level", "debug"]
+    with blocking.connect(mq.namesrv) as client, running(project, "billing", *options) as process:
+        assert "DEBUG" in process.stderr.readline()
+        ready(process)
+        client.send("orders", {"seconds": 50})
+        assert "begun\n" in process.stderr
+        process.terminate()
+        assert process.wait(20) == 0
+        assert client.admin.lag("billing").messages == 1
 
 
 def test_a_worker_leaves_standard_input_to_the_application(mq, project: Path) -> None:

@@ -2,7 +2,6 @@
 
 import sqlite3
 from contextlib import closing
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
@@ -10,50 +9,16 @@ import pytest
 import trio
 
 from broker.metadata.idempotency import KEYS
+from tests.client.helpers.clusters import in_cluster, stored
 from tests.client.helpers.outages import restart_with
-from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
+from tests.spec.deployment import SECRET, Setup
 from trimq import Message, outbox
 from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement
 from trimq.errors import BadRequest, Denied, NotStored, TrimqError
 from trimq.message.keys import KEYED_S
-from trimq.sim import run_simulation
 
 FIRST, SECOND = "broker-a", "broker-b"
-
-
-def in_cluster(setup=None, groups=2, **broker):
-    """Run `test(cluster, mq)` with a topic `t` in every replica group."""
-    setup = setup or Setup()
-
-    def decorate(test):
-        async def scenario(sim):
-            cluster = Deployment(sim, setup)
-            await cluster.wait_ready(sim.groups)
-            async with cluster.connect(timeout=8) as mq:
-                await mq.admin.create_topic("t", queues=2)
-                await test(cluster, mq)
-
-        def run():
-            settings = setup.settings(groups)
-            with simulated_tools():
-                run_simulation(scenario, seed=1, settings=replace(settings, broker={**settings.broker, **broker}))
-
-        return run
-
-    return decorate
-
-
-async def stored(mq, topic="t"):
-    found = []
-    async with mq.pull() as reader:
-        for queue in await reader.queues(topic):
-            offset, end = await reader.bounds(queue)
-            while offset < end:
-                batch = await reader.read(queue, offset)
-                found += [message.text for message in batch.messages]
-                offset = batch.next_offset
-    return sorted(found)
 
 
 async def send_all(mq, keys, topic="t"):

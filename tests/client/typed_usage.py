@@ -5,7 +5,7 @@ from typing import assert_type
 
 import trimq
 from trimq import blocking
-from trimq.app import App, CallNext
+from trimq.app import App, CallNext, injected
 
 
 @dataclass
@@ -47,3 +47,26 @@ def without_a_loop() -> None:
         with orders.get(timeout=10) as order:
             assert_type(order.text, str)
         assert_type(mq.admin.lag("billing", timeout=5).messages, int)
+
+
+class Database: ...
+
+
+@app.task(timeout=30)
+async def total(order: Order, discount: int = 0, db: Database = injected) -> float:
+    return 1.0
+
+
+@app.task
+def thumbnail(path: str) -> bytes:
+    return b""
+
+
+async def sending_tasks() -> None:
+    assert_type(await (await total.send(Order(1), discount=5)).result(), float)
+    assert_type(await (await thumbnail.options(priority=1).send("a.png")).result(), bytes)
+    assert_type(total.blocking.send(Order(1)).result(timeout=5), float)
+    await total.send(1)  # type: ignore[arg-type]
+    await total.send()  # type: ignore[call-arg]
+    total.blocking.send(Order(1), discont=5)  # type: ignore[call-arg]
+    thumbnail.message(5)  # type: ignore[arg-type]

@@ -12,6 +12,8 @@ import pytest
 import yaml
 
 from broker.config import load_config
+from trimq.cli import run
+from trimq.cli.workers.pages import PAGES
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 KUBERNETES = DEPLOY / "kubernetes"
@@ -53,6 +55,20 @@ def test_a_broker_under_systemd_can_write_to_a_tier_directory(unit: str) -> None
     assert settings["ProtectSystem"] != "strict"
     assert "DynamicUser" not in settings  # implies "strict", and a user id that may change
     assert settings["User"] == "trimq"
+
+
+def test_the_worker_files_use_valid_options_and_outwait_the_shutdown() -> None:
+    unit = dict(re.findall(r"(?m)^(\w+)=(.*)", (DEPLOY / "workers/trimq-worker.service").read_text()))
+    pod = yaml.safe_load((DEPLOY / "workers/deployment.yaml").read_text())["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    for words, patience in (
+        (unit["ExecStart"].split(), int(unit["TimeoutStopSec"])),
+        (container["command"], pod["terminationGracePeriodSeconds"]),
+    ):
+        options = run.command.make_context("run", words[2:]).params
+        assert options["shutdown_timeout"] + 10 <= patience
+    assert options["http"][1] == container["ports"][0]["containerPort"]
+    assert {container[probe]["httpGet"]["path"] for probe in ("livenessProbe", "readinessProbe")} <= PAGES.keys()
 
 
 @pytest.mark.parametrize("name", ["broker.yaml", "namesrv.yaml"])

@@ -1,38 +1,53 @@
-"""`trimq run`: run an `App` in this process, or in supervised worker processes.
-
-A worker stops when its standard input closes. That works on every platform, and also when the supervisor is killed.
-"""
+"""`trimq run`: run an `App` in this process, or in supervised worker processes."""
 
 from __future__ import annotations
 
 import logging
 import os
-import signal
-import subprocess
 import sys
 import threading
-import time
-from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, fields
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.cli.output import echo, fail
+from trimq.cli.output import fail
 from trimq.errors import TrimqError, first_cause
+from trimq.platform import resident_bytes
+from trimq.typed_values import address
 
 if TYPE_CHECKING:
     from trimq.app import App
 
 __all__ = ["command", "load_app"]
 
-POLL_S = 0.25
-RESTART_POLLS = 4
-"""The number of polls to wait before replacing a dead worker."""
-CANNOT_START = 3
-"""A worker's exit status if it failed before it started consuming."""
-UNWATCHED = {"__pycache__", "node_modules", "site-packages"}
+
+@dataclass(frozen=True, slots=True)
+class _WorkerOptions:
+    """The options that a supervisor passes on."""
+
+    namesrv: str | None
+    context: str | None
+    loop: str
+    log_level: str | None
+    shutdown_timeout: float | None
+    max_jobs: int | None
+    max_memory: int | None
+
+    def as_arguments(self) -> list[str]:
+        given = {field.name: getattr(self, field.name) for field in fields(self)}
+        return [f"--{name.replace('_', '-')}={value}" for name, value in given.items() if value is not None]
+
+
+def _listen_address(_: click.Context, __: click.Parameter, value: str | None) -> tuple[str, int] | None:
+    try:
+        return None if value is None else address(f"127.0.0.1:{value}" if value.isdigit() else value)
+    except ValueError:
+        raise click.BadParameter(f"expected PORT or HOST:PORT, such as 0.0.0.0:9100, got {value!r}") from None
 
 
 @click.command("run")
@@ -44,11 +59,32 @@ UNWATCHED = {"__pycache__", "node_modules", "site-packages"}
 @click.option(
     "--loop", type=click.Choice(["asyncio", "trio"]), default="asyncio", show_default=True, help="Event loop."
 )
-@click.option("--supervised", is_flag=True, hidden=True)
+@click.option(
+    "--http",
+    metavar="[HOST:]PORT",
+    callback=_listen_address,
+    help="Serve /livez, /readyz and /metrics. HOST defaults to 127.0.0.1.",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(["DEBUG", "INFO", "WARNING", "ERROR"], case_sensitive=False),
+    help="Default: INFO for the application, and WARNING for trimq.",
+)
+@click.option(
+    "--shutdown-timeout",
+    type=click.FloatRange(0),
+    metavar="SECONDS",
+    help="Time for running handlers to finish. Overrides the App's.",
+)
+@click.option("--max-jobs", type=click.IntRange(1), metavar="N", help="Replace a process after this many jobs.")
+@click.option(
+    "--max-memory", type=click.IntRange(1), metavar="MIB", help="Replace a process that occupies more than this."
+)
+@click.option("--supervised", type=Path, hidden=True)
 def command(
-    target: str, namesrv: str | None, context: str | None, workers: int, reload: bool, loop: str, supervised: bool
+    target: str, workers: int, reload: bool, http: tuple[str, int] | None, supervised: Path | None, **given: Any
 ) -> None:
-    """Run the handlers of a trimq.app.App until Ctrl-C or SIGTERM.
+    """Run the tasks and handlers of a trimq.app.App until Ctrl-C or SIGTERM.
 
     MODULE is imported from the current directory, and APP defaults to `app`. On shutdown, running handlers get time to
     finish.
@@ -56,50 +92,74 @@ def command(
     \b
     Examples:
       trimq run billing:app --reload
-      trimq run shop.worker:app --workers 4
+      trimq run shop.worker:app --workers 4 --http 0.0.0.0:9100 --max-memory 500
     """
-    if workers == 1 and not reload:
-        _work(target, namesrv, context, loop, supervised=supervised)
+    from trimq.cli.workers.pages import serving
+    from trimq.cli.workers.supervisor import Supervisor
+
+    options = _WorkerOptions(**given)
+    if options.max_memory and resident_bytes() is None:
+        fail("--max-memory needs /proc, which this system lacks; use --max-jobs", 2)
+    if supervised or (workers == 1 and not (reload or http or options.max_jobs or options.max_memory)):
+        _work(target, options, supervised)
         return
-    arguments = [sys.executable, "-m", "trimq.cli", "run", "--supervised", "--loop", loop]
-    arguments += ["--namesrv", namesrv] if namesrv is not None else []
-    arguments += ["--context", context] if context is not None else []
-    sys.exit(_supervise([*arguments, "--", target], workers, reload=reload))
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(TemporaryDirectory(prefix="trimq-run-")))
+        supervisor = Supervisor([sys.executable, "-m", "trimq.cli", "run", *options.as_arguments()], target, folder)
+        try:
+            if http is not None:
+                stack.enter_context(serving(*http, supervisor.status))
+        except OSError as error:
+            fail(f"cannot serve --http: {error.strerror}")
+        sys.exit(supervisor.run(workers, reload=reload))
 
 
-# One worker
+def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
+    """Run one worker. It has a `report` file if it is supervised."""
+    from trimq.cli.workers.report import Reporter
+    from trimq.cli.workers.supervisor import CANNOT_START
 
-
-def _work(target: str, namesrv: str | None, context: str | None, loop: str, *, supervised: bool) -> None:
-    from trimq.cli.connection import resolve
-    from trimq.cli.contexts_file import Contexts
-    from trimq.logs import setup
-
-    stop, started = threading.Event(), threading.Event()
-    if supervised:
+    stop, started, reporter = threading.Event(), threading.Event(), None
+    if report is not None:
         threading.Thread(target=_stop_at_end_of_input, args=(_take_standard_input(), stop), daemon=True).start()
+        reporter = Reporter(report, max_jobs=options.max_jobs, max_bytes=(options.max_memory or 0) << 20)
     try:
         app = load_app(target)
-        if namesrv is None and context is None and app.namesrv:
-            namesrv = app.namesrv if isinstance(app.namesrv, str) else ";".join(app.namesrv)
         try:
-            connection = resolve(namesrv, context, os.environ, Contexts.load())
-            app.namesrv = connection.namesrv
-            os.environ.update(connection.exports, NAMESRV_ADDR=connection.namesrv)  # for the handlers' own clients
-            if not logging.getLogger().handlers:
-                setup(logging.INFO)
-                logging.getLogger("trimq").setLevel(logging.WARNING)
-            app._run(loop, stop, started.set)
+            _configure(app, options)
+            app._run(options.loop, stop, started.set, reporter)
         except (TrimqError, ExceptionGroup) as error:
             if not isinstance(cause := first_cause(error), TrimqError):
                 raise
             fail(" ".join(str(cause).split()))
     except (Exception, SystemExit) as error:
-        if not supervised or started.is_set():
+        if report is None or started.is_set():
             raise
         if isinstance(error, Exception):
             sys.excepthook(type(error), error, error.__traceback__)
         sys.exit(CANNOT_START)
+    if reporter is not None:
+        reporter.write()
+
+
+def _configure(app: App, options: _WorkerOptions) -> None:
+    from trimq.cli.connection import resolve
+    from trimq.cli.contexts_file import Contexts
+    from trimq.logs import setup
+
+    namesrv = options.namesrv
+    if namesrv is None and options.context is None and app.namesrv:
+        namesrv = app.namesrv if isinstance(app.namesrv, str) else ";".join(app.namesrv)
+    connection = resolve(namesrv, options.context, os.environ, Contexts.load())
+    app.namesrv = connection.namesrv
+    os.environ.update(connection.exports, NAMESRV_ADDR=connection.namesrv)  # for the handlers' own clients
+    if options.shutdown_timeout is not None:
+        app._shutdown_timeout = options.shutdown_timeout
+    if not logging.getLogger().handlers:
+        setup(logging.INFO)
+        logging.getLogger("trimq").setLevel(logging.WARNING)
+    for name in (None, "trimq") if options.log_level else ():
+        logging.getLogger(name).setLevel(options.log_level or "")
 
 
 def _take_standard_input() -> int:
@@ -141,78 +201,3 @@ def load_app(target: str) -> App:
     if not app._groups:
         fail(f"{name}:{attribute} has no handlers; declare one with @{attribute}.task or @{attribute}.on", 2)
     return app
-
-
-# The supervisor
-
-
-def _supervise(arguments: Sequence[str], count: int, *, reload: bool) -> int:
-    """Keep `count` workers running until a signal arrives, and return the exit status."""
-    workers: list[subprocess.Popen[bytes]] = []
-    signals = 0
-
-    def signalled(*_: object) -> None:
-        nonlocal signals
-        signals += 1
-        for worker in workers if signals > 1 else ():
-            worker.kill()
-
-    def pause(polls: int = 1) -> bool:
-        """Sleep for this many polls. Returns False once a signal has arrived."""
-        for _ in range(polls):
-            time.sleep(0 if signals else POLL_S)  # noqa: TID251  (the supervisor has no event loop)
-        return not signals
-
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signalled)
-    sources = _sources() if reload else {}
-    replaced = False
-    try:
-        workers += [_start(arguments) for _ in range(count)]
-        while pause():
-            if reload and (changed := _sources()) != sources:
-                path, _ = min(changed.items() ^ sources.items())
-                echo(f"trimq: {path} changed, restarting", err=True)
-                sources = changed
-                _stop(workers)
-                workers[:] = [_start(arguments) for _ in range(count)]
-            for worker in [each for each in workers if each.poll() is not None]:
-                _stop([worker])
-                workers.remove(worker)
-                if worker.returncode == CANNOT_START and reload:
-                    if not workers:
-                        echo("trimq: waiting for a file to change", err=True)
-                elif worker.returncode == CANNOT_START and not replaced:
-                    return 1
-                elif pause(RESTART_POLLS):  # a replacement that cannot start must not stop healthy workers
-                    echo(f"trimq: worker {worker.pid} exited with status {worker.returncode}, restarting", err=True)
-                    workers.append(_start(arguments))
-                    replaced = True
-    finally:
-        _stop(workers)
-    return 1 if any(worker.returncode for worker in workers) else 0
-
-
-def _start(arguments: Sequence[str]) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (runs this same program)
-
-
-def _stop(workers: Sequence[subprocess.Popen[bytes]]) -> None:
-    for worker in workers:
-        assert worker.stdin is not None
-        worker.stdin.close()
-    for worker in workers:
-        worker.wait()
-
-
-def _sources() -> dict[str, int]:
-    """Return the modification times of the Python files under the current directory."""
-    found = {}
-    for folder, folders, files in os.walk("."):
-        folders[:] = [name for name in folders if not name.startswith(".") and name not in UNWATCHED]
-        for path in (Path(folder, name) for name in files if name.endswith(".py")):
-            try:
-                found[str(path)] = path.stat().st_mtime_ns
-            except OSError:  # an editor is replacing it
-                continue
-    return found

@@ -24,7 +24,7 @@ from trimq.client.routes import DEFAULT_TOPIC, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.logs import library_log
-from trimq.message.names import ANONYMOUS, retry_topic
+from trimq.message.names import ANONYMOUS, DLQ_PREFIX, retry_topic
 from trimq.message.pop import (
     Handle,
 )
@@ -235,6 +235,7 @@ class BrokerApi:
 
     async def warn_of_misspelt(self, consumer_group: str, missing: Sequence[str]) -> None:
         """Warn about each `missing` topic that resembles an existing one, or that still does not exist."""
+        missing = [topic for topic in missing if not topic.startswith(DLQ_PREFIX)]  # the first dead letter creates it
         if not missing:
             return
         try:

@@ -132,13 +132,14 @@ class ResultReader:
                 del self._waiters[job]
 
     async def _wait_briefly(self, job: str, route: Route, waiter: _Waiter) -> None:
-        async with anyio.create_task_group() as tasks:
-            for group in route.groups:
-                queues = [queue for queue in route.read_queues if queue.group == group.name]
-                tasks.start_soon(self._look_up, job, group.name, queues, waiter)
-            with anyio.move_on_after(LOOK_AGAIN_S):
+        with anyio.move_on_after(LOOK_AGAIN_S):
+            async with anyio.create_task_group() as tasks:
+                for group in route.groups:
+                    queues = [queue for queue in route.read_queues if queue.group == group.name]
+                    tasks.start_soon(self._look_up, job, group.name, queues, waiter)
                 await waiter.done.wait()
-            tasks.cancel_scope.cancel()
+                if waiter.outcome is None or waiter.outcome.error is None:  # else another group may have a success
+                    tasks.cancel_scope.cancel()
         if waiter.denied is not None and waiter.outcome is None:
             raise waiter.denied
 

@@ -1,0 +1,36 @@
+# Replace "shop" with your service, and the image with one that contains it.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: shop-worker
+spec:
+  replicas: 2
+  strategy:
+    rollingUpdate: {maxUnavailable: 0}
+  selector:
+    matchLabels: {app: shop-worker}
+  template:
+    metadata:
+      labels: {app: shop-worker}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9100"}
+    spec:
+      # Longer than --shutdown-timeout, so that finished jobs are acknowledged.
+      terminationGracePeriodSeconds: 75
+      securityContext: {runAsNonRoot: true, runAsUser: 10001}
+      containers:
+        - name: worker
+          image: shop
+          command: [trimq, run, "shop:app", --http, "0.0.0.0:9100", --shutdown-timeout, "60", --max-memory, "400"]
+          env:
+            - {name: NAMESRV_ADDR, value: "trimq-namesrv:9876"}
+          envFrom:
+            - secretRef: {name: shop-trimq, optional: true}  # TRIMQ_USER and TRIMQ_SECRET
+          ports: [{name: http, containerPort: 9100}]
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            initialDelaySeconds: 10
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
+            limits: {memory: 640Mi}

@@ -1,0 +1,297 @@
+"""`@app.task`, in simulated clusters."""
+
+import logging
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import timedelta
+from decimal import Decimal
+from functools import partial
+
+import pydantic
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster, stored
+from tests.spec.deployment import SECRET, Setup
+from trimq import DeadLetter, Received, RetryPolicy
+from trimq.admin.accounts import rights_of
+from trimq.app import App, JobFailed, injected
+from trimq.errors import BadRequest, Denied
+
+QUICK = RetryPolicy(max_attempts=3, delays=[0.1])
+
+
+@dataclass
+class Invoice:
+    order_id: int
+    total: Decimal
+
+
+class Database(list):
+    pass
+
+
+def shop(connect, **options):
+    """Return an application with one task, as each of its processes would import it."""
+    app, billed = App(connect), Database()
+
+    @app.resource
+    async def database() -> AsyncIterator[Database]:
+        yield billed
+
+    @app.task(**options)
+    async def bill(order_id: int, amount: Decimal = Decimal(1), db: Database = injected) -> Invoice:
+        db.append(order_id)
+        if amount < 0:
+            raise ValueError("a refund")
+        return Invoice(order_id, amount * 2)
+
+    return app, bill, billed
+
+
+async def result_of(job, seconds=20):
+    with trio.fail_after(seconds):
+        return await job.result()
+
+
+@in_cluster()
+async def test_jobs_sent_before_the_first_worker_run_and_return_typed_results(cluster, mq):
+    (web, bill, _), (worker, _, billed) = shop(cluster.connect), shop(cluster.connect)
+    async with web.sending():
+        jobs = [await bill.send(number, amount=Decimal("1.10")) for number in range(20)]
+        await trio.sleep(60)
+        async with worker.open():
+            assert [await result_of(job) for job in jobs] == [Invoice(n, Decimal("2.20")) for n in range(20)]
+            started = trio.current_time()
+            assert await result_of(await bill.send(20)) == Invoice(20, Decimal(2))
+            assert trio.current_time() - started < 0.1
+    assert sorted(billed) == list(range(21))
+    assert {each.retention.until_done for each in (await mq.admin.topic_info("bill")).brokers.values()} == {True}
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_another_process_gets_a_result_by_id_after_a_failover(cluster, mq):
+    (first, bill, _), (second, same, _) = shop(cluster.connect), shop(cluster.connect)
+    async with first.open():
+        await result_of(job := await bill.send(7))
+    await cluster.sim.leader("broker-a").kill()
+    async with second.sending():
+        assert await result_of(same.job(job.id)) == Invoice(7, Decimal(2))
+
+
+@in_cluster()
+async def test_the_final_error_reaches_the_caller_and_a_redriven_job_can_still_succeed(cluster, mq):
+    app, attempts = App(cluster.connect), []
+
+    @app.task(retry=QUICK)
+    async def flaky(message: Received = injected) -> int:
+        attempts.append(message.attempt)
+        if len(attempts) <= 3:
+            raise ConnectionError("the bank is down")
+        return 5
+
+    async with app.open():
+        job = await flaky.send()
+        with pytest.raises(JobFailed, match="the bank is down") as failure:
+            await result_of(job, 3)
+        assert (failure.value.id, failure.value.error_type, attempts) == (job.id, "ConnectionError", [1, 2, 3])
+        async with mq.admin.dead_letters("flaky") as letters:
+            assert len([each async for each in letters.redrive()]) == 1
+        await trio.sleep(2)
+        assert await result_of(job) == 5
+
+
+@in_cluster()
+async def test_a_job_that_exceeds_its_timeout_or_returns_another_type_fails(cluster, mq):
+    app = App(cluster.connect)
+
+    @app.task(timeout=2, retry=QUICK)
+    async def hang() -> int:
+        await trio.sleep_forever()
+
+    @app.task
+    async def wrong() -> int:
+        return "five"
+
+    @app.task
+    async def reject() -> int:
+        raise DeadLetter("no such customer")
+
+    async with app.open():
+        for job, reason in (
+            (await hang.send(), "2 s"),
+            (await wrong.send(), "has run"),
+            (await reject.send(), "no such"),
+        ):
+            with pytest.raises(JobFailed, match=reason):
+                await result_of(job)
+
+
+@in_cluster()
+async def test_a_result_that_nobody_wants_is_not_stored(cluster, mq):
+    app, bill, billed = shop(cluster.connect)
+
+    @app.task
+    async def notify(order_id: int) -> None:
+        billed.append(order_id)
+
+    async with app.open():
+        for job in (await bill.options(result=False).send(1), await notify.send(2)):
+            with pytest.raises(BadRequest, match="result"):
+                await job.result()
+        await trio.sleep(2)
+    assert sorted(billed) == [1, 2]
+    assert await stored(mq, "bill-results") == []
+    assert "notify-results" not in await mq.instance.namesrv.topics()
+
+
+@in_cluster()
+async def test_a_second_send_with_a_key_returns_the_first_job(cluster, mq):
+    (first, bill, billed), (second, same, _) = shop(cluster.connect), shop(cluster.connect)
+    async with first.open(), second.sending():
+        jobs = [await task.options(idempotency_key="order-1").send(1) for task in (bill, same)]
+        assert jobs[0].id == jobs[1].id
+        assert await result_of(jobs[1]) == Invoice(1, Decimal(2))
+        await trio.sleep(2)
+    assert billed == [1]
+
+
+@in_cluster(groups=1)
+async def test_delays_and_priorities(cluster, mq):
+    (web, bill, _), (worker, _, billed) = (shop(cluster.connect, priorities=3, concurrency=1) for _ in range(2))
+    async with web.sending():
+        for priority in (0, 2, 1):
+            await bill.options(priority=priority).send(priority)
+        late = await bill.options(delay=timedelta(seconds=30), priority=2).send(9)
+        with pytest.raises(BadRequest, match="priorities 0 to 2"):
+            bill.options(priority=3)
+        async with worker.open():
+            await trio.sleep(25)
+            assert billed == [2, 1, 0]
+            assert (await result_of(late)).order_id == 9
+
+
+@in_cluster()
+async def test_a_cron_task_runs_once_for_all_workers_until_its_schedule_is_removed(cluster, mq):
+    runs = []
+
+    def service(**options):
+        app = App(cluster.connect)
+        app.task(topic="report", **options)(lambda: runs.append(trio.current_time()))
+        return app
+
+    async with service(cron="* * * * *").open(), service(cron="* * * * *").open():
+        await trio.sleep(180)
+    assert len(runs) == 3
+    async with service().open():
+        await trio.sleep(120)
+    assert len(runs) == 3
+
+
+@in_cluster()
+async def test_a_worker_of_an_older_version_leaves_a_new_argument_to_a_newer_one(cluster, mq):
+    old, new, seen = App(cluster.connect), App(cluster.connect), []
+
+    @old.task(topic="greet", retry=RetryPolicy(max_attempts=100, delays=[1]))
+    async def before(name: str) -> None:
+        seen.append(name)
+
+    @new.task(topic="greet", retry=RetryPolicy(max_attempts=100, delays=[1]))
+    async def after(name: str, title: str = "") -> None:
+        seen.append(title + name)
+
+    async with old.open(), new.sending():
+        await after.send("a")
+        await after.send("b", title="Dr ")
+        await trio.sleep(5)
+    assert seen == ["a"]
+    async with new.open():
+        await trio.sleep(5)
+    assert seen == ["a", "Dr b"]
+
+
+@in_cluster(Setup(accounts=True))
+async def test_the_rights_that_an_application_declares_suffice_without_warnings(cluster, mq):
+    app, bill, _ = shop(partial(cluster.connect, "shop"), retry=QUICK)
+    await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(**app._needed_rights()))
+    await mq.admin.create_account("web", secret=SECRET, rights=rights_of(send=["bill"]))
+    warnings = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: warnings.append(record.getMessage())
+    web, same, _ = shop(partial(cluster.connect, "web"))
+    async with web.sending():
+        with pytest.raises(Denied, match="trimq topic create bill --until-done"):
+            await same.send(1)
+        logging.getLogger("trimq").addHandler(handler)
+        try:
+            async with app.open():
+                await trio.sleep(90)
+                assert await result_of(await bill.send(1)) == Invoice(1, Decimal(2))
+                assert warnings == []
+                with pytest.raises(JobFailed, match="a refund"):
+                    await result_of(await bill.send(2, Decimal(-1)), 3)
+                with pytest.raises(Denied):
+                    await result_of(await same.send(3))
+        finally:
+            logging.getLogger("trimq").removeHandler(handler)
+
+
+@in_cluster()
+async def test_handlers_get_resources_too_and_tests_replace_them(cluster, mq):
+    (app, bill, real), fake = shop(cluster.connect), Database()
+
+    @app.on("t", group="audit", pop=True)
+    async def audit(text: str, db: Database) -> None:
+        db.append(text)
+
+    with app.override(Database, fake):
+        async with app.open():
+            await result_of(await bill.send(1))
+            await mq.send("t", "hello")
+            await trio.sleep(2)
+    assert (real, fake) == ([], [1, "hello"])
+
+
+class Customer(pydantic.BaseModel):
+    age: int = pydantic.Field(ge=0)
+
+
+def test_arguments_are_validated_when_they_are_sent():
+    app, bill, _ = shop(None)
+
+    @app.task
+    def welcome(customer: Customer) -> None: ...
+
+    assert bill.message(1, Decimal("1.5")).body == b'{"order_id":1,"amount":"1.5"}'
+    assert welcome.message(Customer(age=3)).body == b'{"customer":{"age":3}}'
+    for send, error in (
+        (partial(bill.message, "one"), "argument order_id"),
+        (bill.message, "missing a required argument"),
+        (partial(bill.message, 1, db=Database()), "unexpected keyword"),
+        (partial(bill.message, object()), "object"),
+        (partial(welcome.message, {"age": -1}), "argument customer"),
+    ):
+        with pytest.raises(BadRequest, match=error):
+            send()
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"topic": "bill"}, "of another handler"),
+        ({"topic": "a b"}, "topic"),
+        ({"timeout": 0}, "positive"),
+        ({"priorities": 1}, "2 to 64"),
+        ({"zone": "UTC"}, "without cron"),
+        ({"retry": 3}, "RetryPolicy"),
+        ({"concurrency": 0}, "concurrency"),
+        ({"retries": 3}, "no option 'retries'"),
+    ],
+)
+def test_wrong_options_fail_at_the_declaration(options, error):
+    app, _, _ = shop(None)
+
+    def other() -> None: ...
+
+    with pytest.raises((BadRequest, TypeError), match=error):
+        app.task(**options)(other)

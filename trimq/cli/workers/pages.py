@@ -1,0 +1,119 @@
+"""The supervisor's HTTP pages, which have the same names as a broker's."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Final
+
+import msgspec
+
+from trimq.cli.workers.report import Jobs, Report
+from trimq.prometheus import Family, gauge, histogram, text_lines
+
+__all__ = ["Status", "WorkerStatus", "serving"]
+
+STALLED_S: Final = 30.0
+"""The age of a report at which its worker's event loop counts as blocked."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerStatus:
+    pid: int
+    report: Report | None
+    age_s: float
+
+    @property
+    def is_stalled(self) -> bool:
+        return self.report is not None and self.age_s > STALLED_S
+
+    @property
+    def problems(self) -> list[str]:
+        """The reasons why it takes no jobs."""
+        if self.report is None:
+            return ["it is starting"]
+        if self.is_stalled:
+            return [f"its event loop has been blocked for {self.age_s:.0f} s"]
+        if self.report.limit:
+            return [f"it has reached its limit on {self.report.limit}"]
+        return [f"cannot read {topic}: {problem}" for topic, problem in self.report.problems.items()]
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    workers: Sequence[WorkerStatus]
+    jobs: Mapping[str, Jobs]
+    """By consumer group, including those of earlier workers."""
+    restarts: Mapping[str, int]
+    is_stopping: bool
+
+
+def _health(status: Status, *, is_healthy: bool) -> tuple[int, str, bytes]:
+    problems = [f"worker {worker.pid}: {problem}" for worker in status.workers for problem in worker.problems]
+    content = {"ok": is_healthy, "problems": problems + ["stopping"] * status.is_stopping}
+    return 200 if is_healthy else 503, "application/json", msgspec.json.encode(content)
+
+
+def _live(status: Status) -> tuple[int, str, bytes]:
+    """A restart would not help against a broker's outage, so only a blocked event loop fails this."""
+    return _health(status, is_healthy=status.is_stopping or not any(worker.is_stalled for worker in status.workers))
+
+
+def _ready(status: Status) -> tuple[int, str, bytes]:
+    return _health(status, is_healthy=not status.is_stopping and any(not worker.problems for worker in status.workers))
+
+
+def _metrics(status: Status) -> tuple[int, str, bytes]:
+    groups = [({"group": name}, jobs) for name, jobs in sorted(status.jobs.items())]
+    outcomes = [
+        ({**labels, "outcome": name}, count) for labels, jobs in groups for name, count in jobs.outcomes.items()
+    ]
+    restarts = [({"reason": reason}, count) for reason, count in status.restarts.items()]
+    running = [(labels, jobs.running) for labels, jobs in groups]
+    resident = sum(worker.report.resident for worker in status.workers if worker.report is not None)
+    families = [
+        Family("trimq_worker_jobs_total", "counter", "Attempts that have ended.", outcomes),
+        Family("trimq_worker_jobs_running", "gauge", "Attempts that are running.", running),
+        histogram("trimq_worker_job_seconds", "The duration of attempts.", groups),
+        Family("trimq_worker_restarts_total", "counter", "Worker processes that were replaced.", restarts),
+        gauge("trimq_worker_processes_ready", "Processes that take jobs.", sum(not w.problems for w in status.workers)),
+        *([gauge("trimq_worker_resident_bytes", "The memory of all processes.", resident)] if resident else []),
+    ]
+    return 200, "text/plain; version=0.0.4; charset=utf-8", "".join(text_lines({}, families)).encode()
+
+
+PAGES: Final = {"/livez": _live, "/readyz": _ready, "/metrics": _metrics}
+
+
+@contextmanager
+def serving(host: str, port: int, status: Callable[[], Status]) -> Iterator[None]:
+    """Serve the pages in threads. Raises `OSError` if the address cannot be bound."""
+
+    class Handler(BaseHTTPRequestHandler):
+        timeout = 10
+
+        def do_GET(self) -> None:
+            page = PAGES.get(self.path.partition("?")[0])
+            code, kind, body = page(status()) if page else (404, "text/plain", f"try {', '.join(PAGES)}\n".encode())
+            self.send_response(code)
+            self.send_header("Content-Type", kind)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, format: str, *args: object) -> None:
+            """Probes would fill the log."""
+
+    class Server(ThreadingHTTPServer):
+        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+
+    with Server((host, port), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
+        try:
+            yield
+        finally:
+            server.shutdown()

@@ -1,0 +1,155 @@
+"""What a worker tells its supervisor. It keeps rewriting one file, whose age therefore shows a blocked event loop."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import cycle
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, Final
+
+import anyio
+import msgspec
+
+from trimq.errors import TrimqError
+from trimq.platform import resident_bytes
+
+if TYPE_CHECKING:
+    from trimq.app import CallNext
+    from trimq.client.client import Client
+    from trimq.client.model import Received
+    from trimq.client.pop_consumer import PopConsumer
+    from trimq.client.push_consumer import PushConsumer
+
+__all__ = ["Jobs", "Report", "Reporter", "read_report"]
+
+REPORT_S: Final = 0.25
+PROBE_EVERY_S: Final = 1.0
+PROBE_S: Final = 3.0
+
+
+class Jobs(msgspec.Struct):
+    """The attempts of one consumer group's handlers, and a histogram of their durations."""
+
+    bounds: ClassVar[tuple[float, ...]] = (0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 300.0, 1800.0)
+    counts: list[int] = msgspec.field(default_factory=lambda: [0] * (len(Jobs.bounds) + 1))
+    sum: float = 0.0
+    running: int = 0
+    outcomes: dict[str, int] = msgspec.field(default_factory=lambda: {"succeeded": 0, "failed": 0, "cancelled": 0})
+
+    def add(self, other: Jobs) -> None:
+        self.counts = [own + more for own, more in zip(self.counts, other.counts, strict=True)]
+        self.sum += other.sum
+        self.running += other.running
+        self.outcomes = {name: count + other.outcomes[name] for name, count in self.outcomes.items()}
+
+
+class Report(msgspec.Struct):
+    groups: dict[str, Jobs] = {}
+    problems: dict[str, str] = {}
+    """The topics that could not be read when they were last tried, with the errors."""
+    resident: int = 0
+    limit: str = ""
+    """The limit that the worker has reached. It takes no more jobs, and exits when the running ones have ended."""
+
+
+def read_report(path: Path) -> Report | None:
+    """Return a worker's last report, or None if it has not started to consume."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Report)
+    except OSError:
+        return None
+
+
+class Reporter:
+    """The `Monitor` of a supervised worker's application. Its `run` returns when the worker should be replaced."""
+
+    def __init__(self, path: Path, *, max_jobs: int | None, max_bytes: int | None) -> None:
+        self.report = Report()
+        self._path = path
+        self._jobs_left = max_jobs or math.inf
+        self._max_bytes = max_bytes or math.inf
+        self._has_worked = False
+        self._consumers: Sequence[PopConsumer | PushConsumer] = ()
+
+    def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
+        self._consumers = consumers
+
+    def counting(self, group: str, handler: CallNext) -> CallNext:
+        jobs = self.report.groups[group] = Jobs()
+
+        async def count(message: Received) -> None:
+            self._jobs_left -= 1
+            if self._jobs_left <= 0:
+                self._reach("jobs")
+            started, outcome = anyio.current_time(), "cancelled"
+            jobs.running += 1
+            try:
+                await handler(message)
+                outcome = "succeeded"
+            except Exception:
+                outcome = "failed"
+                raise
+            finally:
+                self._has_worked, seconds = True, anyio.current_time() - started
+                jobs.running -= 1
+                jobs.outcomes[outcome] += 1
+                jobs.counts[bisect_left(jobs.bounds, seconds)] += 1
+                jobs.sum += seconds
+
+        return count
+
+    def _reach(self, limit: str) -> None:
+        if not self.report.limit:
+            self.report.limit = limit
+            for consumer in self._consumers:
+                consumer.stop()
+
+    async def run(self, client: Client, topics: Sequence[str]) -> None:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._probe, client, topics)
+            while not self.report.limit or any(jobs.running for jobs in self.report.groups.values()):
+                self.write()
+                if self._has_worked and self.report.resident > self._max_bytes:  # so that every worker makes progress
+                    self._reach("memory")
+                await anyio.sleep(REPORT_S)
+            tasks.cancel_scope.cancel()
+
+    def write(self) -> None:
+        self.report.resident = resident_bytes() or 0
+        with suppress(OSError):  # on Windows while it is being read; a lasting failure makes the worker unhealthy
+            (new := self._path.with_suffix(".new")).write_bytes(msgspec.json.encode(self.report))
+            new.replace(self._path)
+
+    async def _probe(self, client: Client, topics: Sequence[str]) -> None:
+        """Check one topic per second in turn, or the same one again while it cannot be read."""
+        for topic in cycle(topics):
+            while problem := await _problem_of(client, topic):
+                self.report.problems = {topic: problem}
+                await anyio.sleep(PROBE_EVERY_S)
+            self.report.problems = {}
+            await anyio.sleep(PROBE_EVERY_S)
+
+
+async def _problem_of(client: Client, topic: str) -> str:
+    """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist yet, needs none."""
+    routes, problem = client.instance.routes, ""
+    try:
+        with anyio.fail_after(PROBE_S):
+            route = None if "*" in topic else routes.known(topic)
+            if route is None:
+                await client.instance.namesrv.require_all("" if "*" in topic else topic)
+                return ""
+    except (TrimqError, TimeoutError) as error:
+        return str(error) or "no name server responds"
+    async with client.pull() as reader:
+        for queue in {routes.owner(queue): queue for queue in route.read_queues}.values():
+            try:
+                with anyio.fail_after(PROBE_S):
+                    await reader.bounds(queue)
+                return ""
+            except (TrimqError, TimeoutError) as error:
+                problem = str(error) or f"replica group {routes.owner(queue)} does not respond"
+    return problem

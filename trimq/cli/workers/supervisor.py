@@ -1,0 +1,150 @@
+"""Keeps the worker processes of `trimq run` running.
+
+A worker stops when its standard input closes. That works on every platform, and also when the supervisor is killed.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Sequence
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from trimq.cli.output import echo
+from trimq.cli.workers.pages import Status, WorkerStatus
+from trimq.cli.workers.report import Jobs, read_report
+
+__all__ = ["CANNOT_START", "Supervisor"]
+
+POLL_S: Final = 0.25
+RESTART_POLLS: Final = 4
+"""The number of polls to wait before replacing a dead worker."""
+CANNOT_START: Final = 3
+"""A worker's exit status if it failed before it started consuming."""
+UNWATCHED: Final = {"__pycache__", "node_modules", "site-packages"}
+
+
+class _Worker:
+    def __init__(self, command: Sequence[str], target: str, report: Path) -> None:
+        self.report = report
+        arguments = [*command, "--supervised", str(report), "--", target]
+        self.process = subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (runs this same program)
+        self._seen = 0, time.monotonic()  # noqa: TID251  (the supervisor has no event loop)
+        """The report's modification time, and when that was first noticed. The wall clock may jump."""
+
+    def age_s(self) -> float:
+        """Return for how long its report has not changed. Called at every poll."""
+        now = time.monotonic()  # noqa: TID251
+        if self.report.exists() and (modified := self.report.stat().st_mtime_ns) != self._seen[0]:
+            self._seen = modified, now
+        return now - self._seen[1]
+
+
+class Supervisor:
+    def __init__(self, command: Sequence[str], target: str, folder: Path) -> None:
+        self._command = command
+        self._target = target
+        self._reports = (folder / f"{number}.json" for number in count())
+        self._workers: list[_Worker] = []
+        self._signals = 0
+        self._ended: dict[str, Jobs] = {}
+        self._restarts = dict.fromkeys(("exit", "jobs", "memory"), 0)
+        self._lock = threading.Lock()
+        """Keeps `status`, which other threads call, from counting a worker twice or not at all."""
+
+    def status(self) -> Status:
+        with self._lock:
+            workers = [WorkerStatus(each.process.pid, read_report(each.report), each.age_s()) for each in self._workers]
+            jobs: dict[str, Jobs] = {}
+            for groups in (self._ended, *(worker.report.groups for worker in workers if worker.report is not None)):
+                for name, more in groups.items():
+                    jobs.setdefault(name, Jobs()).add(more)
+            return Status(workers, jobs, dict(self._restarts), is_stopping=self._signals > 0)
+
+    def run(self, wanted: int, *, reload: bool) -> int:
+        """Keep this many workers running until a signal arrives, and return the exit status."""
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, self._signalled)
+        sources, has_replaced = _sources() if reload else {}, False
+        try:
+            self._start(wanted)
+            while self._pause():
+                if reload and (changed := _sources()) != sources:
+                    path, _ = min(changed.items() ^ sources.items())
+                    echo(f"trimq: {path} changed, restarting", err=True)
+                    sources = changed
+                    self._stop(self._workers)
+                    self._start(wanted)
+                for worker in list(self._workers):
+                    worker.age_s()
+                    if (code := worker.process.poll()) is None:
+                        continue
+                    report = read_report(worker.report)
+                    self._stop([worker])
+                    if code == CANNOT_START and reload:
+                        if not self._workers:
+                            echo("trimq: waiting for a file to change", err=True)
+                    elif code == CANNOT_START and not has_replaced:  # a later failure must not stop healthy workers
+                        return 1
+                    else:
+                        self._replace(worker.process, report.limit if report is not None and not code else "")
+                        has_replaced = True
+        finally:
+            is_clean = self._stop(self._workers)
+        return 0 if is_clean else 1
+
+    def _replace(self, process: subprocess.Popen[bytes], limit: str) -> None:
+        if self._pause(0 if limit else RESTART_POLLS):
+            event = f"has reached its limit on {limit}" if limit else f"exited with status {process.returncode}"
+            echo(f"trimq: worker {process.pid} {event}, restarting", err=True)
+            self._restarts[limit or "exit"] += 1
+            self._start(1)
+
+    def _signalled(self, *_: object) -> None:
+        self._signals += 1
+        for worker in self._workers if self._signals > 1 else ():
+            worker.process.kill()
+
+    def _pause(self, polls: int = 1) -> bool:
+        """Sleep for this many polls. Returns False once a signal has arrived."""
+        for _ in range(polls):
+            time.sleep(0 if self._signals else POLL_S)  # noqa: TID251
+        return not self._signals
+
+    def _start(self, more: int) -> None:
+        for _ in range(more):
+            self._workers.append(_Worker(self._command, self._target, next(self._reports)))
+
+    def _stop(self, workers: Sequence[_Worker]) -> bool:
+        """Wait for workers to end, and keep their counts. Return whether all have exited with status 0."""
+        workers = list(workers)
+        for worker in workers:
+            assert worker.process.stdin is not None
+            worker.process.stdin.close()
+        for worker in workers:
+            worker.process.wait()
+            with self._lock:
+                self._workers.remove(worker)
+                for name, jobs in report.groups.items() if (report := read_report(worker.report)) else ():
+                    jobs.running = 0
+                    self._ended.setdefault(name, Jobs()).add(jobs)
+            worker.report.unlink(missing_ok=True)
+        return not any(worker.process.returncode for worker in workers)
+
+
+def _sources() -> dict[str, int]:
+    """Return the modification times of the Python files under the current directory."""
+    found = {}
+    for folder, folders, files in os.walk("."):
+        folders[:] = [name for name in folders if not name.startswith(".") and name not in UNWATCHED]
+        for path in (Path(folder, name) for name in files if name.endswith(".py")):
+            try:
+                found[str(path)] = path.stat().st_mtime_ns
+            except OSError:  # an editor is replacing it
+                continue
+    return found
