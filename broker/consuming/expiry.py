@@ -317,7 +317,7 @@ class LeaseExpiry(Component):
         for cursor in self._cursors.leased(applied=True):
             offset, queue = cursor.first_in_flight(since_ms), self._queues.find(cursor.key)
             stored = None if offset is None or queue is None else queue.stored_at(offset)
-            if stored is None or (queue and not queue.topic.compacted and self._store.queues.in_block(*stored)):
+            if stored is None or self._store.queues.is_kept(*stored):
                 continue  # it has been rewritten, and its block is kept
             if (position := await self._store.queues.indexed_position(*stored)) is not None:
                 positions.append(position)

@@ -86,7 +86,7 @@ class Keeping(Component):
     async def _rewrite(self, key: int, needed: Needed, below: int) -> None:
         """Rewrite a queue's needed messages that are stored below a position, and the blocks after them."""
         index = self._store.queues
-        blocks, end = index.compacted.get(key), await index.offset_at_position(key, below)
+        blocks, end = self._state.compacted.get(key), await index.offset_at_position(key, below)
         if blocks is None or all(block.position >= below for block in blocks.rows):
             first = needed.next_from(index.first_unit(key))
         else:

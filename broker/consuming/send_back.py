@@ -60,6 +60,14 @@ FORGET_EVERY = 512
 """The number of a consumer group's requests after which its old ones are forgotten."""
 
 
+def _is_named(record: Record, header: SendBackHeader, position: int) -> bool:
+    """Return whether a request means this record, which was delivered from `position`."""
+    found = properties.parse(record.properties)
+    ids = found.get("UNIQ_KEY"), offset_message_id(record.store_host, position)
+    topics = record.topic.decode(), found.get(properties.RETRY_TOPIC)
+    return header.origin_msg_id in ids and header.origin_topic in topics
+
+
 class SendBackProcessor(Component):
     """Serves send-backs. Requires a leader that admits writes."""
 
@@ -111,15 +119,38 @@ class SendBackProcessor(Component):
             record = await self._read(header.offset)
         except Refused:
             return False
-        found = properties.parse(record.properties)
-        ids = found.get("UNIQ_KEY"), offset_message_id(record.store_host, record.position)
-        topics = record.topic.decode(), found.get(properties.RETRY_TOPIC)
-        return header.origin_msg_id in ids and header.origin_topic in topics
+        return _is_named(record, header, record.position)
+
+    async def _rewritten(self, header: SendBackHeader) -> Record | None:
+        """Return the message if compaction or `Keeping` has moved it since its delivery. Raises `Refused`."""
+        if header.handle:
+            try:
+                key, offset = self._cursor(header).key, Handle.parse(header.handle).offset
+            except (Refused, QueueElsewhere):
+                return None
+        else:
+            topic = self._admission.view.topic(header.queue_topic.encode())
+            if topic is None or not 0 <= header.queue_id < topic.queue_count:
+                return None
+            key, offset = key_of(topic.tid, header.queue_id), header.queue_offset
+        if offset < 0 or not self._store.queues.in_block(key, offset):
+            return None
+        try:
+            found = await self._store.get_from_disk(key, offset, 1, 1, None)
+        except (StoreError, OSError) as error:
+            raise _unreadable(error) from None
+        record = next((record for part in found.parts for record in unpack_records(part)), None)
+        return record if record is not None and _is_named(record, header, header.offset) else None
 
     async def take(self, request: Request, header: SendBackHeader) -> bytes | None:
         """Serve a send-back for a message that is stored in this replica group."""
         info = self._group(header)
-        record = await self._read(header.offset)
+        try:
+            record = await self._read(header.offset)
+        except Refused:
+            if (rewritten := await self._rewritten(header)) is None:
+                raise
+            record = rewritten
         self._access.require(request, SUB, record.topic.decode())
         state = self._next_state(request, header, record)
         topic = origin_topic(record, header.group)

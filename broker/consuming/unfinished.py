@@ -128,6 +128,6 @@ class Unfinished:
     async def _size(self, key: int, needed: Needed) -> int:
         """Return the bytes of the rewritten and the unread messages. Those in flight are few."""
         index = self._store.queues
-        blocks = index.compacted.get(key)
+        blocks = self._store.queues.compacted.get(key)
         unread = await index.size(key, max(needed.unread, index.first_unit(key)), index.next_offset(key))
         return unread + (0 if blocks is None else blocks.size)

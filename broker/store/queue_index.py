@@ -412,6 +412,10 @@ class QueueIndex:
         """Return whether an offset is in the compacted part of its queue, which has no units."""
         return key in self.compacted and offset < self.first_unit(key)
 
+    def is_kept(self, key: int, offset: int) -> bool:
+        """Return whether an offset is in the part of its queue that was rewritten because it is unfinished."""
+        return self.in_block(key, offset) and self.compacted[key].is_kept
+
     def next_offset(self, key: int) -> int:
         """Return the offset after the newest message, or 0 for an unknown queue."""
         queue = self._queues.get(key)

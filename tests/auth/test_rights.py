@@ -70,6 +70,7 @@ BODIES = {
     .to_json(),
 }  # fmt: skip
 """Bodies for the requests that name their resources in the body."""
+BODIES[Code.SEND_ONCE] = BODIES[Code.SEND_ATOMIC]
 BODIES[Code.SPREAD_LITE_SUBSCRIPTION] = BODIES[Code.LITE_SUBSCRIPTION_CTL]
 
 

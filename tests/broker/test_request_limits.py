@@ -23,7 +23,7 @@ from trimq.wire.frame import MAX_FRAME_BYTES, FrameDecoder
 
 BOUNDED_BY_THE_FRAME = {
     Code.SEND_MESSAGE, Code.SEND_MESSAGE_V2, Code.SEND_BATCH_MESSAGE, Code.SEND_ATOMIC, Code.SEND_REPLY_MESSAGE,
-    Code.SEND_REPLY_MESSAGE_V2, Code.PUT_SCHEDULE, Code.HAND_OVER_QUEUES, Code.REGISTER_BROKER,
+    Code.SEND_REPLY_MESSAGE_V2, Code.SEND_ONCE, Code.PUT_SCHEDULE, Code.HAND_OVER_QUEUES, Code.REGISTER_BROKER,
 }  # fmt: skip
 """Exempt requests: their handlers check `maxMessageSize`, or they come from brokers. Avoid adding more."""
 

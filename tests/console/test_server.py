@@ -339,7 +339,7 @@ async def test_retention_and_schedules_of_a_topic(broker):
         assert "error" in await page.do("create_schedule", topic="ticks", name="bad", cron="daily at three")
         await page.do("create_schedule", topic="ticks", name="nightly", cron="0 3 * * *", body="tick")
         topic = await page.watch("topic", name="ticks")
-        assert topic["retention"] == {"age": "6h", "size": "", "compacted": False}
+        assert topic["retention"] == {"age": "6h", "size": "", "compacted": False, "until_done": False}
         assert (len(topic["queues"]), topic["schedules"], topic["kept"]) == (3, 1, 72 * 3_600_000)
         (row,) = (await page.watch("waiting", kind="schedules", topic="ticks"))["rows"]
         assert (row["name"], row["cron"], row["zone"]) == ("nightly", "0 3 * * *", "UTC")

@@ -176,7 +176,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "maxTransferBytesOnMessageInDisk": "the maximum number of bytes when messages are read from disk",
         "sendThreadPoolQueueCapacity": "how many slow requests may be queued; further ones get SYSTEM_BUSY",
         "pullThreadPoolQueueCapacity": "how many reads may wait in long polling",
-        "idempotencyKeysMax": "how many [idempotency keys](idempotency.md) a replica group remembers; one topic may use half",
+        "idempotencyKeysMax": "how many [idempotency keys](idempotency.md) a replica group remembers. One topic may use half",
     },
 }
 

@@ -222,6 +222,7 @@ _DECODERS: Mapping[int, Callable[[bytes], object]] = {
     RequestCode.NOTIFICATION: hot.decode_notification,
     RequestCode.QUERY_CONSUMER_OFFSET: hot.decode_query_offset,
     RequestCode.SEND_ATOMIC: hot.decode_atomic_send,
+    RequestCode.SEND_ONCE: hot.decode_send_once,
 }
 
 

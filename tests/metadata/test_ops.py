@@ -117,7 +117,7 @@ def test_every_kind_of_sequence_is_encoded_as_an_array(offsets: Sequence[int]) -
 
 
 def test_every_code_has_a_level() -> None:
-    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41), 45, 50, 51, 60, 61, 62]
+    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41), 45, 50, 51, 52, 60, 61, 62]
 
 
 @pytest.mark.parametrize("payload", [[2, 5, []], [1, 5, [[13, 1]]], [1, 5, [[63]]], [1, 5, [["x"]]], [1, 5, [[True]]]])

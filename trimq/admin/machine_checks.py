@@ -199,7 +199,8 @@ def _full_disk(name: str, figures: Mapping[str, str]) -> Finding:
     logged = int(figures.get("commitLogMaxOffset", 0)) - int(figures.get("commitLogMinOffset", 0))
     kept = int(figures.get("keptBytes", 0))
     if kept > logged * KEPT_SHARE:
-        seen = f"{used}; {kept / 2**20:,.1f} MiB of messages are kept until done, most of them for {figures['keptFor']}"
+        share, size = f"{float(figures['commitLogDiskRatio']):.0%}", f"{kept / 2**20:,.1f}"
+        seen = f"{share} used; {size} MiB of messages are kept until done, most of them for {figures['keptFor']}"
         return Finding(what, seen, "run its consumers, or redrive or purge those messages; a full disk refuses sends")
     advice = (
         "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot store messages"

@@ -381,6 +381,7 @@ class BrokerApi:
         popped: tuple[str, Handle] | None = None,
         request_id: int = 0,
         delay_ms: int = -1,
+        offset: int = 0,
     ) -> bool:
         """Send a failed message back to the broker.
 
@@ -403,6 +404,9 @@ class BrokerApi:
             handle_topic="" if popped is None else popped[0],
             request_id=request_id,
             delay_ms=delay_ms,
+            queue_topic=queue.topic,
+            queue_id=queue.id,
+            queue_offset=offset,
             bname=group,
         )
         response = await self._request(group, RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())

@@ -163,6 +163,7 @@ class Retries:
             popped=popped,
             request_id=request_id,
             delay_ms=delay_ms,
+            offset=message.offset,
         )
 
 

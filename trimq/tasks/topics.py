@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from trimq.admin.topics import put_config
 from trimq.client.client import Client
 from trimq.errors import BadRequest, Denied
 from trimq.wire.body.topic_config import KEEP_UNTIL_DONE, TopicConfig
@@ -28,6 +27,8 @@ async def declare_topic(client: Client, name: str, queues: int, *, until_done: b
 
 
 async def _update(client: Client, name: str, group: str, *, until_done: bool, priority: bool) -> None:
+    from trimq.admin.topics import put_config  # only a program with tasks loads the admin library
+
     session = client.admin.session
     config = TopicConfig.from_json((await session.request(group, RequestCode.GET_TOPIC_CONFIG, {"topic": name})).body)
     if priority and config.attributes.get("message.type") != "PRIORITY":

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 import trio
 
-from trimq import DeadLetter, RetryPolicy, Start
+from trimq import DeadLetter, Retry, RetryPolicy, Start
 from trimq.errors import TrimqError
 from trimq.sim import SimSettings, simulate
 from trimq.sim.cluster import CLIENT_IP
@@ -115,6 +115,32 @@ async def test_retries_and_open_dead_letters_are_kept(sim):
         assert sorted(await received(mq)) == ["dead", "retried"]
         await trio.sleep(11)
         assert sim.nodes[0].replicas()[0].state.compacted == {}
+
+
+@pytest.mark.parametrize("mode", ["pop", "subscribe"])
+@pytest.mark.parametrize("error", [DeadLetter("no"), Retry(after=timedelta(seconds=1))], ids=["dead letter", "retry"])
+@in_cluster()
+async def test_a_message_can_fail_after_it_was_rewritten_during_its_handler(sim, mode, error):
+    attempts, turned = [], trio.Event()
+
+    async def handle(message):
+        attempts.append(message.attempt)
+        if len(attempts) == 1:
+            await turn_the_log_over(sim, mq)
+            turned.set()
+            raise error
+
+    async with sim.client() as mq, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("jobs", queues=1, until_done=True)
+        await mq.send("jobs", "slow")
+        async with getattr(mq, mode)("jobs", group="g", start=Start.FIRST) as jobs:
+            await nursery.start(jobs.run, handle)
+            await turned.wait()
+            await trio.sleep(40)
+            jobs.stop()
+        async with mq.admin.dead_letters("g") as letters:
+            reasons = [letter.reason async for letter in letters.read()]
+    assert (attempts, reasons) == (([1], ["no"]) if isinstance(error, DeadLetter) else ([1, 2], []))
 
 
 @pytest.mark.parametrize("how", ["turned off", "purged", "group deleted", "topic deleted"])

@@ -155,7 +155,7 @@ class SendResponse(Header, frozen=True, kw_only=True):
 class SendBackHeader(Header, frozen=True, kw_only=True):
     """Code 36: a consumer failed to process a message. Old C++ clients send only the first three fields."""
 
-    quiet = frozenset({"attempt", "request_id", "delay_ms"})
+    quiet = frozenset({"attempt", "request_id", "delay_ms", "queue_topic", "queue_id", "queue_offset"})
 
     offset: I64
     """The message's log position."""
@@ -181,6 +181,10 @@ class SendBackHeader(Header, frozen=True, kw_only=True):
     """trimq extension: a random number, by which the broker recognises a repeat of a request without a handle."""
     delay_ms: I64 = -1
     """trimq extension: the exact delay, which `delay_level` rounds up."""
+    queue_topic: str = ""
+    """trimq extension: with the next two, finds a pulled message that has been rewritten at another position."""
+    queue_id: I32 = 0
+    queue_offset: I64 = 0
 
 
 class SendBackResponse(Header, frozen=True, kw_only=True):
