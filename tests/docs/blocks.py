@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from dataclasses import dataclass
 from functools import cache
@@ -43,4 +44,5 @@ class Block:
 def declared_blocks() -> list[Block]:
     """Return the blocks that tests declare as constants."""
     sources = [path.read_text() for folder in ("docs", "interop") for path in (ROOT / "tests" / folder).rglob("*.py")]
-    return [Block(*found) for text in sources for found in re.findall(r'(?m)^\w+ = Block\("(.*?)", "(.*?)"\)', text)]
+    found = [call for text in sources for call in re.findall(r'(?m)^\w+ = Block(\(".*"\))$', text)]
+    return [Block(*ast.literal_eval(arguments)) for arguments in found]

@@ -7,6 +7,7 @@ PAGES = [
     "README.zh.md",
     "docs/getting-started.md",
     "docs/client.md",
+    "docs/idempotency.md",
     "docs/admin.md",
     "docs/compaction.md",
     "docs/lite-topics.md",
