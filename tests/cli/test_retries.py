@@ -54,6 +54,21 @@ async def test_dead_letters_show_their_cause_and_an_unknown_group_is_an_error(mo
             assert (result.exit_code, "consumer group wrokers does not exist" in result.output) == (1, True)
 
 
+async def test_dead_letters_are_redriven_by_reason(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        for text in ("no amount in order 1", "no card", "no amount in order 22"):
+            await mq.send("jobs", text)
+        async with mq.pop("jobs", group="workers", start=trimq.Start.FIRST) as jobs:
+            for _ in range(3):
+                async with await anext(jobs) as job:
+                    raise trimq.DeadLetter(job.text)
+        await trio.sleep(1)
+        for _ in range(2):
+            await site.succeed("dlq redrive workers --reason 'amount in order #'")
+        assert (await mq.admin.lag("workers")).messages == 2
+        assert (await site.run("dlq redrive workers --reason amount --all")).exit_code == 2
+
+
 async def test_a_drain_waits_only_for_dead_letters_that_were_not_redriven(monkeypatch, autojump_clock):
     async def left() -> list[str]:
         drain = json.loads(await site.succeed("admin group drain -g broker-a --json"))

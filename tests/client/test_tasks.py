@@ -69,6 +69,34 @@ async def test_jobs_sent_before_the_first_worker_run_and_return_typed_results(cl
     assert {each.retention.until_done for each in (await mq.admin.topic_info("bill")).brokers.values()} == {True}
 
 
+@in_cluster(groups=1, retention_s=72 * 3600)
+async def test_jobs_wait_a_month_for_their_first_worker_on_a_nearly_full_disk(cluster, mq):
+    (web, bill, _), (worker, _, billed) = shop(cluster.connect), shop(cluster.connect)
+    (node,), rng = cluster.sim.nodes, cluster.sim.rng
+    disk = node.disks["broker-a"]
+    async with web.sending():
+        for number in range(300):
+            await bill.send(number)
+            await mq.send("t", f"plain {number} {rng.randbytes(500).hex()}")
+    free, total = await disk.space()
+    disk.replace("another program's file", bytes(20 * (total - free)))
+    disk.capacity = round(21 * (total - free) / 0.86)
+    for _ in range(3):
+        await node.stop()
+        node.clock.jump_ms += 10 * 86_400_000
+        await node.start()
+        await trio.sleep(90)
+        for _ in range(4):
+            await mq.send("t", rng.randbytes(10_000).hex())
+        disk.capacity = round((disk.capacity - (await disk.space())[0]) / 0.86)
+    await trio.sleep(30)
+    assert not [text for text in await stored(mq) if text.startswith("plain")]
+    disk.capacity = round((disk.capacity - (await disk.space())[0]) / 0.86)
+    async with worker.open():
+        await trio.sleep(20)
+    assert sorted(billed) == list(range(300))
+
+
 @in_cluster(Setup(nodes=3), groups=1)
 async def test_another_process_gets_a_result_by_id_after_a_failover(cluster, mq):
     (first, bill, _), (second, same, _) = shop(cluster.connect), shop(cluster.connect)

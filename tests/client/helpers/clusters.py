@@ -6,7 +6,7 @@ from tests.spec.deployment import Deployment, Setup, simulated_tools
 from trimq.sim import run_simulation
 
 
-def in_cluster(setup=None, groups=2, **broker):
+def in_cluster(setup=None, groups=2, retention_s=0, **broker):
     """Run `test(cluster, mq)` with a topic `t` in every replica group."""
     setup = setup or Setup()
 
@@ -19,7 +19,7 @@ def in_cluster(setup=None, groups=2, **broker):
                 await test(cluster, mq)
 
         def run():
-            settings = setup.settings(groups)
+            settings = replace(setup.settings(groups), retention_s=retention_s)
             with simulated_tools():
                 run_simulation(scenario, seed=1, settings=replace(settings, broker={**settings.broker, **broker}))
 

@@ -1,0 +1,110 @@
+"""What callers and operators learn when a handler of an `App` fails, in simulated clusters."""
+
+from datetime import timedelta
+
+import pydantic
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster, stored
+from trimq import Received, Retry, RetryPolicy
+from trimq.app import App
+from trimq.errors import RequestFailed
+
+
+async def reasons(mq, group="g"):
+    async with mq.admin.dead_letters(group) as letters:
+        return [letter.reason async for letter in letters.read()]
+
+
+@pytest.mark.parametrize("pop", [False, True])
+def test_a_retry_comes_after_exactly_its_delay(pop):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        app, times = App(cluster.connect), []
+
+        @app.on("t", group="g", pop=pop)
+        async def handle(message: Received) -> None:
+            times.append(trio.current_time())
+            if message.attempt == 1:
+                raise Retry(after=timedelta(seconds=1.5))
+
+        async with app.open():
+            await mq.send("t", "x")
+            await trio.sleep(10)
+        assert times[1] - times[0] == pytest.approx(1.5, abs=0.2)
+
+    scenario()
+
+
+@in_cluster()
+async def test_a_request_is_retried_only_while_its_sender_waits(cluster, mq):
+    app, attempts = App(cluster.connect), []
+
+    @app.on("t", group="g", retry=RetryPolicy(delays=[1, 60]))
+    async def quote(message: Received) -> None:
+        attempts.append(message.attempt)
+        raise KeyError("lamp")
+
+    async with app.open():
+        started = trio.current_time()
+        with trio.fail_after(20), pytest.raises(RequestFailed, match="KeyError: 'lamp'"):
+            await mq.request("t", "lamp")
+        assert trio.current_time() - started < 3
+        await trio.sleep(90)
+    assert attempts == [1, 2]
+    assert len(await reasons(mq)) == 1
+
+
+class Order(pydantic.BaseModel):
+    card: str
+    count: int
+
+
+@in_cluster()
+async def test_one_validation_error_is_one_reason_without_the_data(cluster, mq):
+    app = App(cluster.connect)
+
+    @app.on("t", group="g")
+    async def bill(order: Order) -> None: ...
+
+    async with app.open():
+        for card in ("4111", "4222"):
+            await mq.send("t", {"card": card})
+        await trio.sleep(2)
+    first, second = await reasons(mq)
+    assert first == second
+    assert first.endswith("count: Field required")
+
+
+@in_cluster()
+async def test_a_send_that_is_not_awaited_fails_its_handler(cluster, mq):
+    app = App(cluster.connect)
+    await mq.admin.create_topic("out")
+
+    @app.task
+    async def notify() -> None: ...
+
+    @app.on("t", group="g", retry=RetryPolicy(max_attempts=1))
+    async def forward(how: str) -> None:
+        if how == "task":
+            notify.send()
+        elif how == "send":
+            app.mq.send("out", how)
+        else:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(app.mq.send, "out", how)
+
+    async with app.open():
+        for how in ("task", "send", "in a nursery"):
+            await mq.send("t", how)
+        await trio.sleep(2)
+    assert ["did not await a send" in reason for reason in await reasons(mq)] == [True, True]
+    assert await stored(mq, "out") == ["in a nursery"]
+
+
+def test_a_wrong_option_is_named():
+    with pytest.raises(TypeError, match=r"@app\.on has no option 'orderd'"):
+        App().on("t", group="g", orderd=True)
+    with pytest.raises(TypeError, match="'invisible' only with pop=True"):
+        App().on("t", group="g", invisible=5)
