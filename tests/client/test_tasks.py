@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
+from unittest.mock import patch
 
 import pydantic
 import pytest
@@ -69,6 +70,7 @@ async def test_jobs_sent_before_the_first_worker_run_and_return_typed_results(cl
     assert {each.retention.until_done for each in (await mq.admin.topic_info("bill")).brokers.values()} == {True}
 
 
+@patch("broker.store.age_clock.DOUBT_MS", 30_000)  # after an outage, a broker doubts its clock for a day
 @in_cluster(groups=1, retention_s=72 * 3600)
 async def test_jobs_wait_a_month_for_their_first_worker_on_a_nearly_full_disk(cluster, mq):
     (web, bill, _), (worker, _, billed) = shop(cluster.connect), shop(cluster.connect)
@@ -90,6 +92,7 @@ async def test_jobs_wait_a_month_for_their_first_worker_on_a_nearly_full_disk(cl
             await mq.send("t", rng.randbytes(10_000).hex())
         disk.capacity = round((disk.capacity - (await disk.space())[0]) / 0.86)
     await trio.sleep(30)
+    assert node.replicas()[0].store.ages.now_ms() == pytest.approx(node.clock.wall_ms(), abs=1000)
     assert not [text for text in await stored(mq) if text.startswith("plain")]
     disk.capacity = round((disk.capacity - (await disk.space())[0]) / 0.86)
     async with worker.open():
