@@ -240,7 +240,7 @@ class Wiring:
             Keeping(state, store, admission, replicator, Unfinished(state, store, self.subscriptions, backlog, cursors))
         )
         producing = self._producing(peers, reach)
-        keys = add(Keys(config.idempotency_keys_max, admission, replicator, store.ages))
+        keys = add(Keys(config.idempotency_keys_max, admission, replicator))
         placements = add(Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys))
         add(OnceProcessor(config, admission, counters, producing.pipeline, keys, placements))
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)

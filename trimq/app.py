@@ -29,7 +29,6 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
-    suppress,
 )
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -73,7 +72,7 @@ from trimq.client.request_reply import refuse_late_retry
 from trimq.client.signals import stopping_at_signals
 from trimq.client.timing import deadline_for, open_background
 from trimq.client.unawaited import Calls, checking_calls, is_in_handler, noted, noting, recording, require_awaited
-from trimq.errors import BadRequest, Denied, NoRoute
+from trimq.errors import BadRequest, TrimqError
 from trimq.escape import escape
 from trimq.logs import library_log
 from trimq.message.allocation import AllocationStrategy
@@ -96,6 +95,8 @@ log = library_log(__name__)
 CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
 """A function that runs the remaining middleware and the handler, and returns the handler's result."""
 Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
+_SetupStep: TypeAlias = Callable[[], Awaitable[bool]]
+"""Returns False if it must be repeated, because a replica group is unavailable."""
 _Supply: TypeAlias = Callable[[object], object]
 _Read: TypeAlias = Callable[[Received, _Supply], object]
 
@@ -109,6 +110,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 STOP_POLL_S = 0.1
+SETUP_RETRY_S = 5.0
 NOT_AWAITED = "the handler did not await a send: write `await` before it, or in a plain `def` use .blocking"
 
 _thread_calls: ContextVar[Calls | None] = ContextVar("thread_calls", default=None)
@@ -400,21 +402,27 @@ class App:
         self, namesrv: str | Sequence[str] | None, policies: Mapping[str, RetryPolicy]
     ) -> AsyncIterator[Self]:
         readers = {name: self._readers_of(group) for name, group in self._groups.items()}
+        topics = {task.settings.topic for task in self._tasks}
+        for task in (task for task in self._tasks if task.has_results):
+            if f"{task.settings.group}-results" in self._groups or task.results_topic in topics:
+                raise BadRequest(f"task {task.name} needs the name that ends in -results", advice="rename the other")
         async with self._connected(namesrv) as run, AsyncExitStack() as stack:
             client = run.client
             run.resources.update(await self._resources.open(stack))
             for reader in (reader for of_group in readers.values() for reader in of_group.values()):
                 reader.require_resources(run.resources)
-            workers = {task: await TaskWorker.start(task, client) for task in self._tasks}
-            for name, policy in policies.items():
-                await _declare_policy(client, name, policy)
+            workers = {task: TaskWorker(task, client) for task in self._tasks}
+            steps: list[_SetupStep] = [worker.set_up for worker in workers.values()]
+            steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
+            if unfinished := [step for step in steps if not await step()]:
+                (await stack.enter_async_context(open_background())).start_soon(_finish_setup, unfinished)
             handlers = {
                 name: (self._dispatcher(group, readers[name], run, workers), group.concurrency)
                 for name, group in self._groups.items()
             }
             for name, group in self._groups.items():
-                topics = {topic: handler.filter for topic, handler in group.handlers.items()}
-                opening = (client.pop if group.pop else client.subscribe)(topics, group=name, **group.options)
+                filters = {topic: handler.filter for topic, handler in group.handlers.items()}
+                opening = (client.pop if group.pop else client.subscribe)(filters, group=name, **group.options)
                 run.consumers.append(await stack.enter_async_context(opening))
             if self._monitor is not None:
                 self._monitor.watch(run.consumers)
@@ -447,7 +455,7 @@ class App:
         async with nullcontext() if self._runs else self.sending():
             client = self._current_run().client
             for task in self._tasks:
-                await task.declare(client)
+                await task.topic_in(client).prepare()
             async with open_relay(client, os.fspath(database)) as relay:
                 yield relay
 
@@ -710,18 +718,16 @@ def _declared_topic(group: _Group, message: Received) -> str:
     raise LookupError(f"the consumer group has no handler for topic {message.topic!r}")
 
 
-async def _declare_policy(client: Client, group: str, policy: RetryPolicy) -> None:
-    """Store the retry policy, but only if it differs, since writing it needs the right to configure the group."""
-    stored = None
-    with suppress(NoRoute, BadRequest):  # the group is new, or its replica groups disagree
-        stored = await client.admin.retry_policy(group)
-    if stored != policy:
-        await client.admin.set_retry_policy(group, policy)
-    elif stored.has_default_limit != policy.has_default_limit:
-        try:
-            await client.admin.set_retry_policy(group, policy)
-        except Denied as error:  # release 0.3 saw no difference here, and started
-            log.warning("cannot store the limit on attempts", extra={"group": group, "error": error})
+async def _finish_setup(steps: Sequence[_SetupStep]) -> None:
+    """Repeat the steps that a replica group has missed, until it is back."""
+    for step in steps:
+        while True:
+            await anyio.sleep(SETUP_RETRY_S)
+            try:
+                if await step():
+                    break
+            except TrimqError as error:
+                log.warning("cannot finish setting up the application, will retry", extra={"error": error})
 
 
 class _Reader:
@@ -749,11 +755,15 @@ class _Reader:
                 self._positional.append(read)
 
     def _read_of(self, name: str, kind: object, *, is_injected: bool) -> _Read:
-        if is_injected or self._resources.provides(kind):
-            self._needs[name] = kind
-            return lambda _, supply: supply(kind)
-        read = _reader(kind)
-        return lambda message, _: read(message)
+        try:
+            if not is_injected:  # a type that a body can have means the body, as it did before there was injection
+                read = _reader(kind)
+                return lambda message, _: read(message)
+        except (BadRequest, TypeError):
+            if not self._resources.provides(kind):
+                raise
+        self._needs[name] = kind
+        return lambda _, supply: supply(kind)
 
     def require_resources(self, opened: Mapping[object, object]) -> None:
         for name, kind in self._needs.items():

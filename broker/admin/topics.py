@@ -52,6 +52,7 @@ from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
     KEEP_BYTES,
+    KEEP_FOR_GROUP,
     KEEP_TIME,
     KEEP_UNTIL_DONE,
     CreateTopicList,
@@ -103,10 +104,11 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     KEEP_TIME: (),
     KEEP_BYTES: (),
     KEEP_UNTIL_DONE: ("true",),
+    KEEP_FOR_GROUP: (),
     EXPIRATION: (),
     WINDOW: (),
 }
-"""The topic attributes and their supported values. Those with no listed values are numbers."""
+"""The topic attributes and their supported values. Those with no listed values are numbers or names."""
 
 
 class TopicAdmin(Component):
@@ -259,9 +261,8 @@ class TopicAdmin(Component):
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         compacted, lite = attributes.get(CLEANUP_POLICY) == COMPACTION, attributes.get(MESSAGE_TYPE) == "LITE"
         is_kept = KEEP_UNTIL_DONE in attributes
-        is_released = (
-            known is not None and known.is_kept and KEEP_UNTIL_DONE not in _attributes(known, header.attributes)
-        )
+        before, after = _attributes(known, ""), _attributes(known, header.attributes)
+        is_released = any(key in before and before[key] != after.get(key) for key in (KEEP_UNTIL_DONE, KEEP_FOR_GROUP))
         expires = is_released or attributes.get(EXPIRATION, "-1") not in ("-1", "0")
         if expires or any(limits):
             self._access.require(request, DELETE, header.topic)
@@ -520,6 +521,8 @@ def _check_attribute(name: str, value: str) -> None:
         )
     try:
         window_ms({name: value})
+        if name == KEEP_FOR_GROUP:
+            names.check_group(value)
     except ValueError as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"{name}: {error}") from None
     if allowed and value not in allowed:

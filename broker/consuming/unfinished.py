@@ -1,8 +1,8 @@
 """The messages that retention must keep, because their topic is kept until done.
 
 Those are the messages that some subscriber has not finished, the subscribers' retries, and their open dead letters. In
-a topic without subscribers, they are all messages. Every replica derives them from its applied state, so no message
-depends on a leader having noticed it in time.
+a topic that lacks its expected subscriber, or any, they are all messages. Every replica derives them from its applied
+state, so no message depends on a leader having noticed it in time.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 import trio
 
@@ -19,6 +20,7 @@ from broker.consuming.cursor import Cursors
 from broker.consuming.filter_counts import ScanBudget
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.metadata.groups import GroupInfo
+from broker.metadata.holds import HOLDS
 from broker.metadata.retry_topics import pop_retries
 from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic
@@ -26,8 +28,12 @@ from broker.slices import Sliced
 from broker.store.message_store import KeptSpace, MessageStore
 from trimq.message import names
 from trimq.message.imports import redrive_group
+from trimq.wire.body.topic_config import KEEP_FOR_GROUP
 
 __all__ = ["Needed", "Unfinished"]
+
+GAPS_MAX: Final = 10_000
+"""The most offsets that are listed singly between those that a push consumer has finished."""
 
 
 @dataclass(slots=True)
@@ -81,7 +87,10 @@ class Unfinished:
             groups = [
                 group for group in self._subscriptions.subscribers(topic) if not names.is_system_group(group.name)
             ]
-            if not groups:
+            expected = topic.attributes.get(KEEP_FOR_GROUP)
+            if expected is not None and all(group.name != expected for group in groups):
+                await self._add(found, topic, None, f"consumer group {expected}, which has not read {topic.name} yet")
+            elif not groups:
                 await self._add(found, topic, None, f"topic {topic.name}, which has no consumer group")
             for group in groups:
                 await self._add_group(found, topic, group)
@@ -108,8 +117,14 @@ class Unfinished:
             found[key] = found[key].including(needed) if key in found else needed
 
     def _of_row(self, group: GroupInfo, row: QueueBacklog, holder: str) -> Needed:
-        leased = list(self._cursors.applied(group.gid, row.queue.key).offsets())
-        return Needed(max(row.delivered, row.oldest), holder, leased)
+        key, unread = row.queue.key, max(row.delivered, row.oldest)
+        leased = set(self._cursors.applied(group.gid, key).offsets())
+        if (hold := self._state.rows.get(HOLDS, (group.gid, key))) is not None:
+            for start, end in hold.progress_at(self._state.offsets.of_group(group.gid).get(key)).finished:
+                if 0 <= start - unread <= GAPS_MAX - len(leased):
+                    leased.update(range(unread, start))
+                    unread = end
+        return Needed(unread, holder, sorted(leased))
 
     async def oldest_position(self) -> int | None:
         """Return the log position of the oldest needed message that has not been rewritten, and note who holds space.

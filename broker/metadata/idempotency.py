@@ -7,15 +7,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.metadata.rows import Part, RowKind, as_bytes, packed
+from broker.metadata.rows import NUMBER, Part, RowKind, SingleRow, as_bytes, packed
 from trimq import typed_values
 from trimq.wire.body.once import WINDOW, WINDOW_DEFAULT_MS, WINDOW_MAX_MS, Placement, StoredRow
 
-__all__ = ["KEYS", "PLACEMENTS", "KeyPlacement", "RememberedKey", "window_ms"]
+__all__ = ["KEYS", "KEY_TIME", "PLACEMENTS", "KeyPlacement", "RememberedKey", "window_ms"]
 
 
 class RememberedKey(NamedTuple):
     until_ms: int
+    """On the clock of `KEY_TIME`."""
     rows: tuple[StoredRow, ...]
 
 
@@ -31,6 +32,8 @@ KEYS: Final = RowKind[tuple[int, str], RememberedKey](
     as_bytes(msgspec.msgpack.encode, msgspec.msgpack.Decoder(RememberedKey).decode),
 )
 """By topic, and by a digest of the account and the key."""
+KEY_TIME: Final = SingleRow("idempotency", "time", NUMBER)
+"""How long leaders have held keys, in milliseconds, as last written. No wall clock affects it."""
 PLACEMENTS: Final = RowKind[int, KeyPlacement]("key placement", (Part.TOPIC,), packed(KeyPlacement))
 
 

@@ -16,7 +16,7 @@ import msgspec
 from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.charges import CHARGES
 from broker.metadata.holds import HOLDS
-from broker.metadata.idempotency import KEYS, PLACEMENTS
+from broker.metadata.idempotency import KEY_TIME, KEYS, PLACEMENTS
 from broker.metadata.ops import Scalar
 from broker.metadata.progress import Key, Owner
 from broker.metadata.rows import FLAG, NUMBER, Codec, Part, RowKind, SingleRow, as_bytes, packed
@@ -240,6 +240,7 @@ SINGLE_ROWS: Final = (
     EXPIRING_RETRIES,
     HIGHEST_OLD_TOPIC,
     OTHER_GROUPS,
+    KEY_TIME,
     RECOVERED_AT,
     RESOLVED_FOR,
     REWOUND_AT,

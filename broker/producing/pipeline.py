@@ -167,6 +167,7 @@ class Pipeline:
                 ResponseCode.SERVICE_NOT_AVAILABLE,
                 f"the disk of {config.broker_name} is nearly full (diskReserveBytes): sends are rejected until "
                 "space is freed",
+                Reason.DISK_FULL.ext,
             )
         if topic is not None and message.refusal is None and is_read_only(self._admission, topic):
             # A message in transit was accepted before its queue moved.

@@ -16,7 +16,7 @@ from trimq import Message, outbox
 from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement
 from trimq.errors import BadRequest, Denied, NotStored, TrimqError
-from trimq.message.keys import KEYED_S
+from trimq.message.keys import KEYED_S, pick_by_key
 
 FIRST, SECOND = "broker-a", "broker-b"
 
@@ -228,3 +228,36 @@ def test_the_outbox_keeps_a_key(tmp_path):
         assert (await stored(mq), sending.sent, sending.duplicates) == (["a", "b", "plain"], 4, 1)
 
     relay()
+
+
+@in_cluster(groups=1)
+async def test_a_wrong_clock_neither_shortens_nor_ends_the_window(cluster, mq):
+    (node,) = cluster.sim.nodes
+    await send_all(mq, ["k"])
+    for jump_ms, is_known in ((900_000, True), (-900_000, True), (0, False)):
+        await trio.sleep(230)
+        node.clock.jump_ms = jump_ms
+        await restart_with(cluster.sim, FIRST)
+        await trio.sleep(2 if is_known else 60)
+        assert (await send_all(mq, ["k"]))[0].duplicate is is_known
+
+
+@in_cluster()
+async def test_the_first_key_of_a_topic_prepares_every_replica_group(cluster, mq):
+    (first,) = await send_all(mq, ["k"])
+    await trio.sleep(1)
+    (other,) = {FIRST, SECOND} - {first.queue.group}
+    await restart_with(cluster.sim, other)
+    key = next(key for key in map(str, range(99)) if pick_by_key([FIRST, FIRST, SECOND, SECOND], key) == other)
+    assert (await send_all(mq, [key]))[0].queue.group == other
+
+
+@in_cluster()
+async def test_an_order_key_moves_to_added_queues_at_the_same_time_with_and_without_a_key(cluster, mq):
+    for step, pause_s in enumerate((0, 1, 40, 90)):
+        await trio.sleep(pause_s)
+        for key in "abcdef":
+            plain = await mq.send("t", "x", order_key=key)
+            assert (await mq.send("t", "x", order_key=key, idempotency_key=f"{key}{step}")).queue == plain.queue
+        if not step:
+            await mq.admin.update_topic("t", queues=5)

@@ -13,8 +13,9 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster, stored
-from tests.spec.deployment import SECRET, Setup
-from trimq import DeadLetter, Received, RetryPolicy
+from tests.client.helpers.outages import restart_with, turn_the_log_over
+from tests.spec.deployment import SECRET, SEGMENT_BYTES, Setup
+from trimq import DeadLetter, Received, RetryPolicy, Start
 from trimq.admin.accounts import rights_of
 from trimq.app import App, JobFailed, injected
 from trimq.errors import BadRequest, Denied
@@ -251,7 +252,7 @@ async def test_the_rights_that_an_application_declares_suffice_without_warnings(
     handler.emit = lambda record: warnings.append(record.getMessage())
     web, same, _ = shop(partial(cluster.connect, "web"))
     async with web.sending():
-        with pytest.raises(Denied, match="trimq topic create bill --until-done"):
+        with pytest.raises(Denied, match="grant --create bill"):
             await same.send(1)
         logging.getLogger("trimq").addHandler(handler)
         try:
@@ -283,8 +284,162 @@ async def test_handlers_get_resources_too_and_tests_replace_them(cluster, mq):
     assert (real, fake) == ([], [1, "hello"])
 
 
+async def kept(mq, topic="bill"):
+    return {name: each.retention.until_done for name, each in (await mq.admin.topic_info(topic)).brokers.items()}
+
+
+@in_cluster(groups=1, retention_s=5)
+async def test_jobs_are_kept_for_their_own_group_although_another_has_subscribed(cluster, mq):
+    app, bill, billed = shop(cluster.connect)
+    async with app.sending():
+        await bill.send(1)
+    async with mq.pop("bill", group="audit", start=Start.FIRST) as audited:
+        await (await anext(audited)).ack()
+    await mq.admin.create_topic("other", queues=1)
+    await turn_the_log_over(cluster.sim, mq)
+    async with app.open():
+        await trio.sleep(2)
+    assert billed == [1]
+
+
+@in_cluster(auto_create_topic=True)
+async def test_a_topic_that_is_deleted_under_a_sender_is_kept_again(cluster, mq):
+    app, bill, _ = shop(cluster.connect)
+    async with app.sending():
+        await bill.send(1)
+        await mq.admin.delete_topic("bill")
+        await trio.sleep(2)
+        job = await bill.send(2)
+        await trio.sleep(1)
+    assert (await kept(mq))[job.receipt.queue.group]
+
+
+@in_cluster()
+async def test_a_worker_starts_while_a_replica_group_is_down_and_sets_that_up_later(cluster, mq):
+    async with shop(cluster.connect, until_done=False)[0].open():
+        await mq.repeat("bill", {"order_id": 0}, name="task", cron="0 0 1 1 *")
+    await restart_with(cluster.sim, "broker-a")
+    app, bill, _ = shop(cluster.connect, retry=QUICK)
+    async with app.open():
+        with pytest.raises(JobFailed):
+            await result_of(await bill.send(1, Decimal(-1)), 5)
+        await restart_with(cluster.sim, "broker-a", "broker-b")
+        await trio.sleep(15)
+    assert await kept(mq) == {"broker-a": True, "broker-b": True}
+    assert await mq.admin.retry_policy("bill") == QUICK
+    assert await mq.admin.schedules("bill") == []
+
+
+@in_cluster(groups=1)
+async def test_an_outage_after_a_job_has_ended_costs_neither_an_attempt_nor_its_result(cluster, mq):
+    app, runs = App(cluster.connect), []
+
+    @app.task(timeout=2)
+    async def slow() -> int:
+        await trio.sleep(1)
+        runs.append(1)
+        return 5
+
+    async with app.open():
+        job = await slow.send()
+        await restart_with(cluster.sim, "broker-a", after=0.5, down_s=45)
+        assert await result_of(job) == 5
+        await trio.sleep(70)
+    assert runs == [1]
+
+
+@in_cluster(groups=1)
+async def test_a_full_disk_does_not_stop_the_jobs_that_would_free_it(cluster, mq):
+    app, bill, billed = shop(cluster.connect, concurrency=1)
+    async with app.sending():
+        for number in range(20):
+            await bill.send(number)
+    disk = cluster.sim.nodes[0].disks["broker-a"]
+    free, total = await disk.space()
+    disk.replace("another program's file", bytes(100 * SEGMENT_BYTES))
+    disk.capacity = total - free + 103 * SEGMENT_BYTES
+    assert await cluster.sim.until(lambda: cluster.sim.nodes[0].replicas()[0].store.closed_to_producers, 30)
+    async with app.open():
+        await trio.sleep(30)
+    assert (await mq.admin.lag("bill")).messages == 0
+    assert sorted(billed) == list(range(20))
+
+
+@in_cluster()
+async def test_an_old_error_is_not_reported_while_a_later_success_may_be_in_a_group_that_is_down(cluster, mq):
+    app, bill, _ = shop(cluster.connect, retry=QUICK)
+    async with app.open():
+        failed = [await bill.send(number, Decimal(-1)) for number in range(6)]
+        await trio.sleep(5)
+    await restart_with(cluster.sim, "broker-a")
+
+    async def ask(job):
+        with pytest.raises(JobFailed):
+            await result_of(job, 60)
+        assert "broker-b" in cluster.sim.groups
+
+    async with app.sending(), trio.open_nursery() as nursery:
+        for job in failed:
+            nursery.start_soon(ask, job)
+        await restart_with(cluster.sim, "broker-a", "broker-b", after=8)
+
+
+@dataclass
+class Rates:
+    euro: float
+
+    def __post_init__(self):
+        assert self.euro > 0
+
+
+@in_cluster(groups=1)
+async def test_a_type_that_a_body_can_have_is_a_resource_only_on_request(cluster, mq):
+    app, seen = App(cluster.connect), []
+
+    @app.resource
+    async def rates() -> AsyncIterator[Rates]:
+        yield Rates(1)
+
+    @app.resource
+    async def for_type_checkers() -> "AsyncIterator[Rates[int]]":
+        yield None
+
+    @app.on("t", group="g")
+    async def update(new: Rates, old: Rates = injected) -> None:
+        seen.append((new, old))
+
+    @app.task
+    async def spoil(old: Rates) -> Rates:
+        seen.append("spoiled")
+        old.euro = -1
+        return old
+
+    async with app.open():
+        with pytest.raises(JobFailed, match="has run, but its result is invalid"):
+            await result_of(await spoil.send())
+        await mq.send("t", Rates(2))
+        await trio.sleep(20)
+    assert [seen[0], seen[1][0].euro, seen[1][1].euro, len(seen)] == ["spoiled", 2, -1, 2]
+
+
+@in_cluster(groups=1)
+async def test_names_and_priorities_that_conflict_stop_the_start(cluster, mq):
+    async with shop(cluster.connect, priorities=2)[0].open():
+        pass
+    clashing, _, _ = shop(cluster.connect, priorities=2)
+    clashing.on("t", group="bill-results")(lambda message: None)
+    for app, error in ((shop(cluster.connect, priorities=8)[0], "with 2 priorities, not 8"), (clashing, "-results")):
+        with pytest.raises(BadRequest, match=error):
+            async with app.open():
+                pass
+
+
 class Customer(pydantic.BaseModel):
     age: int = pydantic.Field(ge=0)
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
 
 
 def test_arguments_are_validated_when_they_are_sent():
@@ -292,6 +447,9 @@ def test_arguments_are_validated_when_they_are_sent():
 
     @app.task
     def welcome(customer: Customer) -> None: ...
+
+    @app.task
+    def log_in(logins: list[Login], within: float | None = None) -> None: ...
 
     assert bill.message(1, Decimal("1.5")).body == b'{"order_id":1,"amount":"1.5"}'
     assert welcome.message(Customer(age=3)).body == b'{"customer":{"age":3}}'
@@ -301,6 +459,8 @@ def test_arguments_are_validated_when_they_are_sent():
         (partial(bill.message, 1, db=Database()), "unexpected keyword"),
         (partial(bill.message, object()), "object"),
         (partial(welcome.message, {"age": -1}), "argument customer"),
+        (partial(log_in.message, [Login(password="abc")]), "asterisks"),
+        (partial(log_in.message, [], float("inf")), "cannot hold inf"),
     ):
         with pytest.raises(BadRequest, match=error):
             send()

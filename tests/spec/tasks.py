@@ -136,10 +136,9 @@ class Shop:
     async def start_worker(self) -> None:
         self.started += 1
         self.workers.append(process := WorkerProcess(f"10.0.3.{self.started}"))
-        self.nursery.start_soon(self._work, process)
+        self.nursery.start_soon(self._work, process, self.application(process)[0])
 
-    async def _work(self, process: WorkerProcess) -> None:
-        app, _ = self.application(process)
+    async def _work(self, process: WorkerProcess, app: App) -> None:
         with process.scope:
             while not process.stopping.is_set():
                 with suppress(TrimqError):  # a supervisor restarts a worker that cannot start

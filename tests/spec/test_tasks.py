@@ -20,7 +20,7 @@ def test_random_programs(seed):
     [
         ("broker.cluster.idempotency.keys.Keys.get", "has two jobs"),
         ("broker.cluster.idempotency.placement.Placements._fetch_keys", "has two jobs"),
-        ("trimq.tasks.task.declare_topic", "have not run"),
+        ("trimq.tasks.topics.DeclaredTopic._check", "have not run"),
         ("trimq.tasks.declaring.TaskWorker.store_failure", "callers have no result"),
     ],
 )

@@ -22,6 +22,7 @@ from trimq.client.model import Position, Queue, Start, to_ms
 from trimq.client.requests import ANONYMOUS, BrokerApi
 from trimq.client.retries import get_policy
 from trimq.errors import BadRequest, BrokerError, Denied, NoRoute
+from trimq.logs import library_log
 from trimq.message.imports import REDRIVE_PREFIX, redrive_group
 from trimq.message.names import (
     MAX_GROUP_BYTES,
@@ -84,6 +85,8 @@ __all__ = [
     "traffic",
     "whole_progress",
 ]
+
+log = library_log(__name__)
 
 Settings = Mapping[str, Any]  # Any: JSON values
 """A consumer group's configuration under RocketMQ's key names, including keys that only newer brokers define."""
@@ -474,13 +477,26 @@ class GroupAdmin(AdminBase):
         Raises the error of the first replica group that rejects it. The call is safe to retry.
         """
         check_group(group)
-        wanted = {
-            "groupRetryPolicy": to_builtins(GroupRetryPolicy.of(policy)),
-            "retryMaxTimes": retry_max_times(policy),
-            _LIMIT_SET: not policy.has_default_limit,
-        }
         for name in await self._every_group():
-            await _change_group(self._routed, group, wanted, name)
+            await _change_group(self._routed, group, _settings_of(policy), name)
+
+    async def _declare_retry_policy(self, group: str, policy: RetryPolicy) -> bool:
+        """Store a policy if it differs, which needs a right. Return False if a replica group is unavailable."""
+        leaders = await self._routed.leaders()
+        led = [name for name, address in leaders.items() if address != name]
+        stored = {name: await get_policy(self._instance, name, group) for name in led}
+        is_known = set(stored.values()) - {None} == {policy}
+        for name, known in stored.items():
+            if is_known and (known is None or known.has_default_limit == policy.has_default_limit):
+                continue
+            try:
+                await _change_group(self._routed, group, _settings_of(policy), name)
+            except Denied as error:
+                if not is_known:
+                    raise
+                # Release 0.3 saw no difference here, and started.
+                log.warning("cannot store the limit on attempts", extra={"group": group, "error": error})
+        return len(led) == len(leaders)
 
     async def preview_reset(self, group: str, topic: str, to: Position) -> list[OffsetChange]:
         """Return the effect that `reset` would have on each queue of a topic, without changing anything."""
@@ -734,6 +750,14 @@ async def group_table(session: Session, address: str) -> dict[str, dict[str, Any
 async def settings_at(session: Session, group: str, address: str) -> Settings:
     """Return a consumer group's configuration at one broker, which is empty if the group does not exist there."""
     return (await group_table(session, address)).get(group, {})
+
+
+def _settings_of(policy: RetryPolicy) -> Settings:
+    return {
+        "groupRetryPolicy": to_builtins(GroupRetryPolicy.of(policy)),
+        "retryMaxTimes": retry_max_times(policy),
+        _LIMIT_SET: not policy.has_default_limit,
+    }
 
 
 async def _change_group(

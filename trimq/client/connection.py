@@ -508,7 +508,9 @@ def refusal(response: Command, addr: str) -> TrimqError:
         case ResponseCode.TOPIC_NOT_EXIST:
             return NoRoute(f"{addr} does not have the topic: {remark}")
         case ResponseCode.SERVICE_NOT_AVAILABLE | ResponseCode.NOT_STORED | ResponseCode.GO_AWAY:
-            return NoRoute(f"{addr} is unavailable: {remark}", advice="its replica group currently has no leader")
+            reason = reason_of(response)
+            advice = "run trimq doctor" if reason else "its replica group currently has no leader"
+            return NoRoute(f"{addr} is unavailable: {remark}", advice=advice, reason=reason)
         case _:
             return broker_error(response, addr)
 

@@ -48,7 +48,7 @@ def key_of(messages: Sequence[Message]) -> str | None:
 def _placement_of(route: Route | None, partitioner: Partitioner) -> Placement:
     if route is not None and route.owners:
         return Placement(owners=route.owners)
-    counts = {queue.group: queue.id + 1 for queue in partitioner.sorted}
+    counts = {queue.group: queue.id + 1 for queue in partitioner.for_keys()}
     return Placement(groups=tuple(sorted(counts.items())))
 
 

@@ -15,11 +15,12 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import datetime
 from functools import wraps
 from math import inf
-from typing import Concatenate, Literal, ParamSpec, TypedDict, TypeVar
+from typing import Concatenate, Literal, ParamSpec, TypedDict, TypeVar, cast
 
 from trimq.client.model import EVERYTHING, Filter, Sql, Start, Tag
 from trimq.client.transactions import Checker
 from trimq.errors import BadRequest
+from trimq.logs import library_log
 from trimq.message.allocation import AllocationStrategy, Averagely
 from trimq.message.compression import compress
 from trimq.message.names import check_group, check_pattern, check_topic
@@ -38,6 +39,8 @@ __all__ = [
     "SendingOptions",
     "takes",
 ]
+
+log = library_log(__name__)
 
 DEFAULT_PRODUCER = "DEFAULT_PRODUCER"
 
@@ -276,6 +279,8 @@ class PopOptions(ConsumerOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if isinstance(cast(object, self.start), datetime):
+            log.warning("a pop consumer cannot start at a time, and starts at the end: reset its group instead")
         if self.prefetch is not None and self.prefetch < 0:
             raise BadRequest(f"prefetch must be at least 0, got {self.prefetch}")
         if self.process_s is not None and not self.process_s > 0:

@@ -95,7 +95,7 @@ class Partitioner:
 
     @property
     def key_groups(self) -> set[str]:
-        return {queue.group for queue in self._for_keys()}
+        return {queue.group for queue in self.for_keys()}
 
     @property
     def logical(self) -> bool:
@@ -103,7 +103,7 @@ class Partitioner:
 
     def has(self, queue: Queue) -> bool:
         """Return whether messages may still be placed in this queue."""
-        return queue in self.sorted or queue in self._for_keys()
+        return queue in self.sorted or queue in self.for_keys()
 
     def stop_waiting_for(self, missing: Collection[Queue]) -> None:
         """Remap keys now if they were waiting for queues that the broker has reported as nonexistent."""
@@ -129,7 +129,7 @@ class Partitioner:
             return self.current
         if self.unknown:
             raise keys_are_unplaced(message.topic, *self.unknown)
-        return pick_by_key(self._for_keys(), key)
+        return pick_by_key(self.for_keys(), key)
 
     def atomic_key_of(self, message: Message) -> str | None:
         """Like `key_of`, for a message in an atomic send."""
@@ -153,7 +153,7 @@ class Partitioner:
                     f" group {queue.group}, and this atomic send goes to {group}",
                     advice="put the topics of an atomic send into one replica group, or give them the same key",
                 )
-        queues = [queue for queue in self._for_keys() if queue.group == group]
+        queues = [queue for queue in self.for_keys() if queue.group == group]
         queues = queues or [queue for queue in self.sorted if queue.group == group]  # it has just joined the route
         if not queues:
             raise BadRequest(
@@ -162,7 +162,7 @@ class Partitioner:
             )
         return pick_by_key(queues, message.order_key or message.topic)
 
-    def _for_keys(self) -> tuple[Queue, ...]:
+    def for_keys(self) -> tuple[Queue, ...]:
         if self.keyed_until and anyio.current_time() >= self.keyed_until and set(self.missing).isdisjoint(self.keyed):
             self.keyed, self.keyed_until = self.sorted, 0.0
         return self.keyed
@@ -174,7 +174,7 @@ class Partitioner:
         """
         there = {LOGICAL_GROUP, *(self.groups if route.owners else ()), *(group.name for group in route.groups)}
         queues = route.write_queues
-        used = self.keyed if self.keyed == queues else self._for_keys()  # if no key has moved yet, none needs to
+        used = self.keyed if self.keyed == queues else self.for_keys()  # if no key has moved yet, none needs to
         keyed = tuple(queue for queue in used if queue in queues or queue.group not in there)
         until = anyio.current_time() + KEYED_S
         if self.keyed_until and set(queues) <= set(self.sorted):

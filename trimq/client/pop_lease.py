@@ -30,6 +30,7 @@ from trimq.client.pop_api import PopApi
 from trimq.client.prefetch import Prefetch
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
+from trimq.client.time_limit import stop_timer
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
@@ -477,6 +478,11 @@ class PopLease(Lease):
         if self._all.has_time_limit:
             self.entered_at = self._all.loop.now()
         self._all.entered(self, message)
+
+    def lift_time_limit(self) -> None:
+        """Called in the message's handler, once its work is done."""
+        self.entered_at = inf
+        stop_timer()
 
     def left(self, message: Received) -> None:
         self.pipeline = None

@@ -824,13 +824,16 @@ class InFlight:
         if driver is not None and slot.entered:
             known = driver.accumulator.give_up(slot)
             driver.wake()
-        reason = f"; last error: {driver.last_error.message}" if driver is not None and driver.last_error else ""
+        last = None if driver is None else driver.last_error
+        reason = f"; last error: {last.message}" if last else ""
         for each in slot.bundle or (slot,):
             message = each.message.message
             error: TrimqError
             if known is GivenUp.NOT_STORED and not each.again:
                 forget_queue(each)
-                error = NotStored(f"message {message.id} to {each.queue}: {why}{reason}")
+                error = NotStored(
+                    f"message {message.id} to {each.queue}: {why}{reason}", reason=last.reason if last else ""
+                )
             else:
                 error = SendUnknown(f"message {message.id} to {each.queue}: {why}{reason}", id=message.id)
             each.settle(error)

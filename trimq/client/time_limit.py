@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from math import inf
 from types import TracebackType
 
@@ -23,7 +24,7 @@ from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
 
-__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s", "watch_blocks"]
+__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s", "stop_timer", "watch_blocks"]
 
 log = library_log(__name__)
 
@@ -114,6 +115,15 @@ class _Timer:
         return False
 
 
+_timer: ContextVar[_Timer] = ContextVar("timer")
+
+
+def stop_timer() -> None:
+    """Stop timing the calling handler."""
+    if (timer := _timer.get(None)) is not None:
+        timer.due = inf
+
+
 class TimeLimit:
     """The limit for the handlers of one `run`."""
 
@@ -126,6 +136,7 @@ class TimeLimit:
         """Open the timer of the calling task."""
         timer = _Timer(self._limit_s)
         self._timers.append(timer)
+        _timer.set(timer)
         timer.scope.__enter__()
         try:
             yield timer

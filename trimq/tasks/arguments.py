@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -13,9 +14,33 @@ from trimq.client.model import InvalidBody, Received, Retry
 from trimq.errors import BadRequest
 from trimq.tasks.resources import Resources, annotations_of, injected
 
-__all__ = ["Arguments"]
+__all__ = ["Arguments", "refuse_lossy"]
 
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def refuse_lossy(value: object, encoded: bytes) -> None:
+    """Raise `TypeError` if a value has a part that its JSON replaces by another valid value."""
+    is_masked = b'"**********"' in encoded
+    pending, seen = [value] if is_masked or b"null" in encoded else [], set[int]()
+    while pending:
+        if isinstance(part := pending.pop(), float) and not math.isfinite(part):
+            raise TypeError(f"JSON cannot hold {part}")
+        if is_masked and hasattr(part, "get_secret_value"):
+            raise TypeError(f"a {type(part).__name__} would be sent as asterisks")
+        if id(part) not in seen:
+            seen.add(id(part))
+            pending += _parts_of(part)
+
+
+def _parts_of(value: Any) -> Iterable[object]:
+    if isinstance(value, Mapping):
+        return value.values()
+    if isinstance(value, list | tuple | set | frozenset):
+        return value
+    fields = ("__dataclass_fields__", "__struct_fields__", "model_fields")
+    names = next((getattr(type(value), name) for name in fields if hasattr(type(value), name)), ())
+    return [getattr(value, name, None) for name in names]
 
 
 class Arguments:
@@ -51,7 +76,8 @@ class Arguments:
     def encode(self, positional: Sequence[object], named: Mapping[str, object]) -> bytes:
         """Return the body of a job, if a worker would accept it. Raises `BadRequest`."""
         try:
-            body, _ = encode(dict(self._sent.bind(*positional, **named).arguments))
+            body, _ = encode(given := dict(self._sent.bind(*positional, **named).arguments))
+            refuse_lossy(given, body)
             self._validated(_decode_object(body))
         except (TypeError, InvalidBody) as error:
             raise BadRequest(f"cannot send task {self._name}: {error}", advice="") from None

@@ -12,14 +12,16 @@ from trimq.client.bodies import encode_value, explain
 from trimq.client.client import Client
 from trimq.client.model import Received, Start
 from trimq.client.pop_consumer import PopConsumer
-from trimq.errors import BadRequest, TrimqError
+from trimq.client.pop_lease import owner_of
+from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute
 from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
+from trimq.tasks.arguments import refuse_lossy
 from trimq.tasks.results import Failed, Outcome, ResultWriter
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
-from trimq.tasks.topics import declare_topic
+from trimq.tasks.topics import DeclaredTopic, TopicSpec
 
 __all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
 
@@ -111,33 +113,41 @@ class TaskWorker:
             yield from ((right, task.results_topic) for right in ("create", "send", "read"))
             yield "use", f"{group}-results"
 
-    @classmethod
-    async def start(cls, task: Definition, client: Client) -> TaskWorker:
-        """Set up the task's topics and schedule. Raises `TrimqError`."""
-        settings = task.settings
-        if settings.cron is not None and task.arguments.required:
+    async def set_up(self) -> bool:
+        """Set up the task's topics and schedule. Return False if a replica group is missing. Raises `TrimqError`."""
+        task = self._task
+        if task.settings.cron is not None and task.arguments.required:
             missing = task.arguments.required[0]
             raise BadRequest(f"task {task.name} has a cron schedule, so its parameter {missing} needs a default")
-        await task.declare(client)
+        is_complete = await task.topic_in(self._client).declare()
         if task.has_results:
-            await declare_topic(client, task.results_topic, 1, until_done=False)
+            await DeclaredTopic(self._client, TopicSpec(task.results_topic, queues=1)).declare()
+        try:
+            await self._set_schedule()
+        except (NoRoute, Disconnected):
+            return False
+        return is_complete
+
+    async def _set_schedule(self) -> None:
+        settings = self._task.settings
         if settings.cron is not None:
-            await client.repeat(settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone)
-        else:
-            with suppress(TrimqError):  # a worker need not have the right to send
-                if await client.admin.cancel_schedule(settings.topic, SCHEDULE):
-                    log.warning("cancelled the schedule of a task that no longer has one", extra={"task": task.name})
-        return cls(task, client)
+            await self._client.repeat(settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone)
+            return
+        with suppress(Denied, BrokerError):  # a worker need not have the right to send, nor a broker have schedules
+            if await self._client.admin.cancel_schedule(settings.topic, SCHEDULE):
+                log.warning("cancelled the schedule of a task that no longer has one", extra={"task": self._task.name})
 
     async def store_result(self, job: Received, result: object) -> None:
         if WANTS_RESULT not in job.properties or not self._task.has_results:
             return
+        owner_of(job).lift_time_limit()
         try:
             value = encode_value(result)
+            refuse_lossy(result, value)
             self._task.decode_result(value)
             outcome = Outcome(value=msgspec.Raw(value))
-        except (BadRequest, ValueError) as error:
-            reason = error.message if isinstance(error, BadRequest) else explain(error)
+        except Exception as error:  # a validator may raise anything, and the job must not run again
+            reason = error.message if isinstance(error, BadRequest) else explain(error) or type(error).__name__
             log.error("a task has returned an invalid result", extra={"task": self._task.name, "error": reason})
             outcome = Outcome(error=Failed(f"the job has run, but its result is invalid: {reason}"))
         await self._results.store(job.id, outcome)

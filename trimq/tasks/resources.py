@@ -40,7 +40,7 @@ def _provided_type(setup: Setup) -> object:
     """Return the class that a resource is annotated to yield, or None. Built-in types are those of message bodies."""
     try:
         yielded = get_args(annotations_of(setup).get("return"))
-    except NameError:  # an annotation that is imported only for type checkers
+    except Exception:  # an annotation may be valid only for type checkers
         return None
     kind = yielded[0] if yielded else None
     is_builtin = getattr(get_origin(kind) or kind, "__module__", "builtins") == "builtins"

@@ -26,6 +26,7 @@ from trimq.logs import library_log
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pull import QueryMessageHeader
+from trimq.wire.reasons import Reason
 
 __all__ = ["Failed", "JobFailed", "Outcome", "ResultReader", "ResultWriter"]
 
@@ -35,8 +36,8 @@ LOOK_AGAIN_S: Final = 5.0
 """How often a waiting caller repeats its lookup, in case a replica group was down or has been added."""
 BRIEF_S: Final = 0.5
 POLL_S: Final = 15.0
-PATIENCE_S: Final = 30.0
-"""How long a worker tries to store a result. The job has run, so it is then acknowledged without one."""
+ATTEMPT_S: Final = 10.0
+"""How long one attempt to store a result may take. A shutdown waits for it."""
 
 
 class JobFailed(TrimqError):
@@ -67,31 +68,37 @@ class ResultWriter:
     def __init__(self, client: Client, topic: str) -> None:
         self._client = client
         self._topic = topic
-        self._is_failing = False
+        self._is_full = False
 
     def message(self, job: str, outcome: Outcome) -> Message:
         return Message.of(self._topic, msgspec.json.encode(outcome), keys=[job], content_type="application/json")
 
     async def store(self, job: str, outcome: Outcome) -> None:
-        """Store the outcome of a job that has run. Never raises `TrimqError`, because the job must not run again."""
-        try:
-            try:
-                await self._send(self.message(job, outcome))
-            except BadRequest as error:
-                failed = Failed(f"the job has run, but its result cannot be stored: {error.message}")
-                await self._send(self.message(job, Outcome(error=failed)))
-        except TrimqError as error:
-            self._is_failing = True
-            log.error("cannot store the result of a job", extra={"topic": self._topic, "id": job, "error": error})
-        else:
-            self._is_failing = False
+        """Store the outcome of a job that has run, also through an outage. It never fails, or the job would run again.
 
-    async def _send(self, message: Message) -> None:
-        """Send despite the job's time limit. After a failure be brief, or a full disk would stop all jobs."""
-        with anyio.move_on_after(BRIEF_S if self._is_failing else PATIENCE_S, shield=True):
-            await self._client._sender.send(message)
-            return
-        raise TrimqError("no broker responds")
+        A full disk costs the result, because only finished jobs may free it.
+        """
+        message, backoff = self.message(job, outcome), Backoff(self._client.instance.rng)
+        while True:
+            try:
+                with anyio.move_on_after(BRIEF_S if self._is_full else ATTEMPT_S, shield=True):
+                    await self._client._sender.send(message)
+                    self._is_full = False
+                    return
+            except TrimqError as error:
+                self._is_full = error.reason == Reason.DISK_FULL
+                facts = {"topic": self._topic, "id": job, "error": error}
+                if isinstance(error, BadRequest) and outcome.error is None:
+                    outcome = Outcome(
+                        error=Failed(f"the job has run, but its result cannot be stored: {error.message}")
+                    )
+                    message = self.message(job, outcome)
+                elif self._is_full or isinstance(error, BadRequest | Denied):
+                    log.error("cannot store the result of a job", extra=facts)
+                    return
+                else:
+                    log.warning("cannot store the result of a job, will retry", extra=facts)
+            await anyio.sleep(backoff.next_s())
 
 
 @dataclass(slots=True, eq=False)
@@ -99,6 +106,10 @@ class _Waiter:
     done: anyio.Event = field(default_factory=anyio.Event)
     outcome: Outcome | None = None
     denied: Denied | None = None
+    is_fresh: bool = False
+    """Whether the outcome was stored during the wait."""
+    answered: set[str] = field(default_factory=set)
+    """The replica groups that have responded to a lookup."""
 
 
 class ResultReader:
@@ -120,8 +131,11 @@ class ResultReader:
             while True:
                 if route is not None:
                     await self._wait_briefly(job, route, waiter)
-                if waiter.outcome is not None:
-                    return waiter.outcome
+                    if waiter.outcome is not None and await self._is_final(waiter, route):
+                        return waiter.outcome
+                    if waiter.done.is_set():
+                        waiter.done = anyio.Event()
+                        await anyio.sleep(BRIEF_S)
                 with suppress(TrimqError):
                     route = await routes.refresh(self._topic)
                 if route is None:  # the first worker creates the topic
@@ -131,6 +145,16 @@ class ResultReader:
             if not self._waiters[job]:
                 del self._waiters[job]
 
+    async def _is_final(self, waiter: _Waiter, route: Route) -> bool:
+        """Return False for an old error while a replica group is unavailable, which may have a redrive's success."""
+        if waiter.is_fresh or (waiter.outcome is not None and waiter.outcome.error is None):
+            return True
+        try:
+            await self._client.instance.namesrv.require_all(self._topic)
+        except TrimqError:
+            return False
+        return waiter.answered >= {group.name for group in route.groups}
+
     async def _wait_briefly(self, job: str, route: Route, waiter: _Waiter) -> None:
         with anyio.move_on_after(LOOK_AGAIN_S):
             async with anyio.create_task_group() as tasks:
@@ -138,7 +162,7 @@ class ResultReader:
                     queues = [queue for queue in route.read_queues if queue.group == group.name]
                     tasks.start_soon(self._look_up, job, group.name, queues, waiter)
                 await waiter.done.wait()
-                if waiter.outcome is None or waiter.outcome.error is None:  # else another group may have a success
+                if waiter.is_fresh or waiter.outcome is None or waiter.outcome.error is None:
                     tasks.cancel_scope.cancel()
         if waiter.denied is not None and waiter.outcome is None:
             raise waiter.denied
@@ -154,6 +178,8 @@ class ResultReader:
         header = QueryMessageHeader(topic=self._topic, key=job, max_num=32, begin_timestamp=0, end_timestamp=1 << 62)
         with suppress(TrimqError):  # the next lookup tries again
             response = await instance.call(group, Command(code=RequestCode.QUERY_MESSAGE, ext=header.to_ext()))
+            if response.code in (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND):
+                waiter.answered.add(group)
             if response.code == ResponseCode.SUCCESS:
                 found = decode_records(response.body, Queue(self._topic, group, 0), EVERYTHING, UNACKNOWLEDGED)
                 for message in sorted(found, key=lambda message: message.stored_ms):
@@ -162,12 +188,13 @@ class ResultReader:
                 waiter.denied = error
                 waiter.done.set()
 
-    def _deliver(self, message: Received) -> None:
+    def _deliver(self, message: Received, *, is_fresh: bool = False) -> None:
         """Pass a result to its callers. A success stands, because a redriven job may have failed before."""
         for waiter in self._waiters.get(" ".join(message.keys), ()):
             with suppress(msgspec.DecodeError):  # another program's message
                 if waiter.outcome is None or waiter.outcome.error is not None:
                     waiter.outcome = msgspec.json.decode(message.body, type=Outcome)
+                    waiter.is_fresh |= is_fresh
                     waiter.done.set()
 
     async def _follow(self, queue: Queue) -> None:
@@ -196,7 +223,7 @@ class ResultReader:
                     continue
                 offset = batch.next_offset
                 for message in batch.messages:
-                    self._deliver(message)
+                    self._deliver(message, is_fresh=True)
         finally:
             del self._followed[queue]
             started.set()

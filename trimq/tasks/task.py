@@ -5,12 +5,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
 from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
-
-import anyio
 
 from trimq.client.bodies import JSON, check_decodable, decoder, explain
 from trimq.client.client import Client
@@ -21,7 +19,7 @@ from trimq.errors import BadRequest
 from trimq.tasks.arguments import Arguments
 from trimq.tasks.resources import Resources
 from trimq.tasks.results import JobFailed, ResultReader
-from trimq.tasks.topics import declare_topic
+from trimq.tasks.topics import DeclaredTopic, TopicSpec
 
 __all__ = ["WANTS_RESULT", "BlockingJob", "Definition", "Host", "Job", "Task", "TaskSettings"]
 
@@ -29,7 +27,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-QUEUES: Final = 4
 WANTS_RESULT: Final = "wantsResult"
 """The property of a job whose result is stored."""
 
@@ -60,8 +57,7 @@ class _ClientState:
     """What the tasks remember for one client."""
 
     instance: Instance
-    declared: set[str] = field(default_factory=set)
-    declaring: dict[str, anyio.Lock] = field(default_factory=dict)
+    topics: dict[str, DeclaredTopic] = field(default_factory=dict)
     readers: dict[str, ResultReader] = field(default_factory=dict)
 
 
@@ -99,22 +95,19 @@ class Definition:
         is_annotated = inspect.signature(self.function).return_annotation is not inspect.Signature.empty
         return decoder(self.arguments.returns if is_annotated else Any)
 
-    async def declare(self, client: Client) -> None:
-        """Set up the topic, once for each client."""
-        state, settings = client.instance.feature(_ClientState), self.settings
-        if settings.topic in state.declared:
-            return
-        async with state.declaring.setdefault(settings.topic, anyio.Lock()):
-            if settings.topic not in state.declared:
-                queues, has_priorities = settings.priorities or QUEUES, settings.priorities is not None
-                await declare_topic(
-                    client, settings.topic, queues, until_done=settings.until_done, priority=has_priorities
-                )
-                state.declared.add(settings.topic)
+    def topic_in(self, client: Client) -> DeclaredTopic:
+        topics, settings = client.instance.feature(_ClientState).topics, self.settings
+        if settings.topic not in topics:
+            spec = TopicSpec(settings.topic, kept_for=settings.group if settings.until_done else None)
+            if settings.priorities is not None:
+                spec = replace(spec, queues=settings.priorities, has_priorities=True)
+            topics[settings.topic] = DeclaredTopic(client, spec)
+        return topics[settings.topic]
 
     async def send(self, message: Message, client: Client) -> Receipt:
-        await self.declare(client)
-        return await client._sender.send(message)
+        await (topic := self.topic_in(client)).prepare()
+        await topic.protect(receipt := await client._sender.send(message))
+        return receipt
 
     async def result(self, job: str, client: Client) -> Any:
         readers = client.instance.feature(_ClientState).readers
@@ -125,7 +118,7 @@ class Definition:
             raise JobFailed(f"job {job} of {self.name} failed: {error.reason}", id=job, error_type=error.type)
         try:
             return self.decode_result(bytes(outcome.value))
-        except ValueError as invalid:
+        except Exception as invalid:  # a validator may raise anything
             raise BadRequest(f"the result of job {job} has another type: {explain(invalid)}") from invalid
 
 

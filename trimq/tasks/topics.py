@@ -1,37 +1,112 @@
-"""Makes sure that a task's topic exists, and keeps its jobs."""
+"""Makes sure that a task's topics exist, and that its jobs are kept."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+import anyio
+
 from trimq.client.client import Client
-from trimq.errors import BadRequest, Denied
-from trimq.wire.body.topic_config import KEEP_UNTIL_DONE, TopicConfig
+from trimq.client.model import Receipt
+from trimq.errors import BadRequest, Denied, TrimqError
+from trimq.logs import library_log
+from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, TopicConfig
 from trimq.wire.codes import RequestCode
 
-__all__ = ["declare_topic"]
+__all__ = ["DeclaredTopic", "TopicSpec"]
+
+log = library_log(__name__)
+
+QUEUES: Final = 4
+TRUSTED_S: Final = 60.0
+"""For how long a replica group's settings are taken to be unchanged."""
 
 
-async def declare_topic(client: Client, name: str, queues: int, *, until_done: bool, priority: bool = False) -> None:
-    """Create a topic, or have it kept until done. That needs the right to create it only if something changes."""
-    try:
-        if (route := await client.instance.routes.refresh(name)) is None:
-            await client.admin.create_topic(name, queues=queues, priority=priority, until_done=until_done)
-            await client.instance.routes.refresh(name)
+@dataclass(frozen=True, slots=True)
+class TopicSpec:
+    name: str
+    queues: int = QUEUES
+    has_priorities: bool = False
+    kept_for: str | None = None
+    """The consumer group for which its messages are kept until done, even before that group exists."""
+
+
+class DeclaredTopic:
+    """One topic in one client. That needs the right to create it only if something has to change."""
+
+    def __init__(self, client: Client, spec: TopicSpec) -> None:
+        self._client = client
+        self._spec = spec
+        self._exists = False
+        self._lock = anyio.Lock()
+        self._checked: dict[str, float] = {}
+        """When each replica group last had the right settings."""
+
+    async def prepare(self) -> None:
+        """Call `declare` unless it has succeeded before."""
+        if not self._exists:
+            async with self._lock:
+                if not self._exists:
+                    await self.declare()
+
+    async def declare(self) -> bool:
+        """Create or update the topic. Return False if a replica group was unavailable. Raises `TrimqError`."""
+        spec, instance = self._spec, self._client.instance
+        with self._explained():
+            if (route := await instance.routes.refresh(spec.name)) is None:
+                options = {"priority": spec.has_priorities, "until_done": spec.kept_for is not None}
+                await self._client.admin.create_topic(spec.name, queues=spec.queues, groups=None, **options)
+                route = await instance.routes.route(spec.name)
+            is_special = spec.has_priorities or spec.kept_for is not None
+            led = [group.name for group in route.groups if group.leader is not None]
+            for group in led if is_special else ():
+                await self._check(group)
+        self._exists = True
+        return not is_special or not (
+            len(led) < len(route.groups) or (await instance.namesrv.cluster(spec.name)).missing
+        )
+
+    async def protect(self, stored: Receipt) -> None:
+        """Make sure that a stored job is kept. Its replica group may have been down, or have recreated the topic."""
+        group, now = stored.queue.group, anyio.current_time()
+        if self._spec.kept_for is None or (stored.offset and now < self._checked.get(group, -TRUSTED_S) + TRUSTED_S):
             return
-        for group in route.groups if until_done or priority else ():
-            if group.leader is not None:
-                await _update(client, name, group.name, until_done=until_done, priority=priority)
-    except Denied as error:
-        flags = f"{' --until-done' if until_done else ''}{f' --priority -q {queues}' if priority else ''}"
-        advice = f"grant --create {name} to the account, or have an admin run trimq topic create {name}{flags}"
-        raise Denied(f"cannot set up topic {name}: {error.message}", advice=advice, reason=error.reason) from None
+        self._checked[group] = now  # for the concurrent sends
+        try:
+            with self._explained():
+                await self._check(group)
+        except BaseException as error:
+            if not isinstance(error, Denied | BadRequest):
+                self._checked.pop(group, None)
+            if not isinstance(error, TrimqError):
+                raise
+            log.warning("a job is stored, but may expire", extra={"topic": self._spec.name, "error": error})
 
+    async def _check(self, group: str) -> None:
+        from trimq.admin.topics import put_config  # only a program with tasks loads the admin library
 
-async def _update(client: Client, name: str, group: str, *, until_done: bool, priority: bool) -> None:
-    from trimq.admin.topics import put_config  # only a program with tasks loads the admin library
+        spec, session = self._spec, self._client.admin.session
+        response = await session.request(group, RequestCode.GET_TOPIC_CONFIG, {"topic": spec.name})
+        config = TopicConfig.from_json(response.body)
+        has = config.writeQueueNums if config.attributes.get("message.type") == "PRIORITY" else 0
+        if spec.has_priorities and has != spec.queues:
+            raise BadRequest(
+                f"topic {spec.name} exists with {has or 'no'} priorities, not {spec.queues}",
+                advice="give the task another topic",
+            )
+        if spec.kept_for is not None and not {KEEP_UNTIL_DONE, KEEP_FOR_GROUP} <= config.attributes.keys():
+            edits = f"+{KEEP_UNTIL_DONE}=true,+{KEEP_FOR_GROUP}={spec.kept_for}"
+            await put_config(session, group, config, attributes=edits)
+        self._checked[group] = anyio.current_time()
 
-    session = client.admin.session
-    config = TopicConfig.from_json((await session.request(group, RequestCode.GET_TOPIC_CONFIG, {"topic": name})).body)
-    if priority and config.attributes.get("message.type") != "PRIORITY":
-        raise BadRequest(f"topic {name} exists without priorities", advice="give the task another topic")
-    if until_done and config.attributes.get(KEEP_UNTIL_DONE) != "true":
-        await put_config(session, group, config, attributes=f"+{KEEP_UNTIL_DONE}=true")
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        name = self._spec.name
+        try:
+            yield
+        except Denied as error:
+            advice = f"grant --create {name} to the account, or first start a worker that has this right"
+            raise Denied(f"cannot set up topic {name}: {error.message}", advice=advice, reason=error.reason) from None

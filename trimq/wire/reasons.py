@@ -49,6 +49,7 @@ class Reason(StrEnum):
     """The replica group's feature level is too low for the request."""
     KEYS_FULL = "keys_full"
     """The replica group has no room for another idempotency key."""
+    DISK_FULL = "disk_full"
     NO_CONSUMER_ONLINE = "no_consumer_online"
     NOT_FOUND = "not_found"
     """The producer group or statistic that was asked for is unknown."""
@@ -60,6 +61,7 @@ class Reason(StrEnum):
 
 
 FRAGMENTS: Final = (
+    (Reason.DISK_FULL, ResponseCode.SERVICE_NOT_AVAILABLE, "is nearly full"),
     (Reason.NO_SUCH_QUEUE, ResponseCode.INVALID_PARAMETER, "is out of range: topic"),
     (Reason.QUEUE_REMOVED, ResponseCode.MESSAGE_ILLEGAL, "topicConfig.readQueueNums"),
     (Reason.TOPIC_IS_LOGICAL, ResponseCode.MESSAGE_ILLEGAL, "has logical queues, which this producer does not know"),

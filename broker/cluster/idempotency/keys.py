@@ -1,6 +1,7 @@
 """The leader's bookkeeping for the remembered keys: how many there are, and when each is forgotten.
 
-Keys are timed on the leader's monotonic clock, so a wall clock that jumps forgets none early.
+Keys are timed on the leader's monotonic clock, and the next leader continues from the last time in the log. So a wrong
+wall clock forgets none early.
 """
 
 from __future__ import annotations
@@ -15,11 +16,10 @@ import trio
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
 from broker.log.requests import Refused
-from broker.metadata.idempotency import KEYS, RememberedKey
+from broker.metadata.idempotency import KEY_TIME, KEYS, RememberedKey
 from broker.metadata.ops import Op
 from broker.metadata.topics import Topic
 from broker.replication.replicator import RaftReplicator
-from broker.store.age_clock import AgeClock
 from trimq.wire.body.once import WINDOW_MAX_MS, StoredRow
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
@@ -27,29 +27,37 @@ from trimq.wire.reasons import Reason
 __all__ = ["Keys"]
 
 SWEEP_S: Final = 1.0
+SAVE_MS: Final = 50_000
 SLICE: Final = 256
 
 
 class Keys(Component):
-    def __init__(self, limit: int, admission: Admission, replicator: RaftReplicator, ages: AgeClock) -> None:
+    def __init__(self, limit: int, admission: Admission, replicator: RaftReplicator) -> None:
         """`limit` counts messages, because a key of a batch has a receipt for each."""
         self._limit = limit
         self._admission = admission
         self._replicator = replicator
-        self._ages = ages
+        self._origin_s = 0.0
+        """The monotonic time at which `KEY_TIME` was 0."""
         self._due: list[tuple[float, int, str, int]] = []
         """A heap of the time at which to forget a key, its topic id, its digest and its number of messages."""
         self._counts = Counter[int]()
         self.total = 0
-        self._is_loaded = False
+        self._is_loaded = self._is_timed = False
         self._added = trio.Event()
         admission.state.on_topic_removed.append(self._topic_removed)
 
     def get(self, tid: int, digest: str) -> RememberedKey | None:
         return self._admission.view.tables.rows.get(KEYS, (tid, digest))
 
+    def _now_ms(self) -> int:
+        if not self._is_timed:
+            self._is_timed = True
+            self._origin_s = trio.current_time() - (self._admission.view.tables.rows.single(KEY_TIME) or 0) / 1000
+        return round((trio.current_time() - self._origin_s) * 1000)
+
     def left_ms(self, key: RememberedKey) -> int:
-        return min(max(0, key.until_ms - self._ages.now_ms()), WINDOW_MAX_MS)
+        return min(max(0, key.until_ms - self._now_ms()), WINDOW_MAX_MS)
 
     def require_room(self, topic: Topic, messages: int) -> None:
         """Raise `Refused` if a new key does not fit. One topic may take half of the room."""
@@ -66,7 +74,7 @@ class Keys(Component):
     def remember(self, tid: int, digest: str, rows: Sequence[StoredRow], for_ms: int) -> Op:
         """Count a new key, and return the op that stores it. The caller must write that in the same step."""
         self._count(tid, digest, len(rows), for_ms)
-        return KEYS.put((tid, digest), RememberedKey(self._ages.now_ms() + for_ms, tuple(rows)))
+        return KEYS.put((tid, digest), RememberedKey(self._now_ms() + for_ms, tuple(rows)))
 
     def _count(self, tid: int, digest: str, messages: int, for_ms: int) -> None:
         heappush(self._due, (trio.current_time() + for_ms / 1000, tid, digest, messages))
@@ -85,12 +93,15 @@ class Keys(Component):
             await self._load()
         while True:
             if not self._due:
-                self._added = trio.Event()
+                self._added, self._is_timed = trio.Event(), False
                 await self._added.wait()
             await trio.sleep(SWEEP_S)
             while self._due and self._due[0][0] <= trio.current_time():
                 await self._replicator.capacity()
                 self._forget_due()
+            if self._now_ms() >= (self._admission.view.tables.rows.single(KEY_TIME) or 0) + SAVE_MS:
+                await self._replicator.capacity()
+                self._admission.put_ops([KEY_TIME.put(self._now_ms())])
 
     async def _load(self) -> None:
         self.end_term()
@@ -123,4 +134,5 @@ class Keys(Component):
     @on_term_end
     def end_term(self) -> None:
         self._due, self.total, self._is_loaded = [], 0, False
+        self._is_timed = False
         self._counts.clear()

@@ -42,6 +42,8 @@ __all__ = ["Placements"]
 
 FRESH_S: Final = 1.0
 """For how long after a check the placement is taken to be newer than a sender's."""
+FOLLOW_S: Final = 0.1
+"""The pause before following another replica group's change. It paces the two while their routes differ."""
 PAGE_ROWS: Final = 1_000
 
 
@@ -89,7 +91,7 @@ class Placements(Component):
         self._checks: dict[int, _Check] = {}
         self._listings: dict[tuple[int, str], list[int | str]] = {}
         """The digests that are being handed over, by topic id and receiver."""
-        self._request, self._requested = trio.open_memory_channel[tuple[int, str]](math.inf)
+        self._request, self._requested = trio.open_memory_channel[tuple[int, str, float]](math.inf)
         admission.state.on_topic_removed.append(self._topic_removed)
 
     def correction(self, topic: Topic, checksum: int, queue: int) -> Placement | None:
@@ -105,21 +107,25 @@ class Placements(Component):
         is_fresh = trio.current_time() - check.ended_s < FRESH_S
         if known is not None and known.is_ready and is_fresh and known.placement.checksum != checksum:
             return known.placement
-        if not check.is_running and not (is_fresh and check.problem):
-            check.is_running = True
-            self._request.send_nowait((topic.tid, topic.name))
+        if not (is_fresh and check.problem):
+            self._start_check(topic)
         raise Refused(
             ResponseCode.SYSTEM_BUSY, f"the idempotency keys of {topic.name} are not ready: {check.problem or 'wait'}"
         )
+
+    def _start_check(self, topic: Topic, after_s: float = 0.0) -> None:
+        if not (check := self._checks.setdefault(topic.tid, _Check())).is_running:
+            check.is_running = True
+            self._request.send_nowait((topic.tid, topic.name, after_s))
 
     def _known(self, tid: int) -> KeyPlacement | None:
         return self._admission.view.tables.rows.get(PLACEMENTS, tid)
 
     def _is_consistent(self, topic: Topic, placement: Placement, queue: int) -> bool:
-        """Return False if this replica group has changed the topic in a way that the placement lacks."""
+        """Return False if this replica group lacks queues of the placement. Senders decide when to use added ones."""
         if topic.renumbers:
             return placement.owners[queue : queue + 1] == (self._name,) and topic.physical(queue) is not None
-        return dict(placement.groups).get(self._name, 0) == self._own_queues(topic)
+        return 0 < dict(placement.groups).get(self._name, 0) <= self._own_queues(topic)
 
     def _own_queues(self, topic: Topic) -> int:
         return topic.write_count if takes_keys(topic.perm, route_flags(self._admission.view.tables, topic)) else 0
@@ -129,11 +135,12 @@ class Placements(Component):
     @leader_task
     async def run_term(self) -> None:
         async with trio.open_nursery() as nursery:
-            async for tid, name in self._requested:
+            async for tid, name, after_s in self._requested:
                 if tid in self._checks:
-                    nursery.start_soon(self._check, tid, name, self._checks[tid])
+                    nursery.start_soon(self._check, tid, name, self._checks[tid], after_s)
 
-    async def _check(self, tid: int, name: str, check: _Check) -> None:
+    async def _check(self, tid: int, name: str, check: _Check, after_s: float) -> None:
+        await trio.sleep(after_s)
         check.is_outdated = False
         try:
             await self._update(tid, name, check)
@@ -216,6 +223,7 @@ class Placements(Component):
         if (known := self._known(topic.tid)) is None or known.placement != placement:
             self._checks.setdefault(topic.tid, _Check()).is_outdated = True
             self._admission.put_ops([PLACEMENTS.put(topic.tid, KeyPlacement(placement, is_ready=False))])
+            self._start_check(topic, FOLLOW_S)  # now, because the other replica group may be down at the first send
         await self._admission.settle()
         return request.success(body=self._page(topic.tid, header).to_json())
 

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 import trio
 
+from tests.client.helpers.outages import turn_the_log_over
 from trimq import DeadLetter, Retry, RetryPolicy, Start
 from trimq.errors import TrimqError
 from trimq.sim import SimSettings, simulate
@@ -19,25 +20,6 @@ def in_cluster(nodes=1, retention_s=5):
         nodes=nodes, segment_bytes=SEGMENT, retention_s=retention_s, beat_ms=500, election_ms=2000, broker=BROKER
     )
     return simulate(seeds=1, settings=settings)
-
-
-def log_of(node):
-    return node.replicas()[0].store.log
-
-
-async def turn_the_log_over(sim, mq):
-    """Write to another topic until every replica has deleted all that its log holds now."""
-    assert await sim.until(lambda: sim.leader(GROUP) is not None, 30)
-    end = log_of(sim.leader(GROUP)).last.end
-    for _ in range(20):
-        for _ in range(6):
-            await mq.send("other", sim.rng.randbytes(20_000))
-        await trio.sleep(11)
-        for node in sim.nodes:
-            await node.replicas()[0].store.snapshot()
-        if all(log_of(node).first_position >= end for node in sim.nodes):
-            return
-    raise AssertionError("the log is pinned")
 
 
 async def received(mq, mode="pop", group="g"):
@@ -141,6 +123,27 @@ async def test_a_message_can_fail_after_it_was_rewritten_during_its_handler(sim,
         async with mq.admin.dead_letters("g") as letters:
             reasons = [letter.reason async for letter in letters.read()]
     assert (attempts, reasons) == (([1], ["no"]) if isinstance(error, DeadLetter) else ([1, 2], []))
+
+
+@in_cluster()
+async def test_a_stuck_message_of_a_push_consumer_holds_only_its_own_space(sim):
+    async def handle(message):
+        if message.text == "stuck":
+            await trio.sleep_forever()
+
+    async with sim.client() as mq, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("jobs", queues=1, until_done=True)
+        async with mq.subscribe("jobs", group="g", start=Start.FIRST) as jobs:
+            await nursery.start(jobs.run, handle)
+            await mq.send("jobs", "stuck")
+            for _ in range(40):
+                await mq.send("jobs", sim.rng.randbytes(5_000).hex())
+            await trio.sleep(6)
+            await turn_the_log_over(sim, mq)
+            assert sim.nodes[0].replicas()[0].store.kept.size < 1_000
+            nursery.cancel_scope.cancel()
+    async with sim.client() as mq:
+        assert await received(mq, "subscribe") == ["stuck"]
 
 
 @pytest.mark.parametrize("how", ["turned off", "purged", "group deleted", "topic deleted"])

@@ -9,6 +9,7 @@ __all__ = [
     "CLEANUP_POLICY",
     "COMPACTION",
     "KEEP_BYTES",
+    "KEEP_FOR_GROUP",
     "KEEP_TIME",
     "KEEP_UNTIL_DONE",
     "LOGICAL_QUEUES_MAX",
@@ -28,6 +29,8 @@ KEEP_TIME = "reserve.time"
 """A topic attribute for the age at which messages are deleted. RocketMQ uses it for tiered storage, in hours."""
 KEEP_BYTES = "reserve.bytes"
 """A trimq topic attribute for the maximum size of each queue."""
+KEEP_FOR_GROUP = "reserve.for.group"
+"""A consumer group for which a topic that is kept until done also keeps its messages before it has subscribed."""
 KEEP_UNTIL_DONE = "reserve.until.done"
 """A trimq topic attribute. If it is `true`, unfinished messages are not deleted for their age or for disk space."""
 
