@@ -209,6 +209,8 @@ class App:
         self._tasks: list[Definition] = []
         self._runs: list[_Run] = []
         self._monitor: _Monitor | None = None
+        self._on_exit: Callable[[SystemExit], None] | None = None
+        """Stops the application, if it has the process to itself."""
         self._hosted = False
         """True while a test fixture runs the application."""
 
@@ -284,6 +286,7 @@ class App:
                 advice="give it its own with @app.task(topic=...)",
             )
         shared = {"start": Start.FIRST, "process_s": options.get("timeout")}
+        shared |= {"invisible": options["invisible"]} if "invisible" in options else {}
         group = _Group(options.get("concurrency", 20), True, options.get("retry"), shared)
         _check_group(settings.topic, settings.group, group)
         group.handlers[settings.topic] = _Handler(function, EVERYTHING, None, task._task)
@@ -498,9 +501,22 @@ class App:
     def _run(
         self, backend: str, stop: threading.Event, started: Callable[[], None], monitor: _Monitor | None = None
     ) -> None:
-        self._monitor = monitor
-        with stopping_at_signals(stop):
-            anyio.run(self._serve, stop, started, backend=backend)
+        exits: list[SystemExit] = []
+
+        def on_exit(exiting: SystemExit) -> None:
+            exits.append(exiting)
+            stop.set()
+            for consumer in self._current_run().consumers:
+                consumer.stop()
+
+        self._monitor, self._on_exit = monitor, on_exit
+        try:
+            with stopping_at_signals(stop):
+                anyio.run(self._serve, stop, started, backend=backend)
+        finally:
+            self._monitor = self._on_exit = None
+        if exits:
+            raise exits[0]
 
     async def _serve(self, stop: threading.Event, started: Callable[[], None]) -> None:
         async def monitor(until: _Monitor) -> None:
@@ -549,6 +565,11 @@ class App:
         async def handle(message: Received) -> None:
             try:
                 result = await noting(partial(chain, message), NOT_AWAITED)
+            except SystemExit as exiting:
+                if self._on_exit is None:
+                    raise
+                self._on_exit(exiting)  # if it left this task, asyncio would stop without ending its threads
+                raise RuntimeError("the handler called sys.exit()") from exiting
             except Exception as error:
                 if under_trio and needs_asyncio(error):
                     raise RuntimeError(

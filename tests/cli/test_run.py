@@ -62,6 +62,18 @@ def test_a_worker_that_dies_is_replaced_and_none_outlives_the_supervisor(mq, pro
         assert process.stderr.read() == "", "the workers have closed it"
 
 
+def test_a_handler_that_exits_gets_its_worker_replaced(mq, project: Path) -> None:
+    (project / "billing.py").write_text(
+        SERVICE.replace("async def", "def").replace("await asyncio.sleep", "sys.exit").replace("seconds", "status")
+    )
+    options = ["-n", mq.namesrv, "--max-jobs", "100"]
+    with blocking.connect(mq.namesrv) as client, running(project, "billing", *options) as process:
+        first = ready(process)
+        client.send("orders", {"status": 3})
+        assert f"trimq: worker {first} exited with status 3, restarting\n" in process.stderr
+        assert ready(process) != first
+
+
 def page(port: int, path: str) -> tuple[int, str]:
     with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
         connection.request("GET", path)

@@ -19,6 +19,7 @@ from trimq import DeadLetter, Received, RetryPolicy, Start
 from trimq.admin.accounts import rights_of
 from trimq.app import App, JobFailed, injected
 from trimq.errors import BadRequest, Denied
+from trimq.tasks.waiting import ResultReader
 
 QUICK = RetryPolicy(max_attempts=3, delays=[0.1])
 
@@ -282,6 +283,42 @@ async def test_handlers_get_resources_too_and_tests_replace_them(cluster, mq):
             await mq.send("t", "hello")
             await trio.sleep(2)
     assert (real, fake) == ([], [1, "hello"])
+
+
+@in_cluster()
+async def test_waiting_callers_need_few_lookups(cluster, mq):
+    (web, bill, _), (worker, _, _) = shop(cluster.connect), shop(cluster.connect)
+    results, look_up, running = [], ResultReader._look_up, []
+
+    async def call(number):
+        results.append(await result_of(await bill.send(number), 60))
+
+    async def counted(*arguments):
+        running.append(1)
+        return await look_up(*arguments)
+
+    async with worker.open():
+        pass
+    with patch.object(ResultReader, "_look_up", counted):
+        async with web.sending(), trio.open_nursery() as nursery:
+            nursery.start_soon(call, 0)
+            await trio.sleep(1)
+            for number in range(1, 200):
+                nursery.start_soon(call, number)
+            await trio.sleep(7)
+            async with worker.open():
+                await trio.sleep(1)
+    assert sorted(each.order_id for each in results) == list(range(200))
+    assert len(running) == 2
+
+
+@in_cluster(Setup(accounts=True))
+async def test_a_worker_that_could_not_store_results_does_not_start(cluster, mq):
+    rights = rights_of(read=["bill"], create=["bill*"], use=["bill*"])
+    await mq.admin.create_account("shop", secret=SECRET, rights=rights)
+    with pytest.raises(Denied, match="--send bill-results"):
+        async with shop(partial(cluster.connect, "shop"))[0].open():
+            pass
 
 
 async def kept(mq, topic="bill"):

@@ -138,8 +138,9 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
         if isinstance(error, Exception):
             sys.excepthook(type(error), error, error.__traceback__)
         sys.exit(CANNOT_START)
-    if reporter is not None:
-        reporter.write()
+    finally:
+        if reporter is not None and started.is_set():
+            reporter.write()
 
 
 def _configure(app: App, options: _WorkerOptions) -> None:

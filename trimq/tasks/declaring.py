@@ -22,6 +22,7 @@ from trimq.tasks.arguments import refuse_lossy
 from trimq.tasks.results import Failed, Outcome, ResultWriter
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
+from trimq.wire.codes import RequestCode
 
 __all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
 
@@ -47,6 +48,8 @@ class TaskOptions(TypedDict, total=False):
     retry: RetryPolicy
     concurrency: int
     """The most jobs that run at once in one process, 20 by default."""
+    invisible: float
+    """The seconds after which the job of a worker that has died runs again, 60 by default."""
     results: bool
     """Whether results are stored. By default they are if the return annotation is other than None."""
     priorities: int
@@ -122,11 +125,19 @@ class TaskWorker:
         is_complete = await task.topic_in(self._client).declare()
         if task.has_results:
             await DeclaredTopic(self._client, TopicSpec(task.results_topic, queues=1)).declare()
+            await self._require_right_to_send(task.results_topic)
         try:
             await self._set_schedule()
         except (NoRoute, Disconnected):
             return False
         return is_complete
+
+    async def _require_right_to_send(self, topic: str) -> None:
+        """Raise `Denied` now, and not after a job has run. This request needs that right, and changes nothing."""
+        session, route = self._client.admin.session, await self._client.instance.routes.route(topic)
+        for group in [group for group in route.groups if group.leader is not None][: session.logged_in]:
+            with suppress(BrokerError):
+                await session.request(group.name, RequestCode.DELETE_SCHEDULE, {"topic": topic, "name": SCHEDULE})
 
     async def _set_schedule(self) -> None:
         settings = self._task.settings

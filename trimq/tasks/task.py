@@ -18,8 +18,9 @@ from trimq.client.unawaited import noted
 from trimq.errors import BadRequest
 from trimq.tasks.arguments import Arguments
 from trimq.tasks.resources import Resources
-from trimq.tasks.results import JobFailed, ResultReader
+from trimq.tasks.results import JobFailed
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
+from trimq.tasks.waiting import ResultReader
 
 __all__ = ["WANTS_RESULT", "BlockingJob", "Definition", "Host", "Job", "Task", "TaskSettings"]
 
@@ -106,6 +107,8 @@ class Definition:
 
     async def send(self, message: Message, client: Client) -> Receipt:
         await (topic := self.topic_in(client)).prepare()
+        if (reader := client.instance.feature(_ClientState).readers.get(self.results_topic)) and message.properties:
+            reader.expect(message.id)
         await topic.protect(receipt := await client._sender.send(message))
         return receipt
 

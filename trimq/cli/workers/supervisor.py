@@ -86,10 +86,11 @@ class Supervisor:
                         continue
                     report = read_report(worker.report)
                     self._stop([worker])
-                    if code == CANNOT_START and reload:
+                    cannot_start = code == CANNOT_START and report is None  # else a handler has called sys.exit
+                    if cannot_start and reload:
                         if not self._workers:
                             echo("trimq: waiting for a file to change", err=True)
-                    elif code == CANNOT_START and not has_replaced:  # a later failure must not stop healthy workers
+                    elif cannot_start and not has_replaced:  # a later failure must not stop healthy workers
                         return 1
                     else:
                         self._replace(worker.process, report.limit if report is not None and not code else "")
