@@ -207,7 +207,7 @@ class Wiring:
             context, self.registration.request, self.client.invoke, lambda: access.on and not config.inner_account
         )
         self.queues = Queues(context, owners)
-        self.recovered = self._add(RecoveredEnds(admission, self.queues))
+        self.recovered = self._add(RecoveredEnds(admission, store))
         self.subscriptions = self._add(SubscriptionRegistry(config, admission, self.queues, access, self.recovered))
 
     def _add(self, component: C) -> C:

@@ -62,6 +62,7 @@ from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, expiry, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, from_ms, to_ms
 from trimq.client.once import check_key
+from trimq.client.partitioner import queue_key
 from trimq.client.routes import Route, pick_by_key
 from trimq.client.telemetry import carried
 from trimq.client.timing import open_background
@@ -509,8 +510,7 @@ class Relay:
         if routed is None:
             return None
         route, rows = routed
-        head, queues, keyed = rows[0].message, route.write_queues, route.key_queues
-        queue = self._target(queues, keyed, rows[0])
+        head, queue = rows[0].message, self._target(route, rows[0])
         self._turns[queue.group] += 1
         chosen = [rows[0]]
         size = len(head.body)
@@ -522,10 +522,11 @@ class Relay:
             message = row.message
             if message.topic != head.topic:
                 continue
-            if message.idempotency_key is not None:
+            key = queue_key(message, route.sys_flag)
+            if message.idempotency_key is not None or (key and route.unknown):
                 break
-            pinned = message.order_key or message.lite_topic or queue.group == LOGICAL_GROUP
-            if self._target(queues, keyed, row) != queue if pinned else self._group(queues, row) != queue.group:
+            pinned = key or queue.group == LOGICAL_GROUP
+            if self._target(route, row) != queue if pinned else self._group(route.write_queues, row) != queue.group:
                 continue
             size += len(message.body) + 256
             if size > BATCH_BYTES or row.alone or is_postponed(message) or message.priority is not None:
@@ -590,14 +591,15 @@ class Relay:
     def _check_routable(self, route: Route, row: _Row) -> None:
         if not route.write_queues:
             raise NoRoute(f"topic {route.topic!r} has no writable queue", advice="check the topic's permission")
-        if route.unknown and (row.message.order_key or row.message.lite_topic):
+        if route.unknown and queue_key(row.message, route.sys_flag):
             raise keys_are_unplaced(route.topic, *route.unknown)
-        if route.missing and (queue := self._target(route.write_queues, route.key_queues, row)) in route.missing:
+        if route.missing and (queue := self._target(route, row)) in route.missing:
             raise group_is_down(queue.group)
 
-    def _target(self, queues: tuple[Queue, ...], keyed: tuple[Queue, ...], row: _Row) -> Queue:
-        if key := row.message.order_key or row.message.lite_topic:
-            return pick_by_key(keyed, key)
+    def _target(self, route: Route, row: _Row) -> Queue:
+        if key := queue_key(row.message, route.sys_flag):
+            return pick_by_key(route.key_queues, key)
+        queues = route.write_queues
         if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
         group = self._group(queues, row)
@@ -615,11 +617,7 @@ class Relay:
         refused_by = self._refused_by.setdefault(row.number, set())
         refused_by.add(refused.group)
         route = await self._instance.routes.refresh(refused.topic)
-        if (
-            route is not None
-            and route.write_queues
-            and self._target(route.write_queues, route.key_queues, row).group not in refused_by
-        ):
+        if route is not None and route.write_queues and self._target(route, row).group not in refused_by:
             return True
         del self._refused_by[row.number]
         return False

@@ -1,7 +1,8 @@
 """Where the queues ended when a loss was accepted, for the consumers whose subscriptions were lost too.
 
 The broker cannot tell those from new consumers. So for a while, every consumer group without an offset starts no later
-than there, and misses nothing that was sent between the recovery and its return.
+than there, and misses nothing that was sent between the recovery and its return. No wall clock is involved: the log has
+the position, until one leader has waited long enough.
 """
 
 from __future__ import annotations
@@ -13,58 +14,71 @@ import trio
 
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.admission import Admission
-from broker.log.requests import Refused
-from broker.metadata.row_kinds import RECOVERED_AT, REWOUND_AT
+from broker.metadata.ops import Op
+from broker.metadata.row_kinds import DOUBTED_FOR, RECOVERED_TO, RESOLVED_FOR
 from broker.slices import Sliced
 from broker.store.errors import StoreError
+from broker.store.message_store import MessageStore
 from broker.topics.queue import Queue
-from broker.topics.resolver import Queues
 
 __all__ = ["RecoveredEnds"]
 
 log = logging.getLogger(__name__)
 
-RETURN_MS: Final = 600_000
+RETURN_S: Final = 600.0
 """How long after a recovery running consumers are expected back. RocketMQ's clients need about a minute."""
 
 
 class RecoveredEnds(Component):
-    def __init__(self, admission: Admission, queues: Queues) -> None:
+    def __init__(self, admission: Admission, store: MessageStore) -> None:
         self._admission = admission
-        self._queues = queues
-        self.by_key: dict[int, int] = {}
-        """A queue that is not listed is newer than the recovery, or has not been looked up yet."""
-        self._term_began: tuple[int, float] | None = None
-        """In log time and on the monotonic clock, so that a clock that leaps forward does not end the wait."""
+        self._store = store
+        self._by_key: dict[int, int] = {}
+        """By physical queue. One that is not listed was empty or absent, or has not been looked up yet."""
+        self._until_s = 0.0
 
     @property
     def apply(self) -> bool:
-        """Whether consumers are still expected back. The time counts from when the last logical queue has resumed."""
-        rows, now_ms = self._admission.view.tables.rows, self._admission.log_time()
-        if (recovered_ms := rows.single(RECOVERED_AT)) is None:
-            return False
-        if self._term_began is not None:
-            now_ms = min(now_ms, self._term_began[0] + round((trio.current_time() - self._term_began[1]) * 1000))
-        return now_ms < max(recovered_ms, rows.single(REWOUND_AT) or 0) + RETURN_MS
+        """Whether consumers are still expected back."""
+        return bool(self._admission.view.tables.rows.single(RECOVERED_TO))
+
+    def first_ops(self) -> list[Op]:
+        """Return the ops that note a loss. If consumers have yet to return after an earlier one, that one counts."""
+        return [] if self.apply else [RECOVERED_TO.put(max(1, self._store.log.last.end))]
+
+    def restart_wait(self) -> None:
+        self._until_s = trio.current_time() + RETURN_S
 
     def of(self, queue: Queue) -> int:
-        """Return a queue's end at the recovery, or its first offset if that is unknown."""
-        return max(queue.bounds()[0], self.by_key.get(queue.key, 0))
+        """Return a queue's end at the recovery, or at its arrival since. If that is unknown, the result is lower."""
+        (first, end), tail = queue.bounds(), queue.tail
+        return max(first, end - (tail.bounds()[1] - self._by_key.get(tail.key, 0)))
 
     @leader_task
-    async def find_all(self) -> None:
-        recovered_ms = self._admission.view.tables.rows.single(RECOVERED_AT)
-        if recovered_ms is None:
+    async def run_term(self) -> None:
+        if not (position := self._admission.view.tables.rows.single(RECOVERED_TO)):
             return
-        self._term_began = self._admission.log_time(), trio.current_time()
-        async for topic in Sliced(self._admission.state.topics.all() if self.apply else (), 64):
-            async for queue in Sliced(self._queues.served(topic), 16):
+        self.restart_wait()
+        async for topic in Sliced(self._admission.state.topics.all(), 64):
+            async for key in Sliced(topic.keys(), 16):
                 try:
-                    self.by_key[queue.key] = await queue.offset_at(recovered_ms)
-                except (LookupError, OSError, Refused, StoreError) as error:
+                    if end := await self._store.queues.offset_at_position(key, position):
+                        self._by_key[key] = end
+                except (LookupError, OSError, StoreError) as error:
                     log.warning("cannot find where a queue ended", extra={"topic": topic.name, "error": str(error)})
+        while trio.current_time() < self._until_s:
+            await trio.sleep_until(self._until_s)
+            if self._has_doubts():
+                self.restart_wait()
+        await self._admission.apply([RECOVERED_TO.put(0)])
+        self._by_key.clear()
+
+    def _has_doubts(self) -> bool:
+        """Return whether logical queues have yet to resume."""
+        rows = self._admission.view.tables.rows
+        is_resolved = (rows.single(RESOLVED_FOR) or 0) >= (rows.single(DOUBTED_FOR) or 0)
+        return bool(self._admission.state.topics.logical) and not is_resolved
 
     @on_term_end
     def end_term(self) -> None:
-        self.by_key.clear()
-        self._term_began = None
+        self._by_key.clear()

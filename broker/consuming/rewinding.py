@@ -6,7 +6,7 @@ them. A reset redirects it, and fences its commits. Pop consumers keep no positi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from broker.consuming.cursor import Cursors
@@ -46,7 +46,7 @@ class RecoveryRewind(Component):
         self._subscriptions = subscriptions
         self._cursors = cursors
         self._queues = queues
-        self._ends = ends
+        self.ends = ends
 
     @leader_task
     async def rewind(self) -> None:
@@ -62,17 +62,11 @@ class RecoveryRewind(Component):
         await self._admission.settle()
         await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
 
-    @property
-    def is_recent(self) -> bool:
-        """Whether the consumers of the previous recovery are still expected back."""
-        return self._ends.apply
-
-    async def rewind_queues(self, topic: Topic, ends: Mapping[int, int]) -> None:
-        """Do the same for logical queues in doubt, before they resume. `ends` are their ends, by number."""
-        for number, end in ends.items():
-            self._ends.by_key.setdefault(key_of(topic.tid, number), end)
+    async def rewind_queues(self, topic: Topic, queues: Sequence[int]) -> None:
+        """Do the same for logical queues in doubt, before they resume."""
+        self.ends.restart_wait()
         async for group in Sliced(self._state.groups.all(), 64):
-            await self._reset(group, self._positions(group, topic, ends, self._state.offsets.of_group(group.gid)))
+            await self._reset(group, self._positions(group, topic, queues, self._state.offsets.of_group(group.gid)))
         await self._admission.apply([REWOUND_AT.put(self._admission.log_time())])
 
     def rewind_unknown(
@@ -84,14 +78,14 @@ class RecoveryRewind(Component):
         Raises the errors of `Admission.put_ops`.
         """
         group, topic, number = place
-        info = self._admission.view.topic(topic.encode()) if self._ends.apply else None
+        info = self._admission.view.topic(topic.encode()) if self.ends.apply else None
         if info is None or not 0 <= number < info.queue_count:
             return
         queue, gid = self._queues.find(key_of(info.tid, number)), self._admission.ensure_group(group).gid
         if queue is None or self._admission.committed(gid, queue.key) is not None:
             return
         self._subscriptions.ensure(group, topic, Usage(), "client")
-        end = self._ends.of(queue)
+        end = self.ends.of(queue)
         is_held = self._admission.view.tables.rows.get(HOLDS, (gid, queue.key)) is not None
         if is_held or (pulled_from is not None and pulled_from <= end):
             return  # it has started in this store, and has read nothing that was lost

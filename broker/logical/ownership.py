@@ -30,7 +30,7 @@ from broker.log.admission import Admission
 from broker.logical.moves import HandOver, Moves
 from broker.metadata.ops import LEVEL_OF, ConfigPut, LogicalTopicPut, Op, TopicPut, key_of
 from broker.metadata.queue_mapping import OPEN, Chain, ChainItem, QueueMapping, decided, read_chain, shortened
-from broker.metadata.row_kinds import DOUBTED_FOR, OTHER_GROUPS, RECOVERED_AT, RESOLVED_FOR
+from broker.metadata.row_kinds import DOUBTED_FOR, OTHER_GROUPS, RESOLVED_FOR
 from broker.metadata.topics import LogicalTopic, Topic
 from broker.peers import Peers
 from broker.replication.base import ReplicatorError
@@ -147,8 +147,7 @@ class OwnershipCheck(Component):
                 yield OTHER_GROUPS.put({})
             if tables.settings.get("maintenanceNode"):  # a new machine may get that name
                 yield ConfigPut("maintenanceNode", "", "recovered")
-            if not self._rewind.is_recent:
-                yield RECOVERED_AT.put(self._admission.log_time())
+            yield from self._rewind.ends.first_ops()
             yield DOUBTED_FOR.put(loss)
 
     def _within_copies(self, info: LogicalTopic) -> tuple[QueueMapping, int]:
@@ -271,17 +270,13 @@ class OwnershipCheck(Component):
         }
         if resuming := sorted((await self._owners.topic(topic)).mapping.doubted - waiting.keys()):
             info = await self._owners.topic(topic)
-            await self._rewind.rewind_queues(info, {queue: self._end_of(info, queue) for queue in resuming})
+            await self._rewind.rewind_queues(info, resuming)
             info = await self._owners.topic(topic)
             mapping = replace(info.mapping, leaving=info.mapping.leaving.difference(resuming))
             await self._admission.apply([info.changed(mapping)])
             log.info("logical queues resumed", extra={"topic": topic, "queues": resuming})
         for problem in waiting.values():
             raise _unavailable(problem)
-
-    def _end_of(self, info: LogicalTopic, queue: int) -> int:
-        stored = self._admission.view.next_offset(key_of(info.tid, info.mapping.chains[queue][-1].queue))
-        return info.mapping.end(queue, stored)
 
     async def _grow(self, topic: str, total: int, reports: Mapping[str, _Report], claims: Mapping[int, _Claim]) -> None:
         """Restore the topic and its number of queues, and create those of the new queues that nobody has."""

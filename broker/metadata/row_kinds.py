@@ -42,7 +42,7 @@ __all__ = [
     "LOCK_SILENCE",
     "MEMBER_SILENCE",
     "OTHER_GROUPS",
-    "RECOVERED_AT",
+    "RECOVERED_TO",
     "REDRIVEN",
     "RESOLVED_FOR",
     "REWOUND_AT",
@@ -188,8 +188,8 @@ REWOUND_AT: Final = SingleRow("recovery", "rewound at", NUMBER)
 """The log time by which that was done. Fences up to then do not expire, because an old position would skip messages."""
 DOUBTED_FOR: Final = SingleRow("recovery", "doubted", NUMBER)
 """The term of the last accepted loss. Its leader writes this first, after it has put the logical queues in doubt."""
-RECOVERED_AT: Final = SingleRow("recovery", "recovered at", NUMBER)
-"""The log time of that entry, or of the first one if several losses followed each other within minutes."""
+RECOVERED_TO: Final = SingleRow("recovery", "recovered to", NUMBER)
+"""Where the log ended before that entry, while consumers are expected back. Otherwise 0."""
 RESOLVED_FOR: Final = SingleRow("recovery", "resolved", NUMBER)
 """The term of that loss, once the logical queues' owners are known."""
 
@@ -241,7 +241,7 @@ SINGLE_ROWS: Final = (
     HIGHEST_OLD_TOPIC,
     OTHER_GROUPS,
     KEY_TIME,
-    RECOVERED_AT,
+    RECOVERED_TO,
     RESOLVED_FOR,
     REWOUND_AT,
     REWOUND_FOR,

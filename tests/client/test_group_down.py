@@ -37,6 +37,7 @@ async def by_outbox(sim, mq, key, folder):
     with closing(sqlite3.connect(folder / key)) as db:
         outbox.create(db)
         with db:
+            outbox.put(db, Message.of("t", "no key"))
             outbox.put(db, Message.of("t", key, order_key=key))
     async with outbox.open_relay(mq, folder / key) as relay:
         await relay.drain()
@@ -65,7 +66,7 @@ async def test_a_sender_that_starts_during_an_outage_keeps_keys_in_their_queues(
                 nursery.start_soon(send, sim, mq, key, tmp_path)
             await restart_with(sim, A, B, after=3)
     async with sim.client() as mq, mq.pull() as reader:
-        found = {message.text: message.queue async for message in reader.iterate("t")}
+        found = {message.text: message.queue async for message in reader.iterate("t") if message.text in KEYS}
     assert found == {key: pick_by_key(QUEUES, key) for key in KEYS}
 
 
@@ -107,6 +108,36 @@ async def test_a_replica_group_with_unknown_queues_holds_up_keys_for_a_minute(si
             await mq.send("t", "x", order_key="k")
         await trio.sleep(KEYED_S)
         assert (await mq.send("t", "x", order_key="k")).queue.group == A
+
+
+@two_groups
+async def test_half_a_topic_is_neither_iterated_nor_replaced(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2)
+        await mq.admin.create_topic("q", queues=2, groups=[B])
+        await trio.sleep(0.5)
+    await restart_with(sim, A)
+    async with sim.client() as mq, mq.pull() as reader:
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            await anext(aiter(reader.iterate("t")))
+        with pytest.raises(NoRoute, match="broker-b is down"):
+            await Placement.of(mq.admin.session, "q")
+
+
+@two_groups
+async def test_the_outbox_keeps_the_keys_of_a_compacted_topic_in_their_queues(sim, tmp_path):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2, compacted=True)
+        with closing(sqlite3.connect(tmp_path / "db")) as db, db:
+            outbox.create(db)
+            for key in KEYS:
+                outbox.put(db, Message.of("t", key, keys=[key]))
+        with simulated_tools():
+            async with outbox.open_relay(mq, tmp_path / "db") as relay:
+                await relay.drain()
+        async with mq.pull() as reader:
+            found = {message.text: message.queue async for message in reader.iterate("t")}
+    assert found == {key: pick_by_key(QUEUES, key) for key in KEYS}
 
 
 @two_groups

@@ -187,7 +187,9 @@ async def lose_three_messages(sim, mq, survivor):
 
 
 @pytest.mark.parametrize("mode", ["subscribe", "pop"])
-@pytest.mark.parametrize(("sent", "then"), [(2, ""), (8, ""), (8, "clock leap"), (8, "recovery")])
+@pytest.mark.parametrize(
+    ("sent", "then"), [(2, ""), (8, ""), (8, "clock leap"), (8, "recovery"), (8, "clock leap, recovery")]
+)
 @in_cluster
 async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mode, sent, then):
     received = []
@@ -210,11 +212,11 @@ async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mod
             sim.net.partition(host, survivor.ip)
             await survivor.start()
             await trio.sleep(3)
-            if then == "clock leap":
+            if "clock leap" in then:
                 survivor.clock.jump_ms = 3_600_000
             for _ in range(sent):
                 await mq.send("jobs", "new")
-            if then == "recovery":
+            if "recovery" in then:
                 await trio.sleep(1)
                 await survivor.kill()
                 await recover(survivor)
@@ -283,14 +285,14 @@ async def test_a_recovery_ends_maintenance(sim):
 
 @in_cluster
 async def test_a_group_that_is_new_long_after_a_recovery_starts_at_the_end(sim):
-    with patch("broker.topics.queue.YOUNG_BYTES", 0), patch("broker.consuming.recovered_ends.RETURN_MS", 5_000):
+    with patch("broker.topics.queue.YOUNG_BYTES", 0), patch("broker.consuming.recovered_ends.RETURN_S", 5):
         async with sim.client() as mq:
             survivor = await outdated_store(sim, mq)
             await lose_three_messages(sim, mq, survivor)
             await survivor.start()
             await trio.sleep(3)
             await mq.send("jobs", "earlier")
-            await trio.sleep(5)
+            await trio.sleep(20)
             async with mq.subscribe("jobs", group="g", start=Start.LAST) as jobs:
                 await trio.sleep(1)
                 await mq.send("jobs", "later")
@@ -354,7 +356,7 @@ async def test_messages_in_flight_are_delivered_again_when_the_arrival_of_their_
 
 
 @with_logical_queues
-async def test_consumers_of_logical_queues_whose_subscriptions_are_lost_miss_nothing_new(cluster, mq, place):
+async def test_consumers_of_logical_queues_whose_subscriptions_are_lost_twice_miss_nothing_new(cluster, mq, place):
     sim, received = cluster.sim, {"subscribe": [], "pop": []}
     host, worker = sim.worker(1)
 
@@ -379,6 +381,8 @@ async def test_consumers_of_logical_queues_whose_subscriptions_are_lost_miss_not
             await trio.sleep(18)
             for _ in range(3):
                 await mq.send("t", "new")
+            await lost_moves.recover_from(sim, {group: lost_moves.copy_of(sim, group) for group in sim.groups})
+            await trio.sleep(18)
             sim.net.heal()
             await trio.sleep(70)
             nursery.cancel_scope.cancel()

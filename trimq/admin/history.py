@@ -283,7 +283,7 @@ class HistoryAdmin(AdminBase):
 
         check_group(group)
         await in_parallel(offsets, check)
-        await in_parallel(offsets.items(), lambda each: api.commit(group, *each))
+        await in_parallel(offsets.items(), lambda each: api.commit(group, *each, set_back=True))
         # Tools find a consumer group by the route of its retry topic, which brokers register a moment later.
         with anyio.move_on_after(1 if offsets else 0):
             while await self._instance.namesrv.route(retry_topic(group)) is None:  # noqa: ASYNC110

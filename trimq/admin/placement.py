@@ -125,6 +125,8 @@ class Placement:
                         advice="choose another name, or delete the topic there",
                     )
                 details.append(config.mappingDetail)
+        if not details:
+            await session.require_all(topic=topic)  # it may exist in a replica group that is down
         claims = Counter(queue for detail in details for queue in detail.hostedQueues)
         total = max((detail.totalQueues for detail in details), default=0)
         if unclear := [str(queue) for queue in range(total) if claims[queue] != 1]:

@@ -21,7 +21,7 @@ from trimq.errors import BadRequest, NoRoute, keys_are_unplaced
 from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key
 from trimq.message.names import LOGICAL_GROUP, check_topic
 
-__all__ = ["Partitioner", "Partitioners"]
+__all__ = ["Partitioner", "Partitioners", "queue_key"]
 
 ROUTE_WAIT_S = 2.0
 """How long a send waits for a route, which is enough for brokers that are registering. If no broker is a leader at all,
@@ -34,6 +34,13 @@ PROVISIONAL_S = 60.0
 
 TURN_MIN = 32
 """The minimum number of messages that a queue receives before the next one's turn, unless a request is sent first."""
+
+
+def queue_key(message: Message, sys_flag: int) -> str | None:
+    """Return the key that selects the queue: the lite topic or order key, or else the keys in a compacted topic."""
+    if message.order_key is None and sys_flag & COMPACTED_FLAG and message.keys:
+        return " ".join(message.keys)
+    return message.lite_topic or message.order_key
 
 
 class Partitioner:
@@ -118,10 +125,7 @@ class Partitioner:
         return self.current
 
     def key_of(self, message: Message) -> str | None:
-        """Return the key that selects the queue: the lite topic or order key, or else the keys in a compacted topic."""
-        if message.order_key is None and self.compacted and message.keys:
-            return " ".join(message.keys)
-        return message.lite_topic or message.order_key
+        return queue_key(message, self.sys_flag)
 
     def choose(self, message: Message) -> Queue:
         """Return the queue for the message's key, or the current queue if it has none. Raises `NoRoute`."""

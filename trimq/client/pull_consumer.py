@@ -551,6 +551,7 @@ class Replay(AsyncIterator[Received]):
 
     async def _open(self) -> list[_Run]:
         runs = []
+        await self._api.require_all(self._topic)
         queues = await self._consumer.queues(self._topic)
         wanted = await _narrowed(self._api, queues, self._wanted, self._key)
         for queue in queues:

@@ -163,6 +163,10 @@ class BrokerApi:
             commit_ext(consumer_group, queue, offset, set_back, uid),
         )
 
+    async def require_all(self, topic: str) -> None:
+        """Raise `NoRoute` if a replica group is down, whose queues the topic's route then lacks."""
+        await self._instance.namesrv.require_all(topic)
+
     async def end_offset(self, queue: Queue) -> int:
         """Return the offset after the newest message."""
         header = GetMaxOffsetHeader(topic=queue.topic, queue_id=queue.id, bname=queue.group)
