@@ -417,8 +417,7 @@ class App:
             workers = {task: TaskWorker(task, client) for task in self._tasks}
             steps: list[_SetupStep] = [worker.set_up for worker in workers.values()]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
-            if unfinished := [step for step in steps if not await step()]:
-                (await stack.enter_async_context(open_background())).start_soon(_finish_setup, unfinished)
+            await stack.enter_async_context(_set_up(steps))
             handlers = {
                 name: (self._dispatcher(group, readers[name], run, workers), group.concurrency)
                 for name, group in self._groups.items()
@@ -457,9 +456,9 @@ class App:
         """Set up the tasks' topics, and send the rows of an outbox, as `trimq.outbox.open_relay` does."""
         async with nullcontext() if self._runs else self.sending():
             client = self._current_run().client
-            for task in self._tasks:
-                await task.topic_in(client).prepare()
-            async with open_relay(client, os.fspath(database)) as relay:
+            client.instance.loop.require_current()
+            steps = [task.topic_in(client).declare for task in self._tasks]
+            async with _set_up(steps), open_relay(client, os.fspath(database)) as relay:
                 yield relay
 
     @asynccontextmanager
@@ -739,8 +738,16 @@ def _declared_topic(group: _Group, message: Received) -> str:
     raise LookupError(f"the consumer group has no handler for topic {message.topic!r}")
 
 
+@asynccontextmanager
+async def _set_up(steps: Sequence[_SetupStep]) -> AsyncIterator[None]:
+    """Run the steps. During the block, repeat those that a replica group has missed, until it is back."""
+    unfinished = [step for step in steps if not await step()]
+    async with open_background() as tasks:
+        tasks.start_soon(_finish_setup, unfinished)
+        yield
+
+
 async def _finish_setup(steps: Sequence[_SetupStep]) -> None:
-    """Repeat the steps that a replica group has missed, until it is back."""
     for step in steps:
         while True:
             await anyio.sleep(SETUP_RETRY_S)

@@ -426,7 +426,7 @@ class Relay:
         """The number of batches per replica group, for choosing its queues round-robin."""
         self._refused_by: dict[int, set[str]] = {}
         """For each row number, the replica groups that have rejected the row."""
-        self._unroutable: dict[str, NoRoute] = {}
+        self._unroutable: dict[str, TrimqError] = {}
         """Topics whose rows are skipped until `_reroute_at`, and why."""
         self._reroute_at = 0.0
         self._wake = anyio.Event()
@@ -555,13 +555,15 @@ class Relay:
                 self.sent += 1
                 self.duplicates += receipt.duplicate
 
+        started = anyio.current_time()
         ended, failures = list[tuple[_Row, str | None]](), list[TrimqError]()
         async with anyio.create_task_group() as tasks:
             for row in head, *takewhile(may_follow, others):
                 tasks.start_soon(send, row)
         await self._with_db(_end_keyed, ended)
-        if failures:
-            raise failures[0]
+        if failures:  # the other topics get as much time as this attempt may have taken
+            self._unroutable[head.message.topic] = failures[0]
+            self._reroute_at = anyio.current_time() + max(RETRY_S, anyio.current_time() - started)
 
     async def _routed_rows(self) -> tuple[Route, list[_Row]] | None:
         """Return the route of the first writable topic and the oldest rows from there on, or None if there are none.

@@ -18,6 +18,12 @@ class RememberedKey(NamedTuple):
     until_ms: int
     """On the clock of `KEY_TIME`."""
     rows: tuple[StoredRow, ...]
+    is_copy: bool = False
+    """Whether another replica group has handed it over. It then counts for that one's limit."""
+
+    @property
+    def weight(self) -> int:
+        return 0 if self.is_copy else len(self.rows)
 
 
 class KeyPlacement(NamedTuple):

@@ -261,3 +261,28 @@ async def test_an_order_key_moves_to_added_queues_at_the_same_time_with_and_with
             assert (await mq.send("t", "x", order_key=key, idempotency_key=f"{key}{step}")).queue == plain.queue
         if not step:
             await mq.admin.update_topic("t", queues=5)
+
+
+@in_cluster(idempotency_keys_max=100)
+async def test_keys_that_are_handed_over_take_no_room_from_new_ones(cluster, mq):
+    await send_all(mq, map(str, range(60)))
+    await mq.admin.update_topic("t", queues=8)
+    await trio.sleep(KEYED_S + 31)
+    receipts = await send_all(mq, map(str, range(70)))
+    assert [each.duplicate for each in receipts] == [True] * 60 + [False] * 10
+
+
+def test_a_key_without_room_holds_up_no_other_topic_of_the_outbox(tmp_path):
+    @in_cluster(groups=1, idempotency_keys_max=2)
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("u")
+        await send_all(mq, ["first"])
+        with closing(sqlite3.connect(tmp_path / "db")) as db, db:
+            outbox.create(db)
+            outbox.put(db, Message.of("t", "waits", idempotency_key="second"))
+            outbox.put(db, Message.of("u", "passes"))
+        async with outbox.open_relay(mq, tmp_path / "db"):
+            await trio.sleep(20)
+        assert (await stored(mq), await stored(mq, "u")) == (["first"], ["passes"])
+
+    scenario()

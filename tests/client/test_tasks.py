@@ -18,7 +18,7 @@ from tests.spec.deployment import SECRET, SEGMENT_BYTES, Setup
 from trimq import DeadLetter, Received, RetryPolicy, Start
 from trimq.admin.accounts import rights_of
 from trimq.app import App, JobFailed, injected
-from trimq.errors import BadRequest, Denied
+from trimq.errors import BadRequest, Denied, Disconnected
 from trimq.tasks.waiting import ResultReader
 
 QUICK = RetryPolicy(max_attempts=3, delays=[0.1])
@@ -319,6 +319,25 @@ async def test_a_worker_that_could_not_store_results_does_not_start(cluster, mq)
     with pytest.raises(Denied, match="--send bill-results"):
         async with shop(partial(cluster.connect, "shop"))[0].open():
             pass
+
+
+@pytest.mark.parametrize("has_topic", [False, True])
+def test_a_caller_stops_waiting_when_its_application_stops(has_topic):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        app, bill, _ = shop(cluster.connect)
+        if has_topic:
+            await mq.admin.create_topic("bill-results")
+
+        async def wait(job):
+            with pytest.raises(Disconnected, match="has stopped"):
+                await result_of(job, 5)
+
+        async with trio.open_nursery() as nursery, app.sending():
+            nursery.start_soon(wait, await bill.send(1))
+            await trio.sleep(1)
+
+    scenario()
 
 
 async def kept(mq, topic="bill"):

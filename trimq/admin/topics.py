@@ -29,6 +29,7 @@ from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
     KEEP_BYTES,
+    KEEP_FOR_GROUP,
     KEEP_TIME,
     KEEP_UNTIL_DONE,
     TopicConfig,
@@ -530,6 +531,8 @@ class TopicAdmin(AdminBase):
         wanted = _limits(age, queue_size)
         if until_done is not None:
             wanted[KEEP_UNTIL_DONE] = "true" if until_done else "off"
+        if until_done is False:
+            wanted[KEEP_FOR_GROUP] = "off"
         if not wanted:
             raise BadRequest(_LIMITS_EXPECTED)
         attributes = ",".join(f"-{key}" if value == "off" else f"+{key}={value}" for key, value in wanted.items())

@@ -100,6 +100,12 @@ class DeclaredTopic:
         if spec.kept_for is not None and not {KEEP_UNTIL_DONE, KEEP_FOR_GROUP} <= config.attributes.keys():
             edits = f"+{KEEP_UNTIL_DONE}=true,+{KEEP_FOR_GROUP}={spec.kept_for}"
             await put_config(session, group, config, attributes=edits)
+        elif spec.kept_for not in (None, other := config.attributes.get(KEEP_FOR_GROUP)) and not self._exists:
+            log.warning(
+                "a task's topic is kept for another consumer group. If you have renamed the group, restart after:"
+                " trimq topic retention TOPIC --until-done off",
+                extra={"topic": spec.name, "group": other},
+            )
         self._checked[group] = anyio.current_time()
 
     @contextmanager

@@ -22,7 +22,7 @@ from trimq.client.model import EVERYTHING, Queue, Received
 from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer
 from trimq.client.routes import Route
 from trimq.client.timing import Backoff
-from trimq.errors import Denied, TrimqError
+from trimq.errors import Denied, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.tasks.results import Outcome
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -53,7 +53,7 @@ class _Waiter:
     outcome: Outcome | None = None
     is_fresh: bool = False
     """Whether the outcome was stored during the wait."""
-    denied: Denied | None = None
+    failure: TrimqError | None = None
 
 
 class ResultReader:
@@ -68,8 +68,17 @@ class ResultReader:
         """Each event is set once the queue's reading has its start offset."""
         self._expected: dict[str, set[Queue]] = {}
         """The jobs that have no result yet in these queues, which have been read since before they were sent."""
-        self._finding = anyio.Lock()
+        self._finding = anyio.Lock(fast_acquire=True)
         self._lookups, self._repeats = anyio.Semaphore(LOOKUPS_MAX), anyio.Semaphore(1)
+        self._is_closed = False
+        client.instance.tasks.start_soon(self._end_with_client)
+
+    async def _end_with_client(self) -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            self._is_closed = True
+            self._fail_waiters(Disconnected("the application has stopped", advice="get the result with task.job(id)"))
 
     def expect(self, job: str) -> None:
         """Note a job that is about to be sent, so that waiting for it needs no lookup."""
@@ -79,14 +88,14 @@ class ResultReader:
                 del self._expected[next(iter(self._expected))]
 
     async def wait(self, job: str) -> Outcome:
-        """Return a job's outcome, however long that takes. Raises `Denied`."""
+        """Return a job's outcome, however long that takes. Raises `Denied`, or `Disconnected` at the close."""
         waiter = _Waiter(job, self._expected.pop(job, set()))
         self._waiters.setdefault(job, []).append(waiter)
         try:
             async with anyio.create_task_group() as tasks:
                 while True:
                     route, waiter.changed = await self._route(), anyio.Event()
-                    if waiter.denied is not None or await self._has_ended(waiter, route):
+                    if route is None or waiter.failure is not None or await self._has_ended(waiter, route):
                         break
                     self._search(waiter, route, tasks)
                     with anyio.move_on_after(CHECK_S):
@@ -96,24 +105,23 @@ class ResultReader:
             self._waiters[job].remove(waiter)
             if not self._waiters[job]:
                 del self._waiters[job]
-        if waiter.denied is not None:
-            raise waiter.denied
+        if waiter.failure is not None:
+            raise waiter.failure
         assert waiter.outcome is not None
         return waiter.outcome
 
-    async def _route(self) -> Route:
-        """Return the cached route, once the first worker has created the topic."""
-        while (route := self._routes.known(self._topic) if self._followed else None) is None:
-            async with self._finding:
-                if self._followed and self._routes.known(self._topic):
-                    continue
+    async def _route(self) -> Route | None:
+        """Return the route once the first worker has created the topic, or None once the client is closed."""
+        async with self._finding:
+            while not self._is_closed:
+                if self._followed and (route := self._routes.known(self._topic)):  # following keeps it fresh
+                    return route
                 with suppress(TrimqError):
-                    route = await self._routes.refresh(self._topic)
-                if route is not None:
-                    self._start_following(route)
-                    break
+                    if route := await self._routes.refresh(self._topic):
+                        self._start_following(route)
+                        return route
                 await anyio.sleep(FIND_S)
-        return route
+        return None
 
     async def _has_ended(self, waiter: _Waiter, route: Route) -> bool:
         """An old error does not count until every replica group has been searched for the success of a redrive."""
@@ -137,7 +145,7 @@ class ResultReader:
 
     async def _keep_looking(self, waiter: _Waiter, group: str, queues: Collection[Queue]) -> None:
         for queue in queues:
-            await self._followed[queue].wait()
+            await self._followed.get(queue, anyio.Event()).wait()  # it is missing only after the close
         backoff, pauses = Backoff(self._client.instance.rng), iter(LOOK_AGAIN_S)
         while not waiter.searched.issuperset(queues):
             if await self._look_up(waiter, group, self._lookups):
@@ -171,9 +179,12 @@ class ResultReader:
     def _failed(self, error: TrimqError) -> None:
         log.debug("cannot read results", extra={"topic": self._topic, "error": error})
         if isinstance(error, Denied):
-            for waiter in (waiter for waiters in self._waiters.values() for waiter in waiters):
-                waiter.denied = error
-                waiter.changed.set()
+            self._fail_waiters(error)
+
+    def _fail_waiters(self, error: TrimqError) -> None:
+        for waiter in (waiter for waiters in self._waiters.values() for waiter in waiters):
+            waiter.failure = error
+            waiter.changed.set()
 
     def _deliver(self, message: Received, *, is_fresh: bool) -> None:
         """Pass a result to its callers. A success stands, because a redriven job may have failed before."""
@@ -187,7 +198,7 @@ class ResultReader:
 
     def _start_following(self, route: Route) -> None:
         for queue in route.read_queues:
-            if queue not in self._followed:
+            if queue not in self._followed and not self._is_closed:
                 self._followed[queue] = anyio.Event()
                 self._client.instance.tasks.start_soon(self._follow, queue)
 

@@ -71,10 +71,11 @@ class Keys(Component):
                 Reason.KEYS_FULL.ext,
             )
 
-    def remember(self, tid: int, digest: str, rows: Sequence[StoredRow], for_ms: int) -> Op:
+    def remember(self, tid: int, digest: str, rows: Sequence[StoredRow], for_ms: int, *, is_copy: bool = False) -> Op:
         """Count a new key, and return the op that stores it. The caller must write that in the same step."""
-        self._count(tid, digest, len(rows), for_ms)
-        return KEYS.put((tid, digest), RememberedKey(self._now_ms() + for_ms, tuple(rows)))
+        key = RememberedKey(self._now_ms() + for_ms, tuple(rows), is_copy)
+        self._count(tid, digest, key.weight, for_ms)
+        return KEYS.put((tid, digest), key)
 
     def _count(self, tid: int, digest: str, messages: int, for_ms: int) -> None:
         heappush(self._due, (trio.current_time() + for_ms / 1000, tid, digest, messages))
@@ -107,7 +108,7 @@ class Keys(Component):
         self.end_term()
         for number, (tid, digest) in enumerate(self._admission.view.tables.rows.keys(KEYS), 1):
             if (key := self.get(tid, digest)) is not None:
-                self._count(tid, digest, len(key.rows), self.left_ms(key))
+                self._count(tid, digest, key.weight, self.left_ms(key))
             if number % SLICE == 0:
                 await trio.lowlevel.checkpoint()
         self._is_loaded = True

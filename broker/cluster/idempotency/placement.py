@@ -206,7 +206,7 @@ class Placements(Component):
                 if not self._keys.is_loaded:
                     raise _unavailable("the new leader is still counting them")
                 if self._keys.get(self._topic(topic.tid).tid, digest) is None:
-                    self._admission.put_ops([self._keys.remember(topic.tid, digest, rows, left_ms)])
+                    self._admission.put_ops([self._keys.remember(topic.tid, digest, rows, left_ms, is_copy=True)])
             if not (start := page.next):
                 return
 

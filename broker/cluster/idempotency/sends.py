@@ -67,7 +67,7 @@ class OnceProcessor(Component):
         if (known := self._keys.get(topic.tid, digest)) is not None:
             self._counters.duplicates += len(known.rows)
             response.ok_frame = _frame(response, known.rows, is_duplicate=True)
-            if self._admission.state.rows.get(KEYS, (topic.tid, digest)) is not None:
+            if self._admission.state.rows.get(KEYS, (topic.tid, digest)) == known:
                 return response.ok_frame
             self._admission.put_ops([KEYS.put((topic.tid, digest), known)], responses=[response])  # it is in flight
             return None
