@@ -77,7 +77,7 @@ class RecoveredEnds(Component):
         """Return whether logical queues have yet to resume."""
         rows = self._admission.view.tables.rows
         is_resolved = (rows.single(RESOLVED_FOR) or 0) >= (rows.single(DOUBTED_FOR) or 0)
-        return bool(self._admission.state.topics.logical) and not is_resolved
+        return not is_resolved and any(topic.renumbers for topic in self._admission.state.topics.all())
 
     @on_term_end
     def end_term(self) -> None:

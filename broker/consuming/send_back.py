@@ -309,7 +309,8 @@ class SendBackProcessor(Component):
 
     def _delay(self, header: SendBackHeader, state: Redeliver) -> dict[str, str]:
         """Return the delay as properties: the consumer's, else the policy's, else one level per attempt."""
-        config, delay_ms = self._config, header.delay_ms
+        config = self._config
+        delay_ms = min(header.delay_ms, config.delay_levels_ms[-1])
         if delay_ms < 0:
             if header.delay_level or state.delay_s is None:
                 return {"DELAY": str(header.delay_level or FIRST_RETRY_LEVEL + state.attempts - 1)}

@@ -154,6 +154,7 @@ def corrected_due(record: Record, now: Now) -> int:
         return due_of(record)
     then, raw = stored_at(record), record.properties
     is_duration = any(properties.get(raw, name) is not None for name in (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS"))
+    is_duration |= record.reconsume_times > 0  # a retry
     if is_duration and then.wall_ms > now.wall_ms and not _number(record, b"TIMER_ROLL_TIMES"):
         return due_of(record)
     return due_of(record) + now.shift_ms - then.shift_ms

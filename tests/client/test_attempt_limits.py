@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from trimq import Retry, RetryPolicy, Start
-from trimq.app import _declare_policy
 from trimq.sim import SimSettings, Simulation, simulate
 
 one_node = simulate(seeds=1, settings=SimSettings(nodes=1, beat_ms=1_000, election_ms=10_000))
@@ -97,7 +96,7 @@ async def test_a_consumer_of_dead_letters_has_its_own_limit(sim: Simulation, kin
 async def test_an_app_sets_seventeen_attempts_for_an_existing_group(sim: Simulation) -> None:
     async with sim.client() as mq:
         await mq.admin.update_group("workers")
-        await _declare_policy(mq, "workers", RetryPolicy(max_attempts=17))
+        await mq.admin._declare_retry_policy("workers", RetryPolicy(max_attempts=17))
         assert not (await mq.admin.retry_policy("workers")).has_default_limit
 
 

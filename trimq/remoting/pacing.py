@@ -118,7 +118,12 @@ class Turns:
             trio.lowlevel.current_trio_token().run_sync_soon(self._wake)
 
     def _wake(self) -> None:
-        self.spent_s, self._is_waking = 0.0, False
+        self.spent_s = 0.0
         for _ in range(min(len(self._waiting), WOKEN_MAX)):
             heappop(self._waiting)[1].set()
+        trio.lowlevel.current_trio_token().run_sync_soon(self._woken)
+
+    def _woken(self) -> None:
+        """Runs in the same pass as the woken connections. Resetting the time there would give them twice as much."""
+        self._is_waking = False
         self._wake_soon()

@@ -78,7 +78,7 @@ class ResultReader:
             await anyio.sleep_forever()
         finally:
             self._is_closed = True
-            self._fail_waiters(Disconnected("the application has stopped", advice="get the result with task.job(id)"))
+            self._fail_waiters(None)
 
     def expect(self, job: str) -> None:
         """Note a job that is about to be sent, so that waiting for it needs no lookup."""
@@ -107,7 +107,8 @@ class ResultReader:
                 del self._waiters[job]
         if waiter.failure is not None:
             raise waiter.failure
-        assert waiter.outcome is not None
+        if waiter.outcome is None:
+            raise Disconnected("the application has stopped", advice="get the result with task.job(id)")
         return waiter.outcome
 
     async def _route(self) -> Route | None:
@@ -117,9 +118,10 @@ class ResultReader:
                 if self._followed and (route := self._routes.known(self._topic)):  # following keeps it fresh
                     return route
                 with suppress(TrimqError):
-                    if route := await self._routes.refresh(self._topic):
-                        self._start_following(route)
-                        return route
+                    await self._routes.refresh(self._topic)
+                if route := self._routes.known(self._topic):
+                    self._start_following(route)
+                    return route
                 await anyio.sleep(FIND_S)
         return None
 
@@ -181,7 +183,7 @@ class ResultReader:
         if isinstance(error, Denied):
             self._fail_waiters(error)
 
-    def _fail_waiters(self, error: TrimqError) -> None:
+    def _fail_waiters(self, error: TrimqError | None) -> None:
         for waiter in (waiter for waiters in self._waiters.values() for waiter in waiters):
             waiter.failure = error
             waiter.changed.set()
