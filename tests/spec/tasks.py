@@ -188,7 +188,15 @@ class Shop:
                 await self.mq.admin.extend_topic("bill")
             else:
                 await self.mq.admin.update_topic("bill", queues=self.queues)
+        await trio.sleep(self.rng.choice((0, 1)))
+        self.senders.append(await self.nursery.start(self._new_sender))  # it uses the new queues at once
         await self.repeat()
+
+    async def _new_sender(self, task_status: trio.TaskStatus[Task]) -> None:
+        app, bill = self.application()
+        async with app.sending():
+            task_status.started(bill)
+            await trio.sleep_forever()
 
     async def expire(self) -> None:
         """Let everything that is in the log now pass its retention, with or without workers."""
@@ -210,7 +218,7 @@ class Shop:
         rng, admin_of = self.rng, self.cluster.connect
         await self.cluster.wait_ready(self.sim.groups)
         (first, one), (second, other) = self.application(), self.application()
-        self.senders = one, other
+        self.senders = [one, other]
         steps = [self.order] * 4 + [self.start_worker, self.fail] * 2
         steps += [self.repeat, self.stop_worker, self.kill_worker, self.add_queues]
         program = [rng.choice(steps) for _ in range(STEPS)]
