@@ -518,6 +518,8 @@ class MessageStore:
         `any_hour` is an operator's request: it ignores `deleteWhen`, and believes the wall clock.
         """
         await self.forget_removed()  # finish what an earlier run could not
+        if not (self.log.sealed_segments() and len(self._snapshots) > 1):
+            await self._oldest_unfinished()  # it updates `kept`, and this run may end early
         infos = self.log.sealed_segments()
         if not infos:
             return 0
