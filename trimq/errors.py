@@ -213,6 +213,14 @@ def keys_are_unplaced(topic: str, *groups: str) -> NoRoute:
     )
 
 
+def topic_may_be_down(topic: str, groups: str) -> NoRoute:
+    """Return the error for a topic that must not be created yet, because that would move its order keys."""
+    return NoRoute(
+        f"topic {topic!r} may exist in replica group {groups}, which is down",
+        advice="start its brokers, or retry in a minute, when the topic can be created in another group",
+    )
+
+
 def no_name_server(*failures: str) -> NoRoute:
     """Return the error for when every name server has failed. `failures` are the individual error messages."""
     reason = "; ".join(failures) or "no address was given"

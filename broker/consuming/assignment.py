@@ -178,7 +178,8 @@ class AssignmentProcessor(Component):
             raise Refused(
                 ResponseCode.SERVICE_NOT_AVAILABLE, "this broker cannot reach any name server: try again later"
             )
-        return request.respond(response.code, response.remark, body=response.body)
+        ext = {"down": response.ext["down"]} if "down" in response.ext else {}
+        return request.respond(response.code, response.remark, ext, body=response.body)
 
     async def _routed_queues(self, topic: str, mode: str) -> list[_Queue] | None:
         """Return a topic's readable queues, sorted, or None if no name server responds or the topic is unknown."""

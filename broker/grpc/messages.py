@@ -36,7 +36,7 @@ from broker.replication.base import Gate
 from broker.server.access import Access
 from broker.topics.keys import KeyRouter, implied_key
 from trimq.env import Clock
-from trimq.errors import BadRequest, NoRoute, RecordError
+from trimq.errors import BadRequest, NoRoute, RecordError, topic_may_be_down
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.decisions import transaction_id
@@ -444,6 +444,10 @@ class Sending:
         """Fetch the topic's route. Raises `Refusal` if none is known, since a guess could break a key's order."""
         learn: Callable[[str, TopicRouteData, float], None] = self._keys.learn
         (response,) = yield [route_request(topic)]
+        if down := response.ext.get("down"):
+            if self._keys.keep(topic, trio.current_time()):
+                return ()
+            raise Refusal(Code.INTERNAL_SERVER_ERROR, str(topic_may_be_down(topic, down)))
         if response.code == ResponseCode.TOPIC_NOT_EXIST:
             learn = self._keys.learn_unknown
             (response,) = yield [route_request(DEFAULT_TOPIC)]

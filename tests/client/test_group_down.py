@@ -100,6 +100,41 @@ async def test_so_it_does_after_a_restart_of_the_name_server(sim, send, tmp_path
     assert found == {key: pick_by_key(QUEUES, key) for key in KEYS}
 
 
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@pytest.mark.parametrize("send", [by_producer, by_outbox, by_grpc])
+@two_groups
+async def test_a_topic_whose_only_replica_group_is_down_is_not_created_again(sim, send, is_forgotten, tmp_path):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2, groups=[B])
+        await trio.sleep(5)
+    await restart_with(sim, A)
+    if is_forgotten:
+        await sim.restart_name_server()
+        await trio.sleep(8)
+    with simulated_tools():
+        async with sim.client() as mq, trio.open_nursery() as nursery:
+            for key in KEYS:
+                nursery.start_soon(send, sim, mq, key, tmp_path)
+            await restart_with(sim, A, B, after=5)
+    async with sim.client() as mq, mq.pull() as reader:
+        found = {message.text: message.queue async for message in reader.iterate("t") if message.text in KEYS}
+    assert found == {key: pick_by_key(QUEUES[2:], key) for key in KEYS}
+
+
+@two_groups
+async def test_such_a_topic_is_created_elsewhere_after_a_minute(sim):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2, groups=[B])
+        await trio.sleep(0.5)
+    await restart_with(sim, A)
+    async with sim.client() as mq:
+        with pytest.raises(NoRoute, match="'t' may exist in replica group broker-b, which is down"), trio.fail_after(9):
+            await mq.send("t", "x")
+        assert (await mq.send("another", "x")).queue.group == A
+        await trio.sleep(KEYED_S)
+        assert (await mq.send("t", "x")).queue.group == A
+
+
 @two_groups
 async def test_a_replica_group_with_unknown_queues_holds_up_keys_for_a_minute(sim):
     await forget_a_replica_group(sim)

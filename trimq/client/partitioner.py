@@ -25,7 +25,7 @@ __all__ = ["Partitioner", "Partitioners", "queue_key"]
 
 ROUTE_WAIT_S = 2.0
 """How long a send waits for a route, which is enough for brokers that are registering. If no broker is a leader at all,
-as when a whole site starts, the send waits until its deadline.
+as when a whole site starts, or if the topic's replica group has just gone down, the send waits until its deadline.
 """
 
 PROVISIONAL_S = 60.0
@@ -213,9 +213,12 @@ class Partitioners:
         deadline = deadline_for(self._instance.default_timeout)
         backoff = Backoff(self._instance.rng)
         while True:
+            pause = backoff.next_s()
             late = anyio.current_time() >= patience
+            is_over = late and anyio.current_time() + pause >= deadline
             # Check this before fetching the route, so that a leader that registers in between causes no failure.
             last_try = late and await self._any_leader()
+            last_try = last_try and (is_over or not await self._instance.namesrv.down_with(topic))
             try:
                 route, exists = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
                 if late or not route.unknown or topic in self.known:
@@ -224,8 +227,7 @@ class Partitioners:
             except NoRoute:
                 if last_try:
                     raise
-            pause = backoff.next_s()
-            if late and anyio.current_time() + pause >= deadline:
+            if is_over:
                 raise NoRoute(
                     f"cannot send to topic {topic!r}: no replica group has a leader",
                     advice="start the brokers, with this name server in their namesrvAddr",

@@ -30,7 +30,15 @@ import anyio
 
 from trimq.client.model import Queue
 from trimq.client.timing import Backoff, EventLoop
-from trimq.errors import Disconnected, NoRoute, ProtocolError, TrimqError, group_is_down, no_name_server
+from trimq.errors import (
+    Disconnected,
+    NoRoute,
+    ProtocolError,
+    TrimqError,
+    group_is_down,
+    no_name_server,
+    topic_may_be_down,
+)
 from trimq.message.keys import COMPACTED_FLAG, pick_by_key, pins_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.client import SCHEMES, RemotingClient
@@ -315,8 +323,7 @@ class NameServers:
 
     async def route(self, topic: str) -> Route | None:
         """Return a topic's route, or None if no live broker has it. Raises `NoRoute` if no name server responds."""
-        header = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True)
-        response = await self.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header.to_ext()))
+        response = await self._request_route(topic)
         if response.code == ResponseCode.TOPIC_NOT_EXIST:
             return None
         self._check(response)
@@ -325,6 +332,14 @@ class NameServers:
         except ProtocolError as error:
             raise NoRoute(f"cannot decode the name server's route for {topic!r}: {error}") from error
         return route if route.groups else None
+
+    async def down_with(self, topic: str) -> str:
+        """For a topic without a route, return the replica groups that have just gone down and may have it, or ""."""
+        return (await self._request_route(topic)).ext.get("down", "")
+
+    async def _request_route(self, topic: str) -> Command:
+        header = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True)
+        return await self.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header.to_ext()))
 
     async def cluster(self, topic: str = "") -> ClusterInfo:
         """Return all brokers, and the replica groups that are down. `topic` limits the latter to those that had it."""
@@ -458,7 +473,9 @@ class Routes:
     async def publish_route(self, topic: str, queues: int) -> tuple[Route, bool]:
         """Return the route for sending, and whether the topic exists. If not, it is the route after auto-creation."""
         route = self.known(topic) or await self.refresh(topic)
-        if route is not None:
+        if route is None and (down := await self._namesrv.down_with(topic)):
+            raise topic_may_be_down(topic, down)
+        if (route := route or await self.refresh(topic)) is not None:  # its group may have returned meanwhile
             return route, True
         template = await self.refresh(DEFAULT_TOPIC)
         if template is None:
