@@ -52,7 +52,7 @@ class LeaderView:
         self._stamp = Stamp()
         self._position = 0
         self.tables = Overlaid(state.tables, self._stamp)
-        self.producers: OverlayDict[int, ProducerState] = OverlayDict(state.producers.items(), self._stamp)
+        self.producers: OverlayDict[int, ProducerState] = OverlayDict(state.producers, self._stamp)
         self._ids: dict[int, int] = {}
         """Id key → position of the newest unapplied record with that key."""
         self._ids_added: deque[tuple[int, dict[int, int]]] = deque()

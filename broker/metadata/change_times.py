@@ -26,6 +26,7 @@ from broker.metadata.ops import (
     Reset,
     Scalar,
 )
+from broker.metadata.snapshot_encoding import Rows
 from trimq.wire.body.catalog import ACCOUNT, CONSUMER_GROUP
 
 if TYPE_CHECKING:
@@ -120,9 +121,13 @@ class ChangeTimes:
     def flat(self) -> dict[str, Any]:
         return {
             "changed": {kind: dict(times) for kind, times in self.changed.items()},
-            "deleted": {kind: list(times.items()) for kind, times in self.deleted.items()},
+            "deleted": {kind: dict(times) for kind, times in self.deleted.items()},
             "used": dict(self.used),
         }
+
+    @staticmethod
+    def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
+        return {**flat, "deleted": {kind: Rows(times.items()) for kind, times in flat["deleted"].items()}}
 
     def restore(self, data: Mapping[str, Any]) -> None:
         for part, table in (("changed", self.changed), ("deleted", self.deleted)):

@@ -14,8 +14,11 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
+
+import cbor2
 
 from broker.metadata.snapshot_encoding import Rows
 
@@ -34,6 +37,8 @@ __all__ = [
 ]
 
 PRODUCERS_MAX = 65_536
+RECENT_MAX = 2_048
+"""The number of producers whose state is not packed. Packing halves the memory of one."""
 RUNS_MAX = 1_024
 """The limit on runs above a producer's floor. trimq's client has at most 64 unsettled requests."""
 
@@ -131,46 +136,56 @@ def unpack_positions(run: SequenceRun) -> list[int]:
     return [run.position, *struct.unpack(f">{len(run.more) // 8}Q", run.more)]
 
 
-class Producers:
-    """pid → state, least recently used first."""
+class Producers(Mapping[int, ProducerState]):
+    """pid → state, least recently used first. Most producers have ended, so all but the recent ones are packed."""
 
-    __slots__ = ("_limit", "_states")
+    __slots__ = ("_limit", "_packed", "_recent")
 
     def __init__(self, limit: int = PRODUCERS_MAX) -> None:
-        self._states: dict[int, ProducerState] = {}
+        self._packed: dict[int, bytes] = {}
+        self._recent: dict[int, ProducerState] = {}
         self._limit = limit
 
     def __len__(self) -> int:
-        return len(self._states)
+        return len(self._packed) + len(self._recent)
 
-    def get(self, pid: int) -> ProducerState | None:
-        return self._states.get(pid)
+    def __iter__(self) -> Iterator[int]:
+        return chain(self._packed, self._recent)
+
+    def __getitem__(self, pid: int) -> ProducerState:
+        return self._recent.get(pid) or _state_of(*cbor2.loads(self._packed[pid]))
 
     def apply(self, pid: int, epoch: int, run: SequenceRun, floor: int) -> None:
         """Apply a run from the log."""
-        states = self._states
-        # Remove and reinsert, so that the dict is ordered by last use.
-        states[pid] = advance(states.pop(pid, None), epoch, run, floor)
-        if len(states) > self._limit:
-            del states[next(iter(states))]
+        # Remove and reinsert, so that the dicts are ordered by last use.
+        if (state := self._recent.pop(pid, None)) is not None:
+            self._recent[pid] = advance(state, epoch, run, floor)
+            return
+        state = self.get(pid)
+        self._packed.pop(pid, None)
+        self._add(pid, advance(state, epoch, run, floor))
 
-    def items(self) -> Mapping[int, ProducerState]:
-        return self._states
+    def _add(self, pid: int, state: ProducerState) -> None:
+        self._recent[pid] = state
+        if len(self._recent) > min(RECENT_MAX, self._limit):
+            oldest = next(iter(self._recent))
+            self._packed[oldest] = cbor2.dumps(self._recent.pop(oldest))
+        if len(self) > self._limit:
+            del self._packed[next(iter(self._packed))]
 
     def flat(self) -> dict[str, Any]:
-        return {"states": dict(self._states)}
+        return {"packed": dict(self._packed), "recent": dict(self._recent)}
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
-        return {
-            "states": Rows(
-                [pid, state.epoch, state.next, state.floor, [list(run) for run in state.runs]]
-                for pid, state in flat["states"].items()
-            )
-        }
+        unpacked = ((pid, cbor2.loads(data)) for pid, data in flat["packed"].items())
+        return {"states": Rows([pid, *state] for pid, state in chain(unpacked, flat["recent"].items()))}
 
     def restore(self, data: Mapping[str, Any]) -> None:
-        self._states = {
-            pid: ProducerState(epoch, after, floor, tuple(SequenceRun(*run) for run in runs))
-            for pid, epoch, after, floor, runs in data["states"]
-        }
+        self._packed, self._recent = {}, {}
+        for pid, *state in data["states"]:
+            self._add(pid, _state_of(*state))
+
+
+def _state_of(epoch: int, after: int, floor: int, runs: Sequence[Sequence[Any]]) -> ProducerState:
+    return ProducerState(epoch, after, floor, tuple(SequenceRun(*run) for run in runs))

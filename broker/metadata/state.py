@@ -308,6 +308,7 @@ class GroupState:
             "transactions": self.transactions.flat(),
             "producers": self.producers.flat(),
             "ids": self.id_window.flat(),
+            "change_times": self.change_times.flat(),
         }
         with_accounts = self.settings.feature_level >= ops.ACCOUNTS_LEVEL
         if with_accounts:
@@ -319,7 +320,6 @@ class GroupState:
             "log_time": self.log_time,
             "topics_changed": self.topics_changed,
             "membership": self.membership_payload,
-            "change_times": self.change_times.flat(),
         }
         if self.compacted:
             head["compacted"] = {key: list(blocks.rows) for key, blocks in self.compacted.items()}
@@ -399,6 +399,7 @@ _ENCODERS: Mapping[str, Callable[[Mapping[str, Any]], dict[str, Any]]] = {
     "timers": Timers.encode,
     "transactions": Transactions.encode,
     "producers": Producers.encode,
+    "change_times": ChangeTimes.encode,
     "ids": IdWindow.encode,
 }
 

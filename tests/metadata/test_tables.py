@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Mapping
 
 import pytest
@@ -25,6 +26,7 @@ from broker.metadata.producers import (
     validate,
 )
 from broker.metadata.settings import check_setting
+from broker.metadata.snapshot_encoding import decode_snapshot, encode_snapshot
 from broker.metadata.topics import Topics
 
 # --- producers
@@ -60,8 +62,20 @@ def test_the_least_recently_used_producer_is_evicted_in_log_order() -> None:
         table.apply(pid, 0, SequenceRun(0, 1, 0, 0, pid), 0)
     table.apply(1, 0, SequenceRun(1, 1, 0, 0, 10), 0)
     table.apply(4, 0, SequenceRun(0, 1, 0, 0, 11), 0)
-    assert list(table.items()) == [3, 1, 4]
+    assert list(table) == [3, 1, 4]
     assert table.get(2) is None
+
+
+def test_packing_changes_neither_a_state_nor_the_order_of_use(monkeypatch) -> None:
+    def history(recent_max):
+        monkeypatch.setattr("broker.metadata.producers.RECENT_MAX", recent_max)
+        table, restored, rng = Producers(limit=6), Producers(limit=6), random.Random(0)
+        for number in range(200):
+            table.apply(rng.randrange(8), 0, SequenceRun(number, 1, 0, number, 2**70, b"more"), max(0, number - 20))
+            restored.restore(decode_snapshot(data := encode_snapshot(table.encode(table.flat()))))
+            yield list(table.items()), list(restored.items()), data
+
+    assert list(history(2)) == list(history(6))
 
 
 # --- id window
