@@ -101,6 +101,7 @@ from broker.metadata.state import GroupState
 from broker.peers import Peers
 from broker.producing.pipeline import Pipeline
 from broker.producing.reply import ReplyProcessor
+from broker.producing.resends import Resends
 from broker.producing.send import AtomicProcessor, SendProcessor
 from broker.replication.relay import PeerRelay
 from broker.replication.replicator import RaftReplicator
@@ -242,7 +243,7 @@ class Wiring:
         producing = self._producing(peers, reach)
         keys = add(Keys(config.idempotency_keys_max, admission, replicator))
         placements = add(Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys))
-        add(OnceProcessor(config, admission, counters, producing.pipeline, keys, placements))
+        add(OnceProcessor(config, admission, counters, producing.pipeline, producing.resends, keys, placements))
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)
         parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
@@ -388,7 +389,8 @@ class Wiring:
             TimerService(state, store, admission, replicator, clock, counters, wheel, self._copier("timer delivery"))
         )
         recalls = add(TimerProcessor(config, state, store, admission, replicator, clock, counters, access, timers))
-        add(AtomicProcessor(state, store, admission, counters, pipeline))
+        resends = add(Resends(state, store))
+        add(AtomicProcessor(admission, counters, pipeline, resends))
         add(
             CronSchedules(
                 config,
@@ -406,6 +408,7 @@ class Wiring:
         add(ReplyProcessor(config, admission, clock, counters, pipeline, reach, lambda: self.address))
         return _Producing(
             pipeline=pipeline,
+            resends=resends,
             sends=add(SendProcessor(admission, counters, pipeline, recalls.cancel_by_send)),
             timers=timers,
             delay_levels=add(
@@ -772,6 +775,7 @@ class _Producing:
     """The features for producers that other features use."""
 
     pipeline: Pipeline
+    resends: Resends
     sends: SendProcessor
     timers: TimerService
     delay_levels: DelayLevels

@@ -34,7 +34,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from operator import attrgetter
 from typing import (
@@ -168,7 +168,7 @@ class _Group:
     handlers: dict[str, _Handler] = field(default_factory=dict, compare=False)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class _Run:
     """The state of an application while it is open."""
 
@@ -178,6 +178,10 @@ class _Run:
     """The thread of the event loop."""
     consumers: list[PopConsumer | PushConsumer] = field(default_factory=list)
     resources: dict[object, object] = field(default_factory=dict)
+
+    @cached_property
+    def in_handler(self) -> Client:
+        return cast(Client, _InHandler(self.client))
 
 
 class App:
@@ -222,7 +226,7 @@ class App:
         """
         run = self._current_run()
         if run.thread == threading.get_ident():
-            return cast(Client, _InHandler(run.client)) if is_in_handler() else run.client
+            return run.in_handler if is_in_handler() else run.client
         return cast(Client, _FromOtherThread(run.client, run, _thread_calls.get()))
 
     @property
@@ -683,10 +687,24 @@ async def _in_loop_of(run: _Run, work: Callable[[], Awaitable[T]]) -> T:
 class _InHandler:
     """A proxy for the client in a handler, which then fails if it does not await a send."""
 
-    __slots__ = ("_client",)
+    __slots__ = ("__weakref__", "_client")
+
+    _client: Client
 
     def __init__(self, client: Client) -> None:
-        self._client = client
+        object.__setattr__(self, "_client", client)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._client, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(self._client, name)
+
+    def __eq__(self, other: object) -> bool:
+        return self._client is (other._client if type(other) is _InHandler else other)
+
+    def __hash__(self) -> int:
+        return hash(self._client)
 
     @property  # type: ignore[misc]  # read-only, and only for `isinstance`
     def __class__(self) -> type:

@@ -317,6 +317,7 @@ class _Row:
     number: int
     message: Message
     alone: bool
+    """Whether it has been in a refused batch or, with an idempotency key, may have been sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -535,7 +536,10 @@ class Relay:
         return await self._with_db(_assign, queue, chosen, self._new_pid())
 
     async def _send_keyed(self, rows: Sequence[_Row]) -> None:
-        """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them."""
+        """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them.
+
+        A key is forgotten after its window, so the broker also looks up the id of a row that may have been sent before.
+        """
         head, *others = rows
 
         def may_follow(row: _Row) -> bool:
@@ -545,7 +549,7 @@ class Relay:
 
         async def send(row: _Row) -> None:
             try:
-                receipt = await self._producer.send(row.message)
+                (receipt,) = await self._producer._send_once([row.message], None, again=row.alone)
             except (BadRequest, Denied) as error:
                 ended.append((row, str(error)))
             except TrimqError as error:
@@ -555,10 +559,12 @@ class Relay:
                 self.sent += 1
                 self.duplicates += receipt.duplicate
 
+        chosen = [head, *takewhile(may_follow, others)]
+        await self._with_db(_begin_keyed, chosen)
         started = anyio.current_time()
         ended, failures = list[tuple[_Row, str | None]](), list[TrimqError]()
         async with anyio.create_task_group() as tasks:
-            for row in head, *takewhile(may_follow, others):
+            for row in chosen:
                 tasks.start_soon(send, row)
         await self._with_db(_end_keyed, ended)
         if failures:  # the other topics get as much time as this attempt may have taken
@@ -894,6 +900,11 @@ def _settle(db: Connection, batch: _Batch) -> None:
     if _close(db, batch):
         _set_state(db, f"next:{_stream(batch.queue)}", batch.first + len(batch.rows))
         _run(db, "DELETE FROM trimq_outbox WHERE batch = ?", batch.number)
+
+
+def _begin_keyed(db: Connection, rows: Sequence[_Row]) -> None:
+    marks = ",".join("?" * len(rows))
+    _run(db, f"UPDATE trimq_outbox SET alone = 1 WHERE number IN ({marks})", *(row.number for row in rows))  # noqa: S608
 
 
 def _end_keyed(db: Connection, ended: Sequence[tuple[_Row, str | None]]) -> None:

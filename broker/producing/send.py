@@ -14,26 +14,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
-import trio
-
 from broker.auth import rights
-from broker.hooks import Component, background_task
+from broker.hooks import Component
 from broker.log.admission import Admission
-from broker.log.dedup import same_id
-from broker.log.requests import PutMessage, Response, born_host, illegal, refusal_frame
+from broker.log.requests import PutMessage, Response, born_host, illegal
 from broker.metadata.groups import retry_policy
 from broker.metadata.retry_topics import is_retry, named_owner, possible_owners
-from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, conflict
 from broker.producing.pipeline import ATOMIC, BATCH, SEND, Pipeline, is_deferred
-from broker.replication.base import NotLeading, Overloaded
+from broker.producing.resends import Resends
 from broker.server.metrics import Counters
 from broker.server.request import Refused, TypedRequest, later
 from broker.server.routes import Needs, hot_route
-from broker.store.errors import StoreError
-from broker.store.message_store import MessageStore
 from broker.topics.delivery import Dead, DeliveryEvent, consumer_policy, transition
 from trimq.errors import ProtocolError, RecordError
 from trimq.message import names, properties
@@ -41,7 +36,6 @@ from trimq.message.batch import iter_batch
 from trimq.message.ids import offset_message_id
 from trimq.message.imports import is_import
 from trimq.message.names import LOGICAL_GROUP
-from trimq.message.record import Record
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.atomic import decode_atomic, encode_places
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -205,25 +199,14 @@ def _no_topic(name: str) -> Refused:
     return Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {name} does not exist on this broker: refresh the route")
 
 
-AGAIN_MAX = 64
-"""The maximum number of retried atomic sends that wait for a lookup."""
-CANDIDATES_MAX = 64
-
-
 class AtomicProcessor(Component):
     """Serves atomic sends. Requires a leader that admits writes."""
 
-    def __init__(
-        self, state: GroupState, store: MessageStore, admission: Admission, counters: Counters, pipeline: Pipeline
-    ) -> None:
-        self._state = state
-        self._store = store
+    def __init__(self, admission: Admission, counters: Counters, pipeline: Pipeline, resends: Resends) -> None:
         self._admission = admission
         self._counters = counters
         self._pipeline = pipeline
-        self._again_in, self._again_out = trio.open_memory_channel[
-            tuple[list[PutMessage], tuple[int, int, int, int] | None, Response]
-        ](AGAIN_MAX)
+        self._resends = resends
 
     @hot_route(RequestCode.SEND_ATOMIC, decoder=decode_atomic_send, needs=Needs.ADMITTING, right=rights.SEND_ALL)
     def send(self, request: TypedRequest[AtomicHeader], reply: ReplyTo) -> bytes | None:
@@ -257,28 +240,11 @@ class AtomicProcessor(Component):
             self._pipeline.prepare(ATOMIC, message)
         response = later(request, reply, is_trimq=True)
         if header.again:
-            try:
-                self._again_in.send_nowait((messages, sequence, response))
-            except trio.WouldBlock:
-                raise Overloaded("too many retried atomic sends are waiting for deduplication") from None
+            self._resends.add(partial(self._serve_retry, messages, sequence, response), response)
             return
         self._admission.sends.put_atomic(messages, sequence, response)
         for message in messages:
             self._counters.took(1, len(message.body), message.topic.decode())
-
-    # --- retries after an unknown outcome
-
-    @background_task
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Process retries one at a time: look up their ids, then store them or respond with the original result."""
-        task_status.started()
-        async for messages, sequence, response in self._again_out:
-            try:
-                await self._serve_retry(messages, sequence, response)
-            except Refused as refused:
-                response.reply.send(refusal_frame(response, refused))
-            except (NotLeading, Overloaded, StoreError, OSError) as error:
-                response.reply.send(refusal_frame(response, Refused(ResponseCode.NOT_STORED, str(error))))
 
     async def _serve_retry(
         self, messages: list[PutMessage], sequence: tuple[int, int, int, int] | None, response: Response
@@ -286,7 +252,7 @@ class AtomicProcessor(Component):
         while True:
             known = self._producer(sequence)
             await self._admission.settle()
-            records = [await self._stored(message) for message in messages]
+            records = [await self._resends.find(message, message.topic) for message in messages]
             if any(record is not None for record in records):
                 break
             if self._producer(sequence) == known:  # the original has not arrived in the meantime
@@ -305,14 +271,3 @@ class AtomicProcessor(Component):
 
     def _producer(self, sequence: tuple[int, int, int, int] | None) -> object:
         return None if sequence is None else self._admission.view.producers.find(sequence[0])
-
-    async def _stored(self, message: PutMessage) -> Record | None:
-        info = self._state.topics.get(message.topic)
-        unique = properties.get(message.properties, b"UNIQ_KEY")
-        if info is None or unique is None:
-            return None
-        for position in await self._store.query_key(info.tid, unique, 0, 1 << 62, CANDIDATES_MAX):
-            found = same_id(await self._store.read_record(position), message.topic, unique)
-            if found is not None:
-                return found
-        return None

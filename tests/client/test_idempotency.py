@@ -15,6 +15,7 @@ from tests.spec.deployment import SECRET, Setup
 from trimq import Message, outbox
 from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement
+from trimq.client.model import from_ms
 from trimq.errors import BadRequest, Denied, NotStored, TrimqError
 from trimq.message.keys import KEYED_S, pick_by_key
 
@@ -228,6 +229,30 @@ def test_the_outbox_keeps_a_key(tmp_path):
         assert (await stored(mq), sending.sent, sending.duplicates) == (["a", "b", "plain"], 4, 1)
 
     relay()
+
+
+@pytest.mark.parametrize("delay_s", [None, 100, 1_000])
+def test_a_keyed_row_is_stored_once_although_its_relay_returns_after_the_window(tmp_path, delay_s, monkeypatch):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        at = delay_s and from_ms(mq.instance.clock.wall_ms() + delay_s * 1000)
+        with closing(sqlite3.connect(tmp_path / "db")) as db, db:
+            outbox.create(db)
+            outbox.put(db, Message.of("t", "sent", idempotency_key="1", at=at))
+        with monkeypatch.context() as patch:
+            patch.setattr(outbox, "_end_keyed", lambda db, ended: None)  # it stops before it has deleted the row
+            async with outbox.open_relay(mq, tmp_path / "db") as relay:
+                assert await cluster.sim.until(lambda: relay.sent, 30)
+        with closing(sqlite3.connect(tmp_path / "db")) as db, db:
+            outbox.put(db, Message.of("t", "lost on its way", idempotency_key="2"))
+            db.execute("update trimq_outbox set alone = 1 where number = 2")
+        await trio.sleep(620)
+        async with outbox.open_relay(mq, tmp_path / "db") as relay:
+            await relay.drain()
+        await trio.sleep(400 if delay_s else 0)
+        assert (await stored(mq), relay.duplicates) == (["lost on its way", "sent"], 1)
+
+    scenario()
 
 
 @in_cluster(groups=1)

@@ -27,7 +27,7 @@ from trimq.wire.command import Command
 from trimq.wire.headers.send import OnceHeader
 from trimq.wire.reasons import Reason, reason_of
 
-__all__ = ["OnceSender", "check_key", "key_of"]
+__all__ = ["OnceSender", "check_key", "idempotency_key_of"]
 
 _STALE_ROUTE = (Reason.NO_SUCH_QUEUE, Reason.READ_ONLY)
 
@@ -37,7 +37,7 @@ def check_key(key: object) -> None:
         raise BadRequest(f"idempotency_key must be a str of 1 to {KEY_MAX} printable characters, got {key!r:.60}")
 
 
-def key_of(messages: Sequence[Message]) -> str | None:
+def idempotency_key_of(messages: Sequence[Message]) -> str | None:
     """Return the idempotency key of messages that are stored together, which is that of the first."""
     key = messages[0].idempotency_key
     if any(message.idempotency_key not in (None, key) for message in messages):
@@ -63,16 +63,18 @@ class OnceSender:
         """By topic, the placement that its route suggests, and the one that a broker has returned for it."""
         self._turns: WeakValueDictionary[tuple[str, str], anyio.Lock] = WeakValueDictionary()
 
-    async def send(self, outgoing: Sequence[Outgoing], queue: Queue | None, *, is_batch: bool) -> list[Receipt]:
+    async def send(
+        self, outgoing: Sequence[Outgoing], queue: Queue | None, *, is_batch: bool, again: bool
+    ) -> list[Receipt]:
         """Store messages together unless their key is known, and return the receipts of the first send.
 
-        A batch goes to one queue. Raises the errors of `Producer.send`.
+        A batch goes to one queue. With `again`, the broker also looks up the id. Raises the errors of `Producer.send`.
         """
         head = outgoing[0].message
         check_key(head.idempotency_key)
         deadline = deadline_for(self._instance.default_timeout)
         async with self._in_order(head):
-            response = await self._request(outgoing, queue, deadline, is_batch=is_batch)
+            response = await self._request(outgoing, queue, deadline, is_batch=is_batch, again=again)
         status, is_duplicate = SendStatus(response.code), "dup" in response.ext
         at = from_ms(self._instance.clock.wall_ms())
         receipts = []
@@ -97,7 +99,7 @@ class OnceSender:
             yield
 
     async def _request(
-        self, outgoing: Sequence[Outgoing], queue: Queue | None, deadline: float, *, is_batch: bool
+        self, outgoing: Sequence[Outgoing], queue: Queue | None, deadline: float, *, is_batch: bool, again: bool
     ) -> Command:
         head, backoff = outgoing[0].message, Backoff(self._instance.rng)
         while True:
@@ -112,6 +114,7 @@ class OnceSender:
                 born_timestamp=self._instance.clock.wall_ms(),
                 key=head.idempotency_key or "",
                 placement=placement.checksum,
+                again=again,
             )
             body = atomic_body(zip([first, *queues], outgoing, strict=True))
             response = await self._call(group, header, body, head, deadline)

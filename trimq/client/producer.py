@@ -35,7 +35,7 @@ from trimq.client.batcher import GivenUp, Slot, StoredBatch
 from trimq.client.connection import Instance
 from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, Receipt
-from trimq.client.once import OnceSender, key_of
+from trimq.client.once import OnceSender, idempotency_key_of
 from trimq.client.options import ProducerOptions
 from trimq.client.partitioner import Partitioner, Partitioners
 from trimq.client.requests import BrokerApi
@@ -231,14 +231,14 @@ class Producer:
         return receipt
 
     async def _send_once(
-        self, messages: Sequence[Message], queue: Queue | None, *, is_batch: bool = False
+        self, messages: Sequence[Message], queue: Queue | None, *, is_batch: bool = False, again: bool = False
     ) -> list[Receipt]:
         self._in_flight.check_open()
         self._instance.loop.require_current()
         outgoing = [prepare(message, self._compress_over, self._compression, once=True) for message in messages]
         began = anyio.current_time()
         try:
-            receipts = await self._once.send(outgoing, queue, is_batch=is_batch)
+            receipts = await self._once.send(outgoing, queue, is_batch=is_batch, again=again)
         except TrimqError as error:
             self._in_flight.count_outcome(error, len(messages))
             raise
@@ -272,7 +272,7 @@ class Producer:
         if any(map(is_postponed, messages)):
             raise BadRequest("a batch cannot be delayed", advice="send delayed messages one by one")
         _check_no_priority(messages)
-        if key_of(messages) is not None:
+        if idempotency_key_of(messages) is not None:
             return await self._send_once(messages, queue, is_batch=True)
         outgoing = [prepare(message, NEVER_COMPRESS) for message in messages]
         sent_to = next((message._sent_to for message in messages if message._sent_to is not None), None)
@@ -315,7 +315,7 @@ class Producer:
         if any(map(is_postponed, messages)):
             raise BadRequest("an atomic send cannot be delayed")
         _check_no_priority(messages)
-        if key_of(messages) is not None:
+        if idempotency_key_of(messages) is not None:
             return await self._send_once(messages, None)
         outgoing = [prepare(message, self._compress_over, self._compression) for message in messages]
         routes = self._instance.routes

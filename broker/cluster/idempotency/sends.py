@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import copy_context
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -10,6 +12,8 @@ from broker.auth import rights
 from broker.cluster.idempotency.keys import Keys
 from broker.cluster.idempotency.placement import Placements
 from broker.config import BrokerConfig
+from broker.deferred.delay import DELAY_TOPIC
+from broker.deferred.delay_routing import TIMER_TOPIC
 from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.log.charging import current_payer
@@ -18,6 +22,7 @@ from broker.metadata.idempotency import KEYS, window_ms
 from broker.metadata.ops import Op
 from broker.metadata.topics import Topic
 from broker.producing.pipeline import ATOMIC, ONCE, Pipeline
+from broker.producing.resends import Resends
 from broker.server.metrics import Counters
 from broker.server.request import Refused, TypedRequest, later
 from broker.server.routes import Needs, hot_route
@@ -37,6 +42,7 @@ __all__ = ["OnceProcessor"]
 ID_MAX: Final = 128
 ROW_BYTES: Final = 1_024
 """Upper bound on one message's part of a key's op."""
+_WAITING_IN: Final = (TIMER_TOPIC.encode(), DELAY_TOPIC.encode())
 _UNSUPPORTED: Final = (b"TRAN_MSG", b"TIMER_DEL_UNIQKEY")
 
 
@@ -49,6 +55,7 @@ class OnceProcessor(Component):
         admission: Admission,
         counters: Counters,
         pipeline: Pipeline,
+        resends: Resends,
         keys: Keys,
         placements: Placements,
     ) -> None:
@@ -56,6 +63,7 @@ class OnceProcessor(Component):
         self._admission = admission
         self._counters = counters
         self._pipeline = pipeline
+        self._resends = resends
         self._keys = keys
         self._placements = placements
 
@@ -63,7 +71,33 @@ class OnceProcessor(Component):
     def send(self, request: TypedRequest[OnceHeader], reply: ReplyTo) -> bytes | None:
         """Store the messages unless their key is known. Raises `Refused` before anything is stored."""
         messages, response = _decode(request, reply), later(request, reply, is_trimq=True)
-        topic, digest = self._topic(messages[0]), _digest(request.header.key)
+        if not request.header.again:
+            return self._admit(request.header, messages, response)
+        if len(messages) > 1:
+            raise illegal("only a single message with an idempotency key can be looked up")
+        admit = partial(copy_context().run, self._admit, request.header, messages, response)  # as this account
+        self._resends.add(partial(self._unless_stored, messages[0], response, admit), response)
+        return None
+
+    async def _unless_stored(self, message: PutMessage, response: Response, admit: Callable[[], bytes | None]) -> None:
+        """Serve a repeat whose key may have been forgotten, by looking for its id."""
+        await self._admission.settle()
+        for topic in (*_WAITING_IN, message.topic):  # in the order in which a delayed message moves
+            if (record := await self._resends.find(message, topic)) is None:
+                continue
+            place: Placed = message.queue_id, record.queue_offset, record.position
+            if topic == message.topic:
+                (place,) = self._admission.sends.duplicates.located(message, [(record.queue_id, *place[1:])])
+            elif properties.get(record.properties, b"REAL_TOPIC") != message.topic:
+                continue
+            self._counters.duplicates += 1
+            response.reply.send(_frame(response, [self._row(message.topic, message, place)], is_duplicate=True))
+            return
+        if (frame := admit()) is not None:
+            response.reply.send(frame)
+
+    def _admit(self, header: OnceHeader, messages: list[PutMessage], response: Response) -> bytes | None:
+        topic, digest = self._topic(messages[0]), _digest(header.key)
         if (known := self._keys.get(topic.tid, digest)) is not None:
             self._counters.duplicates += len(known.rows)
             response.ok_frame = _frame(response, known.rows, is_duplicate=True)
@@ -71,7 +105,7 @@ class OnceProcessor(Component):
                 return response.ok_frame
             self._admission.put_ops([KEYS.put((topic.tid, digest), known)], responses=[response])  # it is in flight
             return None
-        correction = self._placements.correction(topic, request.header.placement, messages[0].queue_id)
+        correction = self._placements.correction(topic, header.placement, messages[0].queue_id)
         if correction is not None:
             code = ResponseCode.NOT_LEADER_FOR_QUEUE
             return encode_response(response.opaque, response.serialize, code, {}, "", correction.to_json())
