@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings, strategies
 
+from tests.support.costs import Recorder, mark_costly
 from tests.support.selection import BROKER_FIXTURES, can_start_broker
 
 # Hypothesis has no deadline, because on a busy machine any example can exceed the default of 200 ms.
@@ -39,6 +40,12 @@ def _short_collections() -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--without-broker", action="store_true", help="run only the tests that need no broker")
+    parser.addoption("--record-costs", action="store_true", help="with tests/run.sh --full, rewrite tests/costly.txt")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("record_costs"):
+        config.pluginmanager.register(Recorder())
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -47,7 +54,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    mark_costly(items)
     if config.getoption("without_broker"):
         items[:] = [item for item in items if BROKER_FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))]
     if "PYTEST_XDIST_WORKER" in os.environ:

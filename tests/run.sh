@@ -2,8 +2,9 @@
 # Runs the checks and tests. Needs only Python 3.11+, and installs everything else. The times are for two cores.
 #
 #   tests/run.sh --fast     the linter, mypy, and the tests that need no broker                 (1 to 2 minutes)
-#   tests/run.sh            what CI runs: all checks, and all tests but the long ones           (10 to 17 minutes)
-#   tests/run.sh --all      also the long tests, fresh seeds, other platforms and other versions (about 30 minutes)
+#   tests/run.sh            what CI runs: all checks, and the tests that fit into its time      (under 12 minutes)
+#   tests/run.sh --full     also the tests in tests/costly.txt                                  (about 20 minutes)
+#   tests/run.sh --all      also the long tests, fresh seeds, other platforms and other versions (about 40 minutes)
 #   tests/run.sh --interop  the third-party clients, each installed from its package registry
 #
 # Further arguments are passed to pytest. With a path, only its tests run: tests/run.sh --fast tests/store -k torn
@@ -13,6 +14,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tier=ci
 case "${1:-}" in
   --fast | --quick) tier=fast; shift ;;
+  --full) tier=full; shift ;;
   --all) tier=all; shift ;;
   --interop) tier=interop; shift ;;
   --help | -h) sed -n '2,/^set /s/^# \{0,1\}//p' tests/run.sh; exit 0 ;;
@@ -50,8 +52,10 @@ case $tier in
     else
       tests -m "not (slow or long or interop)" "$@"
     fi ;;
-  ci)
-    tests "${parallel[@]}" -m "not (long or interop)" "$@" ;;
+  ci | full)
+    left_out="long or interop"
+    if $whole && [ $tier = ci ]; then left_out="costly or $left_out"; fi
+    tests "${parallel[@]}" -m "not ($left_out)" "$@" ;;
   all)
     # Drills measure a cluster under steady load, so the long tests run one at a time.
     if $whole; then
