@@ -560,11 +560,12 @@ class Processor:
         if body is None:
             found = self.table.route(topic) or self.table.route(resolve(self.table, topic))
             if found is None:
-                down = _missing_queues(self.table, topic, request.now) if header.logical else []
+                groups = self.table.missing(topic) if header.logical else []
+                down = ",".join(group.name for group in groups if request.now < group.since + KEYED_S)
                 return response_to(
                     request.command,
                     ResponseCode.TOPIC_NOT_EXIST,
-                    ext={"down": ",".join(group.brokerName for group in down)} if down else {},
+                    ext={"down": down} if down else {},
                     remark=f"No topic route info in name server for the topic: {topic}",
                 )
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None

@@ -28,7 +28,9 @@ from broker.topics.keys import adopt_key_rule, may_adopt_key_rule
 from broker.topics.resolver import Queues
 from trimq.message import names
 from trimq.wire.body.group import KEY_RULE, Hello
+from trimq.wire.headers.lite import PAYER
 from trimq.wire.headers.send import SendHeader
+from trimq.wire.signature import ACCESS_KEY
 
 __all__ = ["MessageGroups"]
 
@@ -71,7 +73,10 @@ class MessageGroups(Component):
 
     async def _forward(self, request: Request, header: SendHeader) -> bytes:
         owners = self._queues.owners
-        send = replace(request.command, ext={name: value for name, value in request.ext.items() if name != "keyOwner"})
+        ext = {name: value for name, value in request.ext.items() if name not in ("keyOwner", PAYER)}
+        if self._config.inner_account and (account := request.ext.get(ACCESS_KEY)):  # it is signed again, by that one
+            ext[PAYER] = account
+        send = replace(request.command, ext=ext)
         # A topic that this send will create has no route yet, but the template topic's route has the same addresses.
         has_template = any(
             each.brokerName == header.key_owner for each in (await owners.route(names.DEFAULT_TOPIC)).brokerDatas

@@ -20,6 +20,7 @@ from typing import Final
 from broker.auth import rights
 from broker.hooks import Component
 from broker.log.admission import Admission
+from broker.log.charging import on_behalf_of
 from broker.log.requests import PutMessage, Response, born_host, illegal
 from broker.metadata.groups import retry_policy
 from broker.metadata.retry_topics import is_retry, named_owner, possible_owners
@@ -84,7 +85,12 @@ class SendProcessor(Component):
             topic = self._admission.view.topic(head.topic)
             if topic is None and header.broker_name.startswith(LOGICAL_GROUP):
                 raise _no_topic(header.topic)
-            self._admit(head, request, later(request, reply, is_trimq=head.sequence is not None))
+            response = later(request, reply, is_trimq=head.sequence is not None)
+            if topic is None and header.payer:
+                with on_behalf_of(self._admission.state.accounts.by_name.get(header.payer)):
+                    self._admit(head, request, response)
+            else:
+                self._admit(head, request, response)
         except Refused:
             self._counters.put_refused += 1
             raise

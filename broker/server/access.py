@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hmac
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -360,13 +360,14 @@ class Access:
         """Return whether a listing of a topic's readers may include a group. Whoever manages the topic sees all."""
         return self.sees(request, TOPIC, topic, MANAGE) or self.sees(request, GROUP, group)
 
-    def could_read(self, names: Iterable[str], topic: str) -> bool:
+    def could_read(self, names: Collection[str], topic: str) -> bool:
         """Return whether any of these accounts may read a topic from some address, even if it is disabled now.
 
-        If none of them exists, their successor is unknown, and might.
+        Without names, the reader had no account, and could read everything.
         """
-        existing = [name for name in names if name in self._accounts]
-        return not existing or any(self._could_read(name, topic) for name in existing)
+        if not names or not self.has_accounts():
+            return True
+        return any(self._could_read(name, topic) for name in names if name in self._accounts)
 
     def _could_read(self, name: str, topic: str) -> bool:
         if name not in self._at_best:

@@ -1,6 +1,7 @@
 """Quotas by account, through clients and commands in a simulated cluster."""
 
 import json
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -331,6 +332,32 @@ async def test_doctor_reports_refusals_until_they_end_or_its_advice_is_followed(
     assert len(await refusals()) == 1
     await trio.sleep(301)
     assert await refusals() == []
+
+
+@with_quotas(replica_groups=2, topics=1)
+async def test_a_topic_counts_although_the_grpc_send_that_creates_it_was_forwarded(cluster, root, shop):
+    queue = pb.MessageQueue(broker={"endpoints": {"addresses": [{"host": "10.0.0.1", "port": CLIENT_PORT}]}})
+    async with GrpcCaller(cluster.sim.clients(), "client", "shop").channel(queue) as channel:
+        for number in range(10):
+            properties = {"message_id": f"id{number}", "message_group": "key"}
+            message = pb.Message(topic={"name": f"new-{number}"}, body=b"x", system_properties=properties)
+            with suppress(TrimqError):
+                await channel.call("SendMessage", pb.SendMessageRequest(messages=[message]))
+    await trio.sleep(1)
+    assert len([topic for topic in await root.admin.list_topics() if topic.name.startswith("new-")]) == 2
+
+
+@with_quotas()
+async def test_the_pattern_of_a_deleted_account_covers_no_further_topic(cluster, root, shop):
+    await root.admin.create_account("bank", secret=SECRET, rights=rights_of(read=["bank*"], use=["bank*"]))
+    await root.admin.create_topic("bank-loans", queues=1)
+    await trio.sleep(1)
+    async with cluster.connect("bank") as bank, bank.subscribe("*", group="bank"):
+        await trio.sleep(3)
+    await root.send("jobs", "x")
+    await root.send("bank-loans", "x")
+    await root.admin.delete_account("bank")
+    assert (await root.admin.lag("bank")).messages == 1
 
 
 @with_quotas()

@@ -16,7 +16,7 @@ from trimq.errors import NoRoute, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.message.keys import KEYED_S, pick_by_key
 from trimq.sim import SimSettings, simulate
-from trimq.sim.cluster import CLIENT_IP
+from trimq.sim.cluster import CLIENT_IP, CLIENT_PORT
 
 A, B = "broker-a", "broker-b"
 QUEUES = [Queue("t", group, number) for group in (A, B) for number in range(2)]
@@ -119,6 +119,44 @@ async def test_a_topic_whose_only_replica_group_is_down_is_not_created_again(sim
     async with sim.client() as mq, mq.pull() as reader:
         found = {message.text: message.queue async for message in reader.iterate("t") if message.text in KEYS}
     assert found == {key: pick_by_key(QUEUES[2:], key) for key in KEYS}
+
+
+async def subscribe(sim, mq):
+    async with mq.subscribe("t", group="g"):
+        await trio.sleep(5)
+
+
+async def schedule(sim, mq):
+    with pytest.raises(NoRoute):
+        await mq.repeat("t", "x", name="daily", cron="0 0 * * *")
+
+
+async def query_route(sim, mq):
+    queue = pb.MessageQueue(broker={"endpoints": {"addresses": [{"host": "10.0.0.1", "port": CLIENT_PORT}]}})
+    async with GrpcCaller(sim.clients(), "producer", "").channel(queue) as channel:
+        with pytest.raises(TrimqError, match="broker-b, which is down"):
+            await channel.call("QueryRoute", pb.QueryRouteRequest(topic={"name": "t"}))
+
+
+async def send_without_a_key(sim, mq):
+    with pytest.raises(NoRoute), trio.fail_after(5):
+        await mq.send("t", "x")
+
+
+@pytest.mark.parametrize("use", [subscribe, schedule, query_route, send_without_a_key])
+@two_groups
+async def test_no_use_creates_such_a_topic_even_if_it_was_read_only(sim, use):
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t", queues=2, groups=[B])
+        await trio.sleep(0.5)
+        await mq.admin.update_topic("t", perm=4)
+        await trio.sleep(0.5)
+    await restart_with(sim, A)
+    async with sim.client() as mq:
+        with simulated_tools():
+            await use(sim, mq)
+        await restart_with(sim, A, B)
+        assert [group.name for group in (await mq.admin.route("t")).groups] == [B]
 
 
 @two_groups

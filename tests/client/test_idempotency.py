@@ -150,6 +150,16 @@ async def test_keys_are_refused_when_there_is_no_room_and_forgotten_after_their_
     assert not any(each.duplicate for each in await send_all(mq, "acd"))
 
 
+@in_cluster(groups=1, idempotency_keys_max=16)
+async def test_busy_topics_leave_room_for_the_keys_of_another(cluster, mq):
+    for topic in "u", "v":
+        await mq.admin.create_topic(topic)
+    for topic in "t", "u":
+        with trio.fail_after(5), pytest.raises(NotStored, match="no room"):
+            await send_all(mq, SOME, topic)
+    await send_all(mq, "ab", "v")
+
+
 @in_cluster()
 async def test_every_kind_of_send(cluster, mq):
     await mq.admin.create_topic("u", queues=2)

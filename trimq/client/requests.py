@@ -258,12 +258,14 @@ class BrokerApi:
     async def create_missing(self, topic: str) -> Route | None:
         """Create a missing topic where auto-creation is allowed, and wait until the name server lists it.
 
-        Returns the route that auto-creation would produce, or None if it is off. RocketMQ's brokers do not support this
-        request, and are skipped.
+        Returns the route that auto-creation would produce, or None if it is off or a replica group that has just gone
+        down may have the topic. RocketMQ's brokers do not support this request, and are skipped.
         """
         template = await self._instance.routes.refresh(DEFAULT_TOPIC)
-        if template is None:
+        if template is None or await self._instance.namesrv.down_with(topic):
             return None
+        if (route := await self._instance.routes.refresh(topic)) is not None:  # that group has returned
+            return route
         route = template.provisional(topic, DEFAULT_TOPIC_QUEUES)
         created: set[str] = set()
         for group in route.groups:

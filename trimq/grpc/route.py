@@ -16,9 +16,10 @@ import ipaddress
 from collections.abc import Callable, Container, Generator, Sequence
 from typing import Final
 
+from trimq.errors import topic_may_be_down
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import NODE, Commands, Exchange, GrpcClient, Steps
-from trimq.grpc.status import OK, Code, status_of, validate_name
+from trimq.grpc.status import OK, Code, Refusal, status_of, validate_name
 from trimq.message.names import DEFAULT_TOPIC, check_topic
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.route import TopicRouteData
@@ -84,6 +85,8 @@ class Routing:
         validate_name(check_topic, topic, Code.ILLEGAL_TOPIC)
         (response,) = yield [route_request(topic)]
         queues_max = None
+        if down := response.ext.get("down"):
+            raise Refusal(Code.INTERNAL_SERVER_ERROR, str(topic_may_be_down(topic, down)))
         if response.code == ResponseCode.TOPIC_NOT_EXIST:
             # A topic that can be auto-created gets the queues of the template topic.
             (template,) = yield [route_request(DEFAULT_TOPIC)]

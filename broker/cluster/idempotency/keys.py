@@ -60,14 +60,14 @@ class Keys(Component):
         return min(max(0, key.until_ms - self._now_ms()), WINDOW_MAX_MS)
 
     def require_room(self, topic: Topic, messages: int) -> None:
-        """Raise `Refused` if a new key does not fit. One topic may take half of the room."""
+        """Raise `Refused` if a new key does not fit. A topic may have as many as stay free."""
         if not self._is_loaded:
             raise Refused(ResponseCode.SYSTEM_BUSY, "the new leader is still counting the idempotency keys")
-        if self.total + messages > self._limit or self._counts[topic.tid] + messages > self._limit // 2:
+        if self._counts[topic.tid] + messages > self._limit - self.total - messages:
             raise Refused(
                 ResponseCode.SYSTEM_BUSY,
-                f"no room for more idempotency keys: {topic.name} has {self._counts[topic.tid]:,} of at most "
-                f"{self._limit // 2:,}, and all topics {self.total:,}; shorten its window, or raise idempotencyKeysMax",
+                f"no room for more idempotency keys: {topic.name} has {self._counts[topic.tid]:,}, and all topics "
+                f"{self.total:,} of {self._limit:,}; shorten its window, or raise idempotencyKeysMax",
                 Reason.KEYS_FULL.ext,
             )
 

@@ -101,6 +101,8 @@ class SendHeader(Header, frozen=True, kw_only=True):
     """trimq extension: this client gives every send a new unique id, so a send with a known id is a retry."""
     key_owner: str = ""
     """trimq extension, for code 10: the replica group that has the key's queue, to which the send is forwarded."""
+    payer: str = ""
+    """trimq extension, from an admin: the account for which the topic counts, if this send creates it."""
 
     @classmethod
     def from_ext(cls, ext: Mapping[str, object]) -> Self:
