@@ -27,7 +27,7 @@ import trio
 from broker.admin.broker import Parts, group_status
 from broker.admin.http_status import serve_pages
 from broker.admin.replication import Hosting
-from broker.cluster.joining import Joining
+from broker.cluster.joining import Joining, looks_before_founding
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.factories import make_admission, make_replicator, store_config, tier_config
@@ -200,11 +200,12 @@ async def open_replica(
                     lambda: server.statistics().connections,
                 ).build(grpc)
                 await nursery.start(admission.run)
+                replicator.may_found &= not looks_before_founding(config)
                 await nursery.start(replicator.run)
                 joining = Joining(config, replicator, client, address, lambda: registration.name_servers)
                 if config.master_slave:
                     await nursery.start(joining.run)
-                elif len(config.peers) > 1 and not replicator.formed:
+                elif config.peers and not replicator.formed:
                     nursery.start_soon(joining.find_members)
                 await wired.start(nursery)
                 metrics_port = 0

@@ -383,6 +383,7 @@ def group_status(parts: Parts) -> dict[str, object]:
         leader=status.leader.leader_id or None,
         answeredBy=status.node_id,
         configured=len(parts.config.peers),
+        lineage=f"{lineage:x}" if (lineage := parts.replicator.identity.lineage) else "",
         maintenance=parts.replicator.avoided,
         strategy=status.strategy,
         term=status.term,

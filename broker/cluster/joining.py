@@ -5,13 +5,15 @@ that lost its disk would start a second history. It polls for two seconds first,
 starting too. An empty slave, or a replica that has had no master for a while, looks up the master and sends it a join
 request. A waiting replica periodically logs what it is waiting for.
 
-An empty Raft replica only looks up the present members, because those in its configuration may all have left.
+An empty Raft replica only looks up the present members, because those in its configuration may all have left or lost
+their disks. Once it has found one, it forms no group. Unlike a master, it does not need a name server to respond.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from broker.metadata.state import GroupState
     from trimq.remoting.client import RemotingClient
 
-__all__ = ["InSyncRecorder", "Joining"]
+__all__ = ["InSyncRecorder", "Joining", "looks_before_founding"]
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +49,8 @@ LOST_S = 3.0
 LOG_INTERVAL_S = 10.0
 FOUND_S = 2.0
 """How long an empty master waits for a replica with the group's data to register, before it bootstraps the group."""
+REGISTER_S = 5.0
+"""The same for a Raft replica whose name servers may have been reinstalled with it, and so know no replica yet."""
 REQUEST_TIMEOUT_S = 1.0
 
 
@@ -92,12 +96,21 @@ class Joining:
 
     async def find_members(self) -> None:
         """While a Raft replica is empty, connect to the registered replicas that have its group's data."""
-        await trio.sleep(LOST_S)
-        while not self._replicator.formed:
-            for address in await self._others() or ():
-                if (status := await self._status(address)) is not None and status["formed"] and status["peer"]:
+        replicator = self._replicator
+        found_at = trio.current_time() + (REGISTER_S if _hosts_its_name_servers(self._config) else 0)
+        if replicator.may_found:  # it is not the founder, and its peers will usually form the group meanwhile
+            await trio.sleep(LOST_S)
+        while not replicator.formed:
+            statuses = [await self._status(address) for address in await self._others() or ()]
+            if members := [status for status in statuses if status is not None and status["formed"]]:
+                found_at = math.inf
+                nodes = ", ".join(status["node"] for status in members)
+                self._log(f"this store is empty, but its replica group has data on {nodes}: see trimq doctor")
+            replicator.may_found = trio.current_time() >= found_at
+            for status in members:
+                if status["peer"]:
                     self._follow(status["node"], status["peer"])
-            await trio.sleep(POLL_MAX_S)
+            await trio.sleep(POLL_MAX_S if members or replicator.may_found else POLL_MAX_S / 2)
 
     def _follow(self, node: str, peer_address: str) -> None:
         self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))
@@ -202,6 +215,17 @@ class Joining:
         if now >= self._next_log_at:
             self._next_log_at = now + LOG_INTERVAL_S
             log.warning("%s", what, extra={"broker": self._config.broker_name, "node": self._replicator.node_id})
+
+
+def looks_before_founding(config: BrokerConfig) -> bool:
+    """Return whether a Raft replica is the one that would form its group, and has name servers to ask first."""
+    return bool(config.namesrv) and config.node_id == min((peer.id for peer in config.peers), default=None)
+
+
+def _hosts_its_name_servers(config: BrokerConfig) -> bool:
+    """Return whether the group is on several machines, and these run all its name servers, as `trimq init` has it."""
+    hosts = {peer.host.strip("[]") for peer in config.peers}
+    return len(hosts) > 1 and hosts >= {address.rpartition(":")[0].strip("[]") for address in config.namesrv}
 
 
 class InSyncRecorder(Component):

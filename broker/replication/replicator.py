@@ -201,7 +201,7 @@ class RaftReplicator:
         self.failed = trio.Event()
         """Set when this group stopped because of a broken invariant or a bug."""
         self.may_found = config.strategy == RAFT
-        """Whether an empty store may form the group. Under master-slave, `broker.cluster.joining` sets this."""
+        """Whether an empty store may form the group. `broker.cluster.joining` sets this."""
         self.disk_writes, self.late = Histogram(DISK_S), Histogram(LATE_S)
         """Histograms, in seconds, of each write with its fsync and of the delay of each tick."""
         self._node = node

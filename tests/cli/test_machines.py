@@ -89,6 +89,60 @@ async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path)
         assert await voters(site) == ["n1", "n2", "n3"]
 
 
+@pytest.mark.parametrize("group", ["broker-a", "broker-b"])
+async def test_a_refill_is_repeated_after_it_has_removed_the_lost_store(monkeypatch, autojump_clock, tmp_path, group):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.a.nodes[2].kill()
+        site.a.nodes[2].wipe()
+        await site.a.nodes[2].start()
+        await trio.sleep(10)
+        await site.succeed(f"broker remove-replica {group} n2 --maintenance --yes")
+        await trio.sleep(5)
+        assert f"n2 is waiting to join {group}" in await refusal(site, "doctor")
+        await site.succeed("machine replace n2 --wait 60")
+        assert await voters(site) == ["n0", "n1", "n2"]
+
+
+async def test_the_founders_of_a_grown_group_do_not_form_it_again(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await start_another(site)
+        await start_another(site)
+        await site.succeed("machine add 10.0.0.4 10.0.0.5")
+        founders = site.a.nodes[:3]
+        for node in founders:
+            await node.kill()
+            node.wipe()
+        site.a.changes["nodes"] = 3
+        for node in founders:
+            await node.start()
+        await trio.sleep(20)
+        assert "3 of 5 stores lost" in (advice := await refusal(site, "doctor"))
+        assert "trimq broker recover DIRECTORY on n3 or n4" in advice
+
+        for node in site.a.nodes[3:]:
+            await node.kill()
+        await trio.sleep(20)
+        assert not any(replica.replicator.formed for replica in founders[0].broker.replicas)
+        await founders[0].kill()
+        await founders[0].start()  # now nothing tells it of the others
+        await trio.sleep(20)
+        site.a.changes["nodes"] = 5
+        for node in site.a.nodes[3:]:
+            await node.start()
+        await trio.sleep(10)
+        assert "unrelated logs: n0, n1, n2; n3, n4" in await refusal(site, "doctor")
+        for node in site.a.nodes:
+            await node.kill()
+        for node in founders:
+            node.wipe()
+        survivor = site.a.nodes[3]
+        for group in range(2):
+            async with open_stopped(site.a.config(3, group), site.world.env(survivor.ip, "1")) as store:
+                await store.recover(random.Random(1))
+        await survivor.start()
+        await trio.sleep(10)
+
+
 async def test_a_disk_is_replaced_after_all_configured_peers_have_left(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await start_another(site)

@@ -141,7 +141,7 @@ async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding
     found = []
     for address, table in tables.items():
         if isinstance(table, TrimqError):
-            advice = "start it, or remove it from the list of name servers; for a lost machine, trimq machine remove"
+            advice = "start it, or remove it from the list of name servers; if it is lost, trimq machine replace"
             silent = Finding(f"name server {address} is not responding", table.message, advice)
             found.append(untrusted(address, table) or silent)
         elif lacking := ", ".join(sorted(known - table)):
@@ -288,6 +288,20 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             "start its brokers; if they are running, set brokerIP1 to an address that clients can reach",
         )
         return
+    if len(group.histories) > 1:
+        yield Finding(
+            f"{group.name} has been formed twice",
+            f"these nodes have unrelated logs: {'; '.join(', '.join(nodes) for nodes in group.histories)}",
+            "stop them all; save the newer log with trimq backup --store, and empty its stores; then run trimq broker "
+            "recover DIRECTORY on a node with the older one",
+        )
+        return
+    for node, replica in group.waiting.items() if group.leader is not None else ():
+        yield Finding(
+            f"{node} is waiting to join {group.name}",
+            f"it is running at {replica.addr} with an empty store, and is not a member",
+            f"run trimq machine replace {node}, or repeat trimq machine add; if it is not wanted, stop it",
+        )
     silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
     silent = [node for node in silent if group.replicas[node].addr not in refusals]
     emptied = [node for node, replica in sorted(group.replicas.items()) if replica.is_empty and group.has_data]

@@ -119,14 +119,35 @@ class Machines:
                 at = (await session.request(address, RequestCode.CREATE_GROUP, header.to_ext())).ext["addr"]
             await self._join_one(name, node, at, listed)
 
-    async def refill(self, machine: Machine) -> None:
-        """Wait for a machine that has lost stores to start, and make it a voter of its replica groups again."""
-        addresses = [(group.replicas or {})[machine.node].addr for group in machine.groups]
-        self._report(f"waiting for {machine}")
-        address = await self.wait_for_start(
-            *sorted(filter(None, addresses), key=lambda each: int(each.rpartition(":")[2]))
-        )
-        await self.join(address, [group.name for group in machine.groups])
+    async def refill(self, name: str) -> None:
+        """Wait for a machine that has lost stores to start, and make it a voter of its replica groups again.
+
+        These include the groups that an interrupted call has removed it from, where its empty replica is waiting.
+        """
+        machine, places = await self.find(name), dict[str, str]()
+        if machine is not None:
+            places = {group.name: (group.replicas or {})[machine.node].addr for group in machine.groups}
+        names = {name.strip("[]").lower()} if machine is None else {machine.node.lower()}
+        if not (places := places | await self._waiting(names)):
+            raise NoRoute(
+                f"{name} is not a machine of this cluster",
+                advice="see trimq machine list; if its replacement was interrupted, start its node first",
+            )
+        self._report(f"waiting for {machine or name}")
+        addresses = [*filter(None, places.values())]
+        address = await self.wait_for_start(*sorted(addresses, key=lambda each: int(each.rpartition(":")[2])))
+        await self.join(address, list(places))
+        if late := await self._waiting(names):  # it was down at first
+            await self.join(address, list(late))
+
+    async def _waiting(self, names: Collection[str]) -> dict[str, str]:
+        """Return the addresses of the empty replicas of a node or host that are not members, by replica group."""
+        return {
+            group.name: replica.addr
+            for group in await self._admin.replica_groups()
+            for node, replica in group.waiting.items()
+            if node.lower() in names or _host_of(replica) in names
+        }
 
     async def _hosts(self, address: str, group: str, node: str) -> bool:
         try:

@@ -120,6 +120,10 @@ class GroupReport:
     """The node that is in maintenance, if any."""
     configured: int = 0
     """The number of members in the leader's configuration, or 0 if that is unknown."""
+    waiting: Mapping[str, ReplicaStatus] = field(default_factory=dict)
+    """The running replicas that have an empty store and are not members, by node id."""
+    histories: Sequence[Sequence[str]] = ()
+    """The nodes that share a log. There is one such list, unless empty stores have formed the group a second time."""
 
     @property
     def voters(self) -> list[str]:
@@ -505,6 +509,13 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         elif own is not None and newest.strategy != "raft":  # a slave that is about to join
             replicas[declared.answeredBy] = own
     addresses = (*addresses, *sorted(members))
+    waiting, histories = dict[str, ReplicaStatus](), dict[str, list[str]]()
+    for declared in sorted(reported, key=lambda each: each.answeredBy):
+        node = declared.answeredBy
+        if declared.lineage:
+            histories.setdefault(declared.lineage, []).append(node)
+        elif node not in replicas and (own := declared.replicas.get(node)) is not None and own.is_empty:
+            waiting[node] = own
     return GroupReport(
         broker.brokerName,
         broker.cluster,
@@ -515,6 +526,8 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         errors,
         newest.maintenance if newest.maintenance in replicas else "",
         newest.configured,
+        waiting,
+        list(histories.values()),
     )
 
 

@@ -211,7 +211,7 @@ def replace(machine: str, host: str | None, directory: Path, wait_s: float | Non
     """
 
     async def refill(change: _Change) -> None:
-        await change.machines.refill(await change.existing(machine))
+        await change.machines.refill(machine)
 
     async def exchange(new: str, change: _Change) -> None:
         from trimq.deploy.files import checked_hosts

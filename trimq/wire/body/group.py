@@ -146,6 +146,8 @@ class GroupStatus(Body, frozen=True, kw_only=True):
     group: str
     leader: str | None = None
     """The node id of the leader, or None if no leader is known."""
+    lineage: str = ""
+    """The random id of its log. Empty if its store is, and before 0.4."""
     maintenance: str = ""
     """The node that is in maintenance, if any."""
     replicas: dict[str, ReplicaStatus] = {}
