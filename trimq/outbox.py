@@ -538,7 +538,7 @@ class Relay:
     async def _send_keyed(self, rows: Sequence[_Row]) -> None:
         """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them.
 
-        A key is forgotten after its window, so the broker also looks up the id of a row that may have been sent before.
+        A key is forgotten after its window, so a row that may have been sent before is first looked up by its id.
         """
         head, *others = rows
 

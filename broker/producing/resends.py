@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from broker.hooks import Component, background_task
+from broker.log.charging import paid_alike
 from broker.log.dedup import same_id
 from broker.log.requests import PutMessage, Refused, Response, refusal_frame
 from broker.metadata.state import GroupState
@@ -35,7 +36,7 @@ class Resends(Component):
     def add(self, serve: Callable[[], Awaitable[None]], response: Response) -> None:
         """Call `serve` in its turn, and respond if it fails. Raises `Overloaded`."""
         try:
-            self._added.send_nowait((serve, response))
+            self._added.send_nowait((paid_alike(serve), response))
         except trio.WouldBlock:
             raise Overloaded("too many retried sends are waiting for deduplication") from None
 

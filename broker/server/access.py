@@ -101,6 +101,7 @@ class Access:
         """Returns whether another replica group has a change to this account that is still to be applied here."""
         self.refused = 0
         self._accounts = accounts
+        self._deleted = {} if tables is None else tables.accounts.deleted
         self.throttle = Throttle(accounts)
         self._cluster = cluster
         self._required = required
@@ -363,16 +364,15 @@ class Access:
     def could_read(self, names: Collection[str], topic: str) -> bool:
         """Return whether any of these accounts may read a topic from some address, even if it is disabled now.
 
-        Without names, the reader had no account, and could read everything.
+        If all are deleted, their successor is taken to have their last rights, or every right if those are unknown.
         """
-        if not names or not self.has_accounts():
-            return True
-        return any(self._could_read(name, topic) for name in names if name in self._accounts)
+        readers = [*filter(None, map(self._accounts.get, names))] or [*filter(None, map(self._deleted.get, names))]
+        return not readers or not self.on or any(self._could_read(account, topic) for account in readers)
 
-    def _could_read(self, name: str, topic: str) -> bool:
-        if name not in self._at_best:
-            self._at_best[name] = self._accounts[name].at_best()
-        return self.decide(self._at_best[name], TOPIC, topic, (SUB,), "").allowed
+    def _could_read(self, account: Account, topic: str) -> bool:
+        if account.name not in self._at_best:
+            self._at_best[account.name] = account.at_best()
+        return self.decide(self._at_best[account.name], TOPIC, topic, (SUB,), "").allowed
 
     def require(self, request: Request, action: str, topic: str) -> None:
         """Raise `Refused` unless the sender of an admitted request may do `PUB`, `SUB` or `DELETE` on the topic."""

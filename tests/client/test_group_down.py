@@ -17,6 +17,7 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.message.keys import KEYED_S, pick_by_key
 from trimq.sim import SimSettings, simulate
 from trimq.sim.cluster import CLIENT_IP, CLIENT_PORT
+from trimq.tasks.topics import DeclaredTopic, TopicSpec
 
 A, B = "broker-a", "broker-b"
 QUEUES = [Queue("t", group, number) for group in (A, B) for number in range(2)]
@@ -127,8 +128,13 @@ async def subscribe(sim, mq):
 
 
 async def schedule(sim, mq):
-    with pytest.raises(NoRoute):
+    with pytest.raises(NoRoute, match="broker-b, which is down"):
         await mq.repeat("t", "x", name="daily", cron="0 0 * * *")
+
+
+async def declare_task(sim, mq):
+    with pytest.raises(NoRoute, match="broker-b, which is down"):
+        await DeclaredTopic(mq, TopicSpec("t")).declare()
 
 
 async def query_route(sim, mq):
@@ -143,7 +149,7 @@ async def send_without_a_key(sim, mq):
         await mq.send("t", "x")
 
 
-@pytest.mark.parametrize("use", [subscribe, schedule, query_route, send_without_a_key])
+@pytest.mark.parametrize("use", [subscribe, schedule, declare_task, query_route, send_without_a_key])
 @two_groups
 async def test_no_use_creates_such_a_topic_even_if_it_was_read_only(sim, use):
     async with sim.client() as mq:

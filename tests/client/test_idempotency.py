@@ -241,26 +241,29 @@ def test_the_outbox_keeps_a_key(tmp_path):
     relay()
 
 
-@pytest.mark.parametrize("delay_s", [None, 100, 1_000])
+@pytest.mark.parametrize("delay_s", [None, 10, 100])
 def test_a_keyed_row_is_stored_once_although_its_relay_returns_after_the_window(tmp_path, delay_s, monkeypatch):
-    @in_cluster(groups=1)
+    @in_cluster()
     async def scenario(cluster, mq):
+        await mq.admin.update_topic("t", attributes="+idempotency.window=5s")
         at = delay_s and from_ms(mq.instance.clock.wall_ms() + delay_s * 1000)
         with closing(sqlite3.connect(tmp_path / "db")) as db, db:
             outbox.create(db)
-            outbox.put(db, Message.of("t", "sent", idempotency_key="1", at=at))
+            for key in SOME:
+                outbox.put(db, Message.of("t", key, idempotency_key=key, at=at))
         with monkeypatch.context() as patch:
             patch.setattr(outbox, "_end_keyed", lambda db, ended: None)  # it stops before it has deleted the row
             async with outbox.open_relay(mq, tmp_path / "db") as relay:
-                assert await cluster.sim.until(lambda: relay.sent, 30)
+                assert await cluster.sim.until(lambda: relay.sent >= len(SOME), 30)
         with closing(sqlite3.connect(tmp_path / "db")) as db, db:
             outbox.put(db, Message.of("t", "lost on its way", idempotency_key="2"))
-            db.execute("update trimq_outbox set alone = 1 where number = 2")
-        await trio.sleep(620)
+            db.execute("update trimq_outbox set alone = 1 where number > ?", [len(SOME)])
+        await mq.admin.update_topic("t", queues=5)  # the keys now select other replica groups
+        await trio.sleep(KEYED_S + 31)
         async with outbox.open_relay(mq, tmp_path / "db") as relay:
             await relay.drain()
-        await trio.sleep(400 if delay_s else 0)
-        assert (await stored(mq), relay.duplicates) == (["lost on its way", "sent"], 1)
+        await trio.sleep(15)
+        assert (await stored(mq), relay.duplicates) == (["lost on its way", *SOME], len(SOME))
 
     scenario()
 

@@ -68,13 +68,15 @@ class OnceSender:
     ) -> list[Receipt]:
         """Store messages together unless their key is known, and return the receipts of the first send.
 
-        A batch goes to one queue. With `again`, the broker also looks up the id. Raises the errors of `Producer.send`.
+        A batch goes to one queue. With `again`, first look for the id, since the key may be forgotten.
+        Raises the errors of `Producer.send`.
         """
         head = outgoing[0].message
         check_key(head.idempotency_key)
         deadline = deadline_for(self._instance.default_timeout)
         async with self._in_order(head):
-            response = await self._request(outgoing, queue, deadline, is_batch=is_batch, again=again)
+            response = await self._look_up(outgoing[0], deadline) if again else None
+            response = response or await self._request(outgoing, queue, deadline, is_batch=is_batch)
         status, is_duplicate = SendStatus(response.code), "dup" in response.ext
         at = from_ms(self._instance.clock.wall_ms())
         receipts = []
@@ -98,8 +100,23 @@ class OnceSender:
         async with self._turns.setdefault((message.topic, key), anyio.Lock(fast_acquire=True)):
             yield
 
+    async def _look_up(self, outgoing: Outgoing, deadline: float) -> Command | None:
+        """Return the response of the replica group that has a message. Its key may since select another."""
+        message = outgoing.message
+        await self._instance.namesrv.require_all(message.topic)
+        route = await self._instance.routes.refresh(message.topic)
+        header = OnceHeader(born_timestamp=0, key=message.idempotency_key or "", placement=0, look_up=True)
+        for group in route.groups if route is not None else ():
+            body = atomic_body([(Queue(message.topic, group.name, 0), outgoing)])
+            response = await self._call(group.name, header, body, message, deadline)
+            if response.code not in STORED_CODES:
+                raise _error_of(response, group.name, message)
+            if "dup" in response.ext:
+                return response
+        return None
+
     async def _request(
-        self, outgoing: Sequence[Outgoing], queue: Queue | None, deadline: float, *, is_batch: bool, again: bool
+        self, outgoing: Sequence[Outgoing], queue: Queue | None, deadline: float, *, is_batch: bool
     ) -> Command:
         head, backoff = outgoing[0].message, Backoff(self._instance.rng)
         while True:
@@ -114,7 +131,6 @@ class OnceSender:
                 born_timestamp=self._instance.clock.wall_ms(),
                 key=head.idempotency_key or "",
                 placement=placement.checksum,
-                again=again,
             )
             body = atomic_body(zip([first, *queues], outgoing, strict=True))
             response = await self._call(group, header, body, head, deadline)

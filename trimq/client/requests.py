@@ -231,7 +231,7 @@ class BrokerApi:
         Raises `NoRoute` if no name server responds, and `BadRequest` for a filter that the brokers cannot evaluate.
         """
         found = route = await self._instance.routes.refresh(topic)
-        if route is None and create:
+        if route is None and create and not await self._instance.namesrv.down_with(topic):  # else it waits for it
             route = await self.create_missing(topic)
         if route is not None and isinstance(wanted, Sql):
             await self.check_filter(consumer_group, route.groups[0].name, topic, wanted)
@@ -258,13 +258,12 @@ class BrokerApi:
     async def create_missing(self, topic: str) -> Route | None:
         """Create a missing topic where auto-creation is allowed, and wait until the name server lists it.
 
-        Returns the route that auto-creation would produce, or None if it is off or a replica group that has just gone
-        down may have the topic. RocketMQ's brokers do not support this request, and are skipped.
+        Returns the route that auto-creation would produce, or None if it is off. RocketMQ's brokers do not support this
+        request, and are skipped. Raises `NoRoute`.
         """
-        template = await self._instance.routes.refresh(DEFAULT_TOPIC)
-        if template is None or await self._instance.namesrv.down_with(topic):
+        if (template := await self._instance.routes.refresh(DEFAULT_TOPIC)) is None:
             return None
-        if (route := await self._instance.routes.refresh(topic)) is not None:  # that group has returned
+        if (route := await self._instance.routes.confirm_missing(topic)) is not None:
             return route
         route = template.provisional(topic, DEFAULT_TOPIC_QUEUES)
         created: set[str] = set()

@@ -473,9 +473,7 @@ class Routes:
     async def publish_route(self, topic: str, queues: int) -> tuple[Route, bool]:
         """Return the route for sending, and whether the topic exists. If not, it is the route after auto-creation."""
         route = self.known(topic) or await self.refresh(topic)
-        if route is None and (down := await self._namesrv.down_with(topic)):
-            raise topic_may_be_down(topic, down)
-        if (route := route or await self.refresh(topic)) is not None:  # its group may have returned meanwhile
+        if (route := route or await self.confirm_missing(topic)) is not None:
             return route, True
         template = await self.refresh(DEFAULT_TOPIC)
         if template is None:
@@ -485,6 +483,15 @@ class Routes:
             )
         self._created.setdefault(topic, set())
         return template.provisional(topic, queues), False
+
+    async def confirm_missing(self, topic: str) -> Route | None:
+        """Call this before creating a topic that has no route. Return its route if it has appeared after all.
+
+        Raises `NoRoute` if a replica group that has just gone down may have it, because new queues would move its keys.
+        """
+        if down := await self._namesrv.down_with(topic):
+            raise topic_may_be_down(topic, down)
+        return await self.refresh(topic)
 
     async def whole(self, topic: str) -> Route:
         """Return a fresh route that includes every replica group that has stored a message from this client.

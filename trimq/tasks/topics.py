@@ -56,7 +56,8 @@ class DeclaredTopic:
         """Create or update the topic. Return False if a replica group was unavailable. Raises `TrimqError`."""
         spec, instance = self._spec, self._client.instance
         with self._explained():
-            if (route := await instance.routes.refresh(spec.name)) is None:
+            route = await instance.routes.refresh(spec.name) or await instance.routes.confirm_missing(spec.name)
+            if route is None:
                 options = {"priority": spec.has_priorities, "until_done": spec.kept_for is not None}
                 await self._client.admin.create_topic(spec.name, queues=spec.queues, groups=None, **options)
                 route = await instance.routes.route(spec.name)

@@ -7,7 +7,6 @@ ignored if the replica group deleted its object after the entry was written, or 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import islice
 from math import inf
 from typing import TypeVar
 
@@ -62,8 +61,6 @@ T = TypeVar("T")
 
 SLICE = 512
 """The number of groups and subscriptions to list before yielding to other tasks."""
-RECENT_DELETIONS = 256
-"""The deleted groups in a lookup for some topics. The feed of changes has had time to deliver the older ones."""
 _KINDS = (ACCOUNT, CONSUMER_GROUP, REQUEST_MODE, SUBSCRIPTION, TOPIC)
 
 
@@ -109,7 +106,7 @@ class Catalog:
             found += [entry for entry in subscriptions if entry.topic in topics]
             groups = filter(None, map(state.groups.get, sorted({entry.name for entry in found})))
             found += await _collect(groups, self._settings_of)
-            return found + self._deletions(CONSUMER_GROUP, last=RECENT_DELETIONS)
+            return found + self._deletions(CONSUMER_GROUP)
         for kind, entries_of in (CONSUMER_GROUP, self._settings_of), (SUBSCRIPTION, self.subscriptions_of):
             if after < kind or after.startswith(kind):
                 first = "" if after < kind else after[len(kind) + 1 :].partition(" ")[0]
@@ -163,9 +160,9 @@ class Catalog:
                 kinds.setdefault(info.name, {})[self._config.broker_name] = kind
         return (CatalogEntry.of(TOPIC, topic, value) for topic, value in kinds.items())
 
-    def _deletions(self, kind: str, last: int | None = None) -> list[CatalogEntry]:
-        times = islice(reversed(self._state.change_times.deleted[kind].items()), last)
-        return [CatalogEntry(kind=kind, name=name, timeMs=time_ms) for name, time_ms in times][::-1]
+    def _deletions(self, kind: str) -> list[CatalogEntry]:
+        times = self._state.change_times.deleted[kind]
+        return [CatalogEntry(kind=kind, name=name, timeMs=time_ms) for name, time_ms in times.items()]
 
     def _is_deleted(self, entry: CatalogEntry) -> bool:
         """Return whether an entry is from before the last known deletion of its account or consumer group.

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextvars import copy_context
+from collections.abc import Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import Final
@@ -71,33 +70,10 @@ class OnceProcessor(Component):
     def send(self, request: TypedRequest[OnceHeader], reply: ReplyTo) -> bytes | None:
         """Store the messages unless their key is known. Raises `Refused` before anything is stored."""
         messages, response = _decode(request, reply), later(request, reply, is_trimq=True)
-        if not request.header.again:
-            return self._admit(request.header, messages, response)
-        if len(messages) > 1:
-            raise illegal("only a single message with an idempotency key can be looked up")
-        admit = partial(copy_context().run, self._admit, request.header, messages, response)  # as this account
-        self._resends.add(partial(self._unless_stored, messages[0], response, admit), response)
-        return None
-
-    async def _unless_stored(self, message: PutMessage, response: Response, admit: Callable[[], bytes | None]) -> None:
-        """Serve a repeat whose key may have been forgotten, by looking for its id."""
-        await self._admission.settle()
-        for topic in (*_WAITING_IN, message.topic):  # in the order in which a delayed message moves
-            if (record := await self._resends.find(message, topic)) is None:
-                continue
-            place: Placed = message.queue_id, record.queue_offset, record.position
-            if topic == message.topic:
-                (place,) = self._admission.sends.duplicates.located(message, [(record.queue_id, *place[1:])])
-            elif properties.get(record.properties, b"REAL_TOPIC") != message.topic:
-                continue
-            self._counters.duplicates += 1
-            response.reply.send(_frame(response, [self._row(message.topic, message, place)], is_duplicate=True))
-            return
-        if (frame := admit()) is not None:
-            response.reply.send(frame)
-
-    def _admit(self, header: OnceHeader, messages: list[PutMessage], response: Response) -> bytes | None:
-        topic, digest = self._topic(messages[0]), _digest(header.key)
+        if request.header.look_up:
+            self._resends.add(partial(self._look_up, messages[0], response), response)
+            return None
+        topic, digest = self._topic(messages[0]), _digest(request.header.key)
         if (known := self._keys.get(topic.tid, digest)) is not None:
             self._counters.duplicates += len(known.rows)
             response.ok_frame = _frame(response, known.rows, is_duplicate=True)
@@ -105,7 +81,7 @@ class OnceProcessor(Component):
                 return response.ok_frame
             self._admission.put_ops([KEYS.put((topic.tid, digest), known)], responses=[response])  # it is in flight
             return None
-        correction = self._placements.correction(topic, header.placement, messages[0].queue_id)
+        correction = self._placements.correction(topic, request.header.placement, messages[0].queue_id)
         if correction is not None:
             code = ResponseCode.NOT_LEADER_FOR_QUEUE
             return encode_response(response.opaque, response.serialize, code, {}, "", correction.to_json())
@@ -115,6 +91,21 @@ class OnceProcessor(Component):
             self._counters.put_refused += 1
             raise
         return None
+
+    async def _look_up(self, message: PutMessage, response: Response) -> None:
+        """Respond with the receipt of the message that has this one's id, or with none."""
+        await self._admission.settle()
+        rows = []
+        for topic in (*_WAITING_IN, message.topic):  # in the order in which a delayed message moves
+            if (record := await self._resends.find(message, topic)) is None:
+                continue
+            place: Placed = message.queue_id, record.queue_offset, record.position
+            if topic == message.topic:
+                (place,) = self._admission.sends.duplicates.located(message, [(record.queue_id, *place[1:])])
+            elif properties.get(record.properties, b"REAL_TOPIC") != message.topic:
+                continue
+            rows = [self._row(message.topic, message, place)]
+        response.reply.send(_frame(response, rows, is_duplicate=bool(rows)))
 
     def _topic(self, message: PutMessage) -> Topic:
         """Return the topic that the key belongs to. Create it as a send would."""

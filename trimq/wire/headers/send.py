@@ -217,15 +217,15 @@ class AtomicHeader(Header, frozen=True, kw_only=True):
 class OnceHeader(Header, frozen=True, kw_only=True):
     """Code 9099. The body is that of an atomic send."""
 
-    quiet = frozenset({"again"})
+    quiet = frozenset({"look_up"})
 
     producer_group: str = ""
     born_timestamp: I64
     key: str
     placement: I64
     """The checksum of the placement by which the key has selected the first message's queue."""
-    again: bool = False
-    """Whether the message may have been stored so long ago that its key is forgotten."""
+    look_up: bool = False
+    """Store nothing, and return the receipt of the message with the first one's id, if there is one."""
 
 
 class PushReplyHeader(SendHeader, frozen=True, kw_only=True):
