@@ -244,13 +244,19 @@ def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData
 
 
 def cluster_info(
-    groups: Iterable[BrokerGroup], missing: Iterable[MissingGroup] = (), removed: list[str] | None = None
+    groups: Iterable[BrokerGroup],
+    missing: Iterable[MissingGroup] = (),
+    removed: list[str] | None = None,
+    *,
+    rivals: bool = False,
 ) -> bytes:
     """Return the response body for code 106."""
     brokers: dict[str, BrokerData] = {}
     clusters: dict[str, list[str]] = {}
     for group in groups:
         brokers[group.name] = _group(group)
+        if rivals and group.rivals:
+            brokers[group.name] = structs.replace(brokers[group.name], rivalAddrs=sorted(group.rivals))
         clusters.setdefault(group.cluster, []).append(group.name)
     gone = [BrokerData(brokerAddrs=dict(each.addrs), brokerName=each.name, cluster=each.cluster) for each in missing]
     return ClusterInfo(
@@ -577,7 +583,9 @@ class Processor:
     def cluster_info(self, request: NamesrvRequest) -> bytes:
         header = ClusterInfoHeader.from_ext(request.command.ext)
         missing = self.table.missing(header.topic) if header.missing else ()
-        body = cluster_info(self.table.groups(), missing, self._removed() if header.removed else None)
+        body = cluster_info(
+            self.table.groups(), missing, self._removed() if header.removed else None, rivals=header.missing
+        )
         if is_aliased(self.table):
             body = with_alias(body, request.command, header.cluster)
         return response_to(request.command, ResponseCode.SUCCESS, body=body)

@@ -108,6 +108,9 @@ class BrokerRegistration:
     def ends_table(self) -> bool:
         return self.full and not self.through
 
+    def replica(self, conn_id: int, now: float) -> RegisteredReplica:
+        return RegisteredReplica(self.addr, self.broker_id, self.ha_addr, self.version, conn_id, self.heartbeat_s, now)
+
     def apply_to(self, table: GroupTopics) -> None:
         topics = self.topics or {}
         if self.full:
@@ -142,6 +145,8 @@ class BrokerGroup:
     cluster: str
     replicas: dict[int, RegisteredReplica] = field(default_factory=dict)
     """By broker id."""
+    rivals: dict[str, RegisteredReplica] = field(default_factory=dict)
+    """By address, the connected brokers whose id another has. An empty or unrelated store picks its id by itself."""
     topics: GroupTopics = field(default_factory=GroupTopics)
     leader_version: int = 0
     """The highest stateVersion that has registered as id 0."""
@@ -164,6 +169,10 @@ class BrokerGroup:
         self.topics_version = None
         if (leader := self.replicas.get(LEADER_ID)) is not None:
             leader.version = NO_VERSION
+
+    def add_rival(self, replica: RegisteredReplica) -> None:
+        if len(self.rivals) < REPLICAS_MAX:
+            self.rivals[replica.addr] = replica
 
     def find(self, addr: str) -> RegisteredReplica | None:
         return next((replica for replica in self.replicas.values() if replica.addr == addr), None)
@@ -221,6 +230,8 @@ class RouteTable:
         """Apply a broker's registration. Raises `TableFull`."""
         group = self._groups.get(reg.broker_name)
         if group is not None and reg.broker_id == LEADER_ID and (refusal := self._refusal(group, reg)):
+            if group.find(reg.addr) is None:
+                group.add_rival(reg.replica(conn_id, now))
             return Registered(False, refusal)
         if (
             not (reg.full or reg.paged)
@@ -287,9 +298,10 @@ class RouteTable:
             del group.replicas[broker_id]
             self.generation += 1
         old = group.replicas.get(reg.broker_id)
-        group.replicas[reg.broker_id] = RegisteredReplica(
-            reg.addr, reg.broker_id, reg.ha_addr, reg.version, conn_id, reg.heartbeat_s, now
-        )
+        group.replicas[reg.broker_id] = reg.replica(conn_id, now)
+        group.rivals.pop(reg.addr, None)
+        if old is not None and old.addr != reg.addr:
+            group.add_rival(old)
         shown = (reg.cluster, reg.acting_master, reg.zone)
         if old is None or old.addr != reg.addr or (group.cluster, group.acting_master, group.zone) != shown:
             group.cluster, group.acting_master, group.zone = shown
@@ -449,6 +461,7 @@ class RouteTable:
     def _remove_where(self, gone: Callable[[RegisteredReplica], bool], now: float) -> list[RegisteredReplica]:
         removed: list[RegisteredReplica] = []
         for group in list(self._groups.values()):
+            group.rivals = {addr: rival for addr, rival in group.rivals.items() if not gone(rival)}
             for replica in [r for r in group.replicas.values() if gone(r)]:
                 self._remove(group, replica, now)
                 removed.append(replica)

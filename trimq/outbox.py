@@ -420,7 +420,7 @@ class Relay:
         self._producer = client._sender
         self._place = place
         self._confirmed: dict[str, tuple[str, int]] = {}
-        """For each stream, the producer id and end sequence of the last batch acknowledged to this relay."""
+        """For each stream, the producer id and end sequence at which this relay last saw the broker."""
         self._items: dict[str, tuple[str, int]] = {}
         """For each logical queue's stream, the replica group and generation of the mapping item that stored it."""
         self._turns: Counter[str] = Counter()
@@ -685,6 +685,7 @@ class Relay:
         in_step = self._confirmed.get(_stream(batch.queue)) == (batch.pid, batch.previous_end)
         response = await self._request(group, batch, batch.first if in_step else batch.previous_end, ext, again=again)
         if response.code == ResponseCode.OUT_OF_SEQUENCE and response.ext.get("next") == str(batch.previous_end):
+            self._confirmed[_stream(batch.queue)] = batch.pid, batch.previous_end  # a quota charges for each offer
             response = await self._request(group, batch, batch.first, ext, again=again)
         return response
 

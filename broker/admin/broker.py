@@ -374,6 +374,8 @@ def group_status(parts: Parts) -> dict[str, object]:
         "first": status.first,
         "durable": status.durable,
         "lastPosition": log.last.end,
+        "lastTerm": log.last.term,
+        "onReserve": parts.store.on_reserve,
         "visible": status.visible,
         "inSync": list(parts.replicator.replicas.in_sync),
     }

@@ -30,6 +30,7 @@ from trimq.wire.body.route import ClusterInfo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.group import JoinGroupHeader, JoinGroupResponse
+from trimq.wire.headers.route import ClusterInfoHeader
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
@@ -97,7 +98,7 @@ class Joining:
     async def find_members(self) -> None:
         """While a Raft replica is empty, connect to the registered replicas that have its group's data."""
         replicator = self._replicator
-        found_at = trio.current_time() + (REGISTER_S if _hosts_its_name_servers(self._config) else 0)
+        found_at = trio.current_time() + (REGISTER_S if _may_know_no_replica(self._config) else 0)
         if replicator.may_found:  # it is not the founder, and its peers will usually form the group meanwhile
             await trio.sleep(LOST_S)
         while not replicator.formed:
@@ -150,14 +151,16 @@ class Joining:
             return []
         found: dict[str, None] = {}
         responded = False
+        request = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ClusterInfoHeader(missing=True).to_ext())
         for server in self._name_servers():
-            response = await self._request(server, Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))
+            response = await self._request(server, request)
             if response is None:
                 continue
             responded = True
             group = ClusterInfo.from_json(response.body).brokerAddrTable.get(self._config.broker_name)
             if group is not None:
                 found |= dict.fromkeys(address for _id, address in sorted(group.brokerAddrs.items()))
+                found |= dict.fromkeys(group.rivalAddrs or ())
         found.pop(self._address, None)
         return list(found) if responded else None
 
@@ -219,11 +222,13 @@ class Joining:
 
 def looks_before_founding(config: BrokerConfig) -> bool:
     """Return whether a Raft replica is the one that would form its group, and has name servers to ask first."""
-    return bool(config.namesrv) and config.node_id == min((peer.id for peer in config.peers), default=None)
+    return bool(config.namesrv or config.address_page) and config.node_id == min(
+        (peer.id for peer in config.peers), default=None
+    )
 
 
-def _hosts_its_name_servers(config: BrokerConfig) -> bool:
-    """Return whether the group is on several machines, and these run all its name servers, as `trimq init` has it."""
+def _may_know_no_replica(config: BrokerConfig) -> bool:
+    """Return whether a group's several machines run all the name servers that it knows at first, as after `init`."""
     hosts = {peer.host.strip("[]") for peer in config.peers}
     return len(hosts) > 1 and hosts >= {address.rpartition(":")[0].strip("[]") for address in config.namesrv}
 

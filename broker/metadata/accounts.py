@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping, MutableMapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple
 
 from broker.accounts import Account, Policy, Secret
@@ -24,8 +24,6 @@ __all__ = ["TRAIL_MAX", "AccountDel", "AccountPut", "Accounts", "Audited", "Done
 
 TRAIL_MAX: Final = 10_000
 """The number of audit lines to keep. Older ones are dropped."""
-DELETED_MAX: Final = 1_000
-"""The number of deleted accounts whose rights are kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,49 +98,34 @@ class Done(NamedTuple):
 class Accounts:
     """Accounts by name, and the audit trail."""
 
-    __slots__ = ("by_name", "deleted", "trail")
+    __slots__ = ("by_name", "trail")
 
     def __init__(self, by_name: MutableMapping[str, Account] | None = None) -> None:
         self.by_name: MutableMapping[str, Account] = {} if by_name is None else by_name
-        self.deleted: dict[str, Account] = {}
-        """The last rights of deleted accounts, oldest first. Their pattern subscriptions still cover these."""
         self.trail: deque[Done] = deque(maxlen=TRAIL_MAX)
 
     def apply(self, op: AccountPut | AccountDel | Audited, log_time: int) -> None:
         match op:
             case AccountPut(account=account):
                 self.by_name[account.name] = account
-                self.deleted.pop(account.name, None)
             case AccountDel(name=name):
-                if (gone := self.by_name.pop(name, None)) is not None:
-                    self.deleted[name] = replace(gone, secrets=())
-                if len(self.deleted) > DELETED_MAX:
-                    del self.deleted[next(iter(self.deleted))]
+                self.by_name.pop(name, None)
             case Audited(account=who, address=address, what=what):
                 self.trail.append(Done(log_time, who, address, what))
 
     def flat(self) -> dict[str, Any]:
-        return {
-            "accounts": list(self.by_name.values()),
-            "deleted": list(self.deleted.values()),
-            "trail": list(self.trail),
-        }
+        return {"accounts": list(self.by_name.values()), "trail": list(self.trail)}
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
         return {
             "accounts": [AccountPut(each).fields() for each in flat["accounts"]],
-            "deleted": [AccountPut(each).fields() for each in flat["deleted"]],
             "trail": [list(each) for each in flat["trail"]],
         }
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self.by_name.clear()
-        self.deleted.clear()
         self.trail.clear()
-        for each in data.get("deleted", ()):
-            account = AccountPut.read(each).account
-            self.deleted[account.name] = account
         for each in data["accounts"]:
             self.apply(AccountPut.read(each), 0)
         self.trail.extend(Done(*each) for each in data["trail"])

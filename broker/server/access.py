@@ -99,9 +99,10 @@ class Access:
         """Returns another replica in this process that has the cluster's accounts, if any."""
         self.is_suspended: Callable[[str], bool] = lambda name: False
         """Returns whether another replica group has a change to this account that is still to be applied here."""
+        self.last_rights: Callable[[str], Account | None] = lambda name: None
+        """Returns a deleted account, if its rights are known."""
         self.refused = 0
         self._accounts = accounts
-        self._deleted = {} if tables is None else tables.accounts.deleted
         self.throttle = Throttle(accounts)
         self._cluster = cluster
         self._required = required
@@ -110,7 +111,7 @@ class Access:
         decider = Decider(cluster, trace_topic, tables)
         self.decide, self.is_stable = decider.decide, decider.is_stable
         self._is_exempt = decider.is_exempt
-        self._at_best: dict[str, Account] = {}
+        self._at_best: dict[str, Account | None] = {}
         self._decisions: dict[_Query, bool] = {}
         self._known: dict[str, dict[bytes, fast_login.Key]] = {}
         """Client address → `read_signed` key of an admitted request → the account's newest secret."""
@@ -366,13 +367,15 @@ class Access:
 
         If all are deleted, their successor is taken to have their last rights, or every right if those are unknown.
         """
-        readers = [*filter(None, map(self._accounts.get, names))] or [*filter(None, map(self._deleted.get, names))]
-        return not readers or not self.on or any(self._could_read(account, topic) for account in readers)
+        readers = map(self._best_of, [name for name in names if name in self._accounts] or names)
+        decisions = [each is None or self.decide(each, TOPIC, topic, (SUB,), "").allowed for each in readers]
+        return not decisions or not self.on or any(decisions)
 
-    def _could_read(self, account: Account, topic: str) -> bool:
-        if account.name not in self._at_best:
-            self._at_best[account.name] = account.at_best()
-        return self.decide(self._at_best[account.name], TOPIC, topic, (SUB,), "").allowed
+    def _best_of(self, name: str) -> Account | None:
+        if name not in self._at_best:
+            account = self._accounts.get(name) or self.last_rights(name)
+            self._at_best[name] = account and account.at_best()
+        return self._at_best[name]
 
     def require(self, request: Request, action: str, topic: str) -> None:
         """Raise `Refused` unless the sender of an admitted request may do `PUB`, `SUB` or `DELETE` on the topic."""

@@ -1,7 +1,8 @@
 """Quotas by account, through clients and commands in a simulated cluster."""
 
 import json
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 from datetime import timedelta
 
 import pytest
@@ -12,7 +13,7 @@ from broker.metadata.state import GroupState
 from tests.auth.helpers.quotas import RIGHTS, with_quotas
 from tests.spec.deployment import SECRET
 from tests.spec.grpc_calls import GrpcCaller
-from trimq import Message, Sql, Start
+from trimq import Message, Sql, Start, outbox
 from trimq.admin.accounts import rights_of
 from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
@@ -361,6 +362,23 @@ async def test_the_pattern_of_a_deleted_account_covers_what_it_could_read(cluste
     await node.start()
     await trio.sleep(2)
     assert (await root.admin.lag("bank")).messages == 1
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_an_outbox_sends_its_backlog_at_a_low_rate(has_keys, tmp_path):
+    @with_quotas(send_rate=1_000)
+    async def scenario(cluster, root, shop):
+        with closing(sqlite3.connect(tmp_path / "db")) as db, db:
+            outbox.create(db)
+            for number in range(3):
+                body = cluster.sim.rng.randbytes(14_000)
+                outbox.put(db, Message.of("jobs", body, idempotency_key=str(number) if has_keys else None))
+        async with outbox.open_relay(shop, tmp_path / "db") as relay:
+            with trio.fail_after(200):
+                await relay.drain()
+        assert sum(each.messages for each in await root.admin.topic_queues("jobs")) == 3
+
+    scenario()
 
 
 @with_quotas()

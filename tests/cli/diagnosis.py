@@ -158,7 +158,7 @@ async def _(p):
     for node in p.nodes[:2]:
         await node.start()
     yield
-    p.advises("stop all nodes and run trimq broker recover DIRECTORY on n2")
+    p.advises("stop all nodes and run trimq broker recover DIRECTORY --broker broker-a on n2")
     for node in p.nodes:
         await node.stop()
     async with open_stopped(p.site.a.config(2, 0), p.site.world.env("10.0.0.3", "1")) as survivor:  # as it does

@@ -92,14 +92,15 @@ async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path)
 @pytest.mark.parametrize("group", ["broker-a", "broker-b"])
 async def test_a_refill_is_repeated_after_it_has_removed_the_lost_store(monkeypatch, autojump_clock, tmp_path, group):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
-        await site.a.nodes[2].kill()
-        site.a.nodes[2].wipe()
-        await site.a.nodes[2].start()
+        await site.a.nodes[1].kill()
+        site.a.nodes[1].wipe()
+        await site.a.nodes[1].start()
         await trio.sleep(10)
-        await site.succeed(f"broker remove-replica {group} n2 --maintenance --yes")
-        await trio.sleep(5)
-        assert f"n2 is waiting to join {group}" in await refusal(site, "doctor")
-        await site.succeed("machine replace n2 --wait 60")
+        await site.succeed(f"broker remove-replica {group} n1 --maintenance --yes")
+        for _ in range(3):  # n1 and n2 now take the same broker id from each other
+            await trio.sleep(5)
+            assert f"n1 is waiting to join {group}" in await refusal(site, "doctor")
+        await site.succeed("machine replace n1 --wait 60")
         assert await voters(site) == ["n0", "n1", "n2"]
 
 
@@ -109,15 +110,18 @@ async def test_the_founders_of_a_grown_group_do_not_form_it_again(monkeypatch, a
         await start_another(site)
         await site.succeed("machine add 10.0.0.4 10.0.0.5")
         founders = site.a.nodes[:3]
+        await site.a.nodes[3].kill()
+        await site.succeed("topic create missed-by-n3")
         for node in founders:
             await node.kill()
             node.wipe()
+        await site.a.nodes[3].start()
         site.a.changes["nodes"] = 3
         for node in founders:
             await node.start()
         await trio.sleep(20)
         assert "3 of 5 stores lost" in (advice := await refusal(site, "doctor"))
-        assert "trimq broker recover DIRECTORY on n3 or n4" in advice
+        assert "trimq broker recover DIRECTORY --broker broker-a on n4" in advice
 
         for node in site.a.nodes[3:]:
             await node.kill()
@@ -203,6 +207,16 @@ async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeyp
 
 
 @pytest.mark.long
+async def test_maintenance_does_not_count_on_a_full_disk(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        disk = site.a.nodes[1].disks["broker-a"]
+        free, total = await disk.space()
+        disk.capacity = total - free
+        await trio.sleep(10)
+        assert "the disk of n1 is nearly full" in await refusal(site, "machine maintenance n0")
+        await site.succeed("machine maintenance n1")
+
+
 async def test_maintenance_counts_against_a_removal_and_ends_with_the_membership(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await start_another(site)

@@ -292,15 +292,17 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         yield Finding(
             f"{group.name} has been formed twice",
             f"these nodes have unrelated logs: {'; '.join(', '.join(nodes) for nodes in group.histories)}",
-            "stop them all; save the newer log with trimq backup --store, and empty its stores; then run trimq broker "
-            "recover DIRECTORY on a node with the older one",
+            "stop them all. On the nodes that were started with empty disks, save the new log with trimq backup "
+            f"--store, and remove it. Then run trimq broker recover DIRECTORY --broker {group.name} on the most recent "
+            "of the others, which --dry-run shows",
         )
         return
     for node, replica in group.waiting.items() if group.leader is not None else ():
         yield Finding(
             f"{node} is waiting to join {group.name}",
             f"it is running at {replica.addr} with an empty store, and is not a member",
-            f"run trimq machine replace {node}, or repeat trimq machine add; if it is not wanted, stop it",
+            f"run trimq machine add {replica.addr.rpartition(':')[0]}, or without a directory from trimq init, trimq "
+            f"machine replace {node}; if it is not wanted, stop it",
         )
     silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
     silent = [node for node in silent if group.replicas[node].addr not in refusals]
@@ -339,6 +341,10 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             advice = f"check its disk and its log, and watch it with {command}"
             if replica.is_empty and not group.has_data:
                 advice = "start all nodes: a new replica group forms only when all are up"
+                if not silent:
+                    advice = (
+                        f"if the group's earlier data is gone for good, restart {min(group.replicas)} to form it anew"
+                    )
             yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, advice)
         elif replica.pid and not replica.connected:
             yield Finding(
@@ -365,9 +371,11 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
         causes.append(f"{len(emptied)} of {total} stores lost: {', '.join(emptied)}")
     intact = [node for node in group.voters if node not in (*silent, *emptied)]
     if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
+        ends = {node: (each.lastTerm, each.last) for node, each in (group.replicas or {}).items() if node in intact}
+        best = [node for node in intact if ends[node] == max(ends.values())]
         command = (
             f"start the others with their stores; if those are lost, stop all nodes and run trimq broker recover "
-            f"DIRECTORY on {' or '.join(intact)}"
+            f"DIRECTORY --broker {group.name} on {' or '.join(best)}"
         )
     return Finding(what, "; ".join(causes) or "all replicas are responding; an election may be in progress", command)
 

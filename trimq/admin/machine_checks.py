@@ -24,6 +24,8 @@ __all__ = ["Machine", "of_hosts", "of_machines"]
 
 CLOCK_MS = 2_000
 """The tolerated clock skew between brokers, and the tolerated jump of one clock."""
+LOCAL_CLOCK_MS = 300_000
+"""The same between the brokers and the machine that checks them, which need not run NTP."""
 SLOW_MS = 100
 """A disk is slow if its median write takes longer than this."""
 KEPT_SHARE = 0.1
@@ -78,6 +80,9 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         "on it"
     )
     usual = median(machine.ahead_ms for machine in machines) if machines else 0
+    if abs(usual) > LOCAL_CLOCK_MS:
+        seen = f"they are {abs(usual) / 1000:,.0f} s {'ahead of' if usual > 0 else 'behind'} it"
+        yield Finding("the brokers' clocks differ from this machine's", seen, "synchronize the wrong ones with NTP")
     unregistered: dict[str, list[str]] = {}
     for machine in machines:
         if diverged := int(machine.figures.get("divergedMessages", 0)):

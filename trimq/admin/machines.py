@@ -289,6 +289,8 @@ def _shortcoming(group: GroupReport, node: str) -> str:
 def _require_leader(group: GroupReport) -> None:
     if group.strategy != "raft":
         raise BadRequest(f"{group.name} has a master and slaves, which join by themselves when they start")
+    if len(group.histories) > 1:
+        raise BadRequest(f"{group.name} has been formed twice", advice="see trimq doctor")
     if group.leader is None:
         raise NoRoute(f"{group.name} has no leader", advice="see trimq doctor")
 
@@ -296,10 +298,15 @@ def _require_leader(group: GroupReport) -> None:
 def _require_majority(
     group: GroupReport, machine: Machine, others: Collection[str], voters: int, *, extra: int = 0
 ) -> None:
-    reasons = (
-        f"{node} is in maintenance" if node == group.maintenance else _shortcoming(group, node) for node in others
-    )
-    weak = sorted(filter(None, reasons))
+    def reason(node: str) -> str:
+        if node == group.maintenance:
+            return f"{node} is in maintenance"
+        if node in full and machine.node not in full:  # a full machine must be able to go, to get a larger disk
+            return f"the disk of {node} is nearly full"
+        return _shortcoming(group, node)
+
+    full = {node for node, replica in (group.replicas or {}).items() if replica.onReserve}
+    weak = sorted(filter(None, map(reason, others)))
     if len(others) - len(weak) + extra <= voters // 2:
         why = "; ".join(weak) or "it has too few voters"
         raise BadRequest(f"{group.name} would have no healthy majority without {machine}: {why}")

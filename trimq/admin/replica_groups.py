@@ -494,8 +494,9 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
 
     reported += filter(None, await in_parallel(addresses, invoke))
     members = {each.addr for declared in reported for each in declared.replicas.values() if each.addr} - set(addresses)
-    reported += filter(None, await in_parallel(sorted(members), invoke))
-    errors = dict(sorted(errors.items()))
+    rivals = set(broker.rivalAddrs or ()).difference(members, addresses)
+    reported += filter(None, await in_parallel(sorted(members | rivals), invoke))
+    errors = {addr: error for addr, error in sorted(errors.items()) if addr not in rivals}
     if not reported:
         return GroupReport(broker.brokerName, broker.cluster, addresses, errors=errors)
     newest = max(reported, key=lambda each: (each.term, each.leader == each.answeredBy, each.leader is not None))

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
 import anyio
+from msgspec import structs
 
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import Outgoing, atomic_body
@@ -73,9 +74,9 @@ class OnceSender:
         """
         head = outgoing[0].message
         check_key(head.idempotency_key)
+        response = await self._look_up(outgoing[0]) if again else None
         deadline = deadline_for(self._instance.default_timeout)
         async with self._in_order(head):
-            response = await self._look_up(outgoing[0], deadline) if again else None
             response = response or await self._request(outgoing, queue, deadline, is_batch=is_batch)
         status, is_duplicate = SendStatus(response.code), "dup" in response.ext
         at = from_ms(self._instance.clock.wall_ms())
@@ -100,14 +101,15 @@ class OnceSender:
         async with self._turns.setdefault((message.topic, key), anyio.Lock(fast_acquire=True)):
             yield
 
-    async def _look_up(self, outgoing: Outgoing, deadline: float) -> Command | None:
+    async def _look_up(self, outgoing: Outgoing) -> Command | None:
         """Return the response of the replica group that has a message. Its key may since select another."""
         message = outgoing.message
         await self._instance.namesrv.require_all(message.topic)
         route = await self._instance.routes.refresh(message.topic)
         header = OnceHeader(born_timestamp=0, key=message.idempotency_key or "", placement=0, look_up=True)
         for group in route.groups if route is not None else ():
-            body = atomic_body([(Queue(message.topic, group.name, 0), outgoing)])
+            body = atomic_body([(Queue(message.topic, group.name, 0), structs.replace(outgoing, body=b""))])
+            deadline = deadline_for(self._instance.default_timeout)
             response = await self._call(group.name, header, body, message, deadline)
             if response.code not in STORED_CODES:
                 raise _error_of(response, group.name, message)

@@ -105,6 +105,10 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     last: I64 = 0
     lastPosition: I64 = 0
     """The end of the log in bytes, the unit of replication lag."""
+    lastTerm: I64 = 0
+    """The term of its last entry. Self-reported only, like `onReserve`."""
+    onReserve: bool = False
+    """Whether its disk is so full that it cannot take more messages for long."""
     learner: bool = False
     """Whether the replica receives the log but does not count towards a quorum."""
     peer: str = ""

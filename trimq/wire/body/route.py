@@ -43,6 +43,8 @@ class BrokerData(Body, frozen=True, kw_only=True):
     cluster: str = ""
     enableActingMaster: Optional[bool] = UNSET
     zoneName: Optional[str] = UNSET
+    rivalAddrs: Optional[list[str]] = UNSET
+    """trimq extension, for code 106 with `missing`: the connected brokers whose broker id another one has taken."""
 
 
 class QueueData(Body, frozen=True, kw_only=True):
