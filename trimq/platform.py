@@ -67,9 +67,10 @@ def return_large_blocks(size: int) -> None:
         import ctypes
 
         if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
-            trim_threshold, mmap_threshold = -1, -3
+            trim_threshold, mmap_threshold, arena_max = -1, -3, -8
             mallopt(mmap_threshold, size)
             mallopt(trim_threshold, 4 * size)
+            mallopt(arena_max, 1)  # `malloc_trim` never returns the free end of a thread's own heap
 
 
 def return_free_pages() -> None:
