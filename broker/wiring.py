@@ -26,7 +26,6 @@ from broker.admin.quotas import QuotaAdmin
 from broker.admin.replication import Hosting, MasterSlaveAdmin, ReplicationAdmin
 from broker.admin.store_metrics import StoreMetrics
 from broker.admin.topics import TopicAdmin
-from broker.cluster.catalog import shared_accounts
 from broker.cluster.catalog.account_lock import ClusterAccounts
 from broker.cluster.catalog.copying import CatalogCopier
 from broker.cluster.catalog.entries import Catalog
@@ -191,7 +190,6 @@ class Wiring:
             before_login=self.extensions.login,
             tables=state.tables,
         )
-        access.last_rights = partial(shared_accounts.last_rights, state.tables)
         state.on_accounts.append(access.changed)
         state.on_accounts.append(access.throttle.accounts_changed)
         state.on_groups.append(access.changed)

@@ -40,7 +40,10 @@ async def churn(minutes: float) -> tuple[str, bool]:
     ]
     growths = []
     for process, sizes in samples.items():
-        thirds = [sizes[0], *(median(sizes[: rounds * part // 3][-_LEVEL_OVER_S * ROUNDS_PER_S :]) for part in (1, 2, 3))]
+        thirds = [
+            sizes[0],
+            *(median(sizes[: rounds * part // 3][-_LEVEL_OVER_S * ROUNDS_PER_S :]) for part in (1, 2, 3)),
+        ]
         growths.append(thirds[3] / thirds[2] - 1)
         lines.append(f"| {process} | {' | '.join(f'{size:.1f} MB' for size in thirds)} | {growths[-1] * 100:.1f} % |")
     return "\n".join(lines), max(growths) < GROWTH_MAX

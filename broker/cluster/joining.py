@@ -107,7 +107,7 @@ class Joining:
                 found_at = math.inf
                 nodes = ", ".join(status["node"] for status in members)
                 self._log(f"this store is empty, but its replica group has data on {nodes}: see trimq doctor")
-            replicator.may_found = trio.current_time() >= found_at
+            replicator.allow_founding(allowed=trio.current_time() >= found_at)
             for status in members:
                 if status["peer"]:
                     self._follow(status["node"], status["peer"])

@@ -33,7 +33,7 @@ class _Matches:
 class PatternMatches:
     """`is_readable(accounts, topic)` tells whether a pattern of these accounts may cover a topic."""
 
-    def __init__(self, state: GroupState, is_readable: Callable[[tuple[str, ...], str], bool]) -> None:
+    def __init__(self, state: GroupState, is_readable: Callable[[Iterable[str], str], bool]) -> None:
         self._topics = state.topics
         self._is_readable = is_readable
         self._known: dict[tuple[str, tuple[str, ...]], _Matches] = {}

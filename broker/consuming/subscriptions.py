@@ -163,7 +163,7 @@ class SubscriptionRegistry(Component):
         """Return whether a pattern's subscribers would get the messages of a topic."""
         return fnmatchcase(topic, pattern) and self._is_readable(record.readers, topic)
 
-    def _is_readable(self, accounts: tuple[str, ...], topic: str) -> bool:
+    def _is_readable(self, accounts: Iterable[str], topic: str) -> bool:
         return self.is_matchable(topic) and self._access.could_read(accounts, topic)
 
     def is_matchable(self, topic: str) -> bool:

@@ -46,8 +46,6 @@ class Version(msgspec.Struct, frozen=True, omit_defaults=True):
     """The identity of another generation, whose settings this replica group copied before it learned of it."""
     dropped: tuple[int, str] = (0, "")
     """The generation and identity of a consumer group's last deletion that kept no offsets."""
-    rights: str = ""
-    """A deleted account's last rights, as JSON. Its pattern subscriptions still cover what these allow."""
 
     def supersedes(self, other: Version) -> bool:
         """Return whether this is the version of a later object with the same name."""

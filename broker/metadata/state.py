@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from broker.metadata import ops
 from broker.metadata.accounts import AccountDel, AccountPut, Accounts
-from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.change_times import TIMED_OPS, ChangeTimes
 from broker.metadata.groups import Groups
 from broker.metadata.id_window import COUNT_MAX, PERIOD_MS, IdWindow
@@ -39,7 +38,6 @@ from broker.metadata.transactions import Transactions
 from broker.store.dispatch import Columns
 from broker.store.entry import Entry, EntryKind
 from broker.store.queue_index import Block, Blocks
-from trimq.wire.body.catalog import ACCOUNT
 
 if TYPE_CHECKING:
     from trimq.message.record import RecordHead
@@ -285,8 +283,6 @@ class GroupState:
             self._once(self.on_accounts)
         elif isinstance(op, ops.ProgressPut):
             self._callbacks.extend(partial(callback, op.key) for callback in self.on_row_put.get(op.kind, ()))
-            if op.kind == VERSIONS.name and VERSIONS.decode_key(op.key)[0] == ACCOUNT:  # it may have last rights
-                self._once(self.on_accounts)
         elif isinstance(op, ops.MembersPut):
             self._callbacks.extend(partial(callback, op.gid) for callback in self.on_members)
 

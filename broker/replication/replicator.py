@@ -304,6 +304,11 @@ class RaftReplicator:
         """The last term that began with a log of which an operator accepted that it may lack entries, or 0."""
         return max(self.identity.recovered, self._turns.trust.accepted_in)
 
+    def allow_founding(self, *, allowed: bool) -> None:
+        self.may_found = allowed
+        if self._group is not None:
+            self._group.wake()
+
     def learn_of_recovery(self, lineage: int, term: int) -> None:
         if self._group is not None and self.identity.predates(lineage, term):
             self._group.fail(Fenced(term))
@@ -444,7 +449,7 @@ class RaftReplicator:
                     await nursery.start(group.run)
                     nursery.start_soon(self.forwarder.run)
                     nursery.start_soon(turns.diverged.run, lambda: turns.trust.has_diverged)
-                    if group.members.alone and self._store.log.fault is None:
+                    if group.members.alone and self._store.log.fault is None and (self.formed or self.may_found):
                         with trio.move_on_after(LONE_START_S):
                             await self._until_ready()
                     started()

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hmac
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -99,8 +99,6 @@ class Access:
         """Returns another replica in this process that has the cluster's accounts, if any."""
         self.is_suspended: Callable[[str], bool] = lambda name: False
         """Returns whether another replica group has a change to this account that is still to be applied here."""
-        self.last_rights: Callable[[str], Account | None] = lambda name: None
-        """Returns a deleted account, if its rights are known."""
         self.refused = 0
         self._accounts = accounts
         self.throttle = Throttle(accounts)
@@ -111,7 +109,7 @@ class Access:
         decider = Decider(cluster, trace_topic, tables)
         self.decide, self.is_stable = decider.decide, decider.is_stable
         self._is_exempt = decider.is_exempt
-        self._at_best: dict[str, Account | None] = {}
+        self._at_best: dict[str, Account] = {}
         self._decisions: dict[_Query, bool] = {}
         self._known: dict[str, dict[bytes, fast_login.Key]] = {}
         """Client address → `read_signed` key of an admitted request → the account's newest secret."""
@@ -362,20 +360,18 @@ class Access:
         """Return whether a listing of a topic's readers may include a group. Whoever manages the topic sees all."""
         return self.sees(request, TOPIC, topic, MANAGE) or self.sees(request, GROUP, group)
 
-    def could_read(self, names: Collection[str], topic: str) -> bool:
+    def could_read(self, names: Iterable[str], topic: str) -> bool:
         """Return whether any of these accounts may read a topic from some address, even if it is disabled now.
 
-        If all are deleted, their successor is taken to have their last rights, or every right if those are unknown.
+        If none of them exists, their successor is unknown, and might.
         """
-        readers = map(self._best_of, [name for name in names if name in self._accounts] or names)
-        decisions = [each is None or self.decide(each, TOPIC, topic, (SUB,), "").allowed for each in readers]
-        return not decisions or not self.on or any(decisions)
+        existing = [name for name in names if name in self._accounts]
+        return not existing or any(self._could_read(name, topic) for name in existing)
 
-    def _best_of(self, name: str) -> Account | None:
+    def _could_read(self, name: str, topic: str) -> bool:
         if name not in self._at_best:
-            account = self._accounts.get(name) or self.last_rights(name)
-            self._at_best[name] = account and account.at_best()
-        return self._at_best[name]
+            self._at_best[name] = self._accounts[name].at_best()
+        return self.decide(self._at_best[name], TOPIC, topic, (SUB,), "").allowed
 
     def require(self, request: Request, action: str, topic: str) -> None:
         """Raise `Refused` unless the sender of an admitted request may do `PUB`, `SUB` or `DELETE` on the topic."""

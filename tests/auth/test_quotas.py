@@ -349,18 +349,18 @@ async def test_a_topic_counts_although_the_grpc_send_that_creates_it_was_forward
 
 
 @with_quotas()
-async def test_the_pattern_of_a_deleted_account_covers_what_it_could_read(cluster, root, shop):
-    await root.admin.create_account("bank", secret=SECRET, rights=rights_of(read=["bank*"], use=["bank*"]))
-    async with cluster.connect("bank") as bank, bank.subscribe("*", group="bank"):
-        await trio.sleep(3)
+async def test_the_pattern_of_a_deleted_account_hides_nothing_from_its_successor(cluster, root, shop):
+    async def subscribe_as(name):
+        await root.admin.create_account(name, secret=SECRET, rights=rights_of(read=["bank*"], use=["bank*"]))
+        async with cluster.connect(name) as bank, bank.subscribe("*", group="bank"):
+            await trio.sleep(3)
+
+    await subscribe_as("bank")
     await root.send("jobs", "x")
     await root.send("bank-loans", "x")
     await root.admin.delete_account("bank")
-    (node,) = cluster.sim.nodes
-    await node.replicas()[0].store.snapshot()
-    await node.kill()
-    await node.start()
-    await trio.sleep(2)
+    assert (await root.admin.lag("bank")).messages == 2
+    await subscribe_as("bank2")
     assert (await root.admin.lag("bank")).messages == 1
 
 

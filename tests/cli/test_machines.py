@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from broker.admin.http_status import make_pages
+from broker.config import Peer
 from broker.stopped_stores import open_stopped
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
@@ -215,6 +216,22 @@ async def test_maintenance_does_not_count_on_a_full_disk(monkeypatch, autojump_c
         await trio.sleep(10)
         assert "the disk of n1 is nearly full" in await refusal(site, "machine maintenance n0")
         await site.succeed("machine maintenance n1")
+        await site.succeed("machine maintenance n1 --end")
+        await site.a.nodes[0].kill()
+        await trio.sleep(10)
+        await site.succeed("machine maintenance n0")
+
+
+async def test_a_broker_with_a_members_node_id_is_not_taken_for_it(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        site.a.changes["self_id"] = "n1"
+        site.a.changes["peers"] = (Peer("n0", "10.0.0.1", 40911), Peer("n1", "10.0.0.4", 40911))
+        await start_another(site)
+        await trio.sleep(10)
+        findings = await refusal(site, "doctor")
+        assert "the one at 10.0.0.4:10911 is not a member" in findings
+        assert "lost its store" not in findings
+        assert "10.0.0.2" in await site.succeed("machine list")
 
 
 async def test_maintenance_counts_against_a_removal_and_ends_with_the_membership(monkeypatch, autojump_clock, tmp_path):

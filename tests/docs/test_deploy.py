@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from broker.config import load_config
-from trimq.cli import run
+from trimq.cli import main, run
 from trimq.cli.workers.pages import PAGES
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
@@ -65,7 +65,7 @@ def test_the_worker_files_use_valid_options_and_outwait_the_shutdown() -> None:
         (unit["ExecStart"].split(), int(unit["TimeoutStopSec"])),
         (container["command"], pod["terminationGracePeriodSeconds"]),
     ):
-        options = run.command.make_context("run", words[2:]).params
+        options = run.command.make_context("run", words[2:], **main.context_settings).params
         assert options["shutdown_timeout"] + 10 <= patience
     assert options["http"][1] == container["ports"][0]["containerPort"]
     assert {container[probe]["httpGet"]["path"] for probe in ("livenessProbe", "readinessProbe")} <= PAGES.keys()

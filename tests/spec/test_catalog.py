@@ -445,26 +445,3 @@ def test_a_topic_has_one_kind_while_a_replica_group_is_drained():
         assert not a.state.topics.get(b"chats")
 
     in_cluster(scenario)()
-
-
-@in_cluster
-async def test_a_deleted_accounts_last_rights_reach_replica_groups_that_were_down_or_are_new(cluster, root, a, b):
-    await root.admin.create_account("bank", secret=SECRET, rights=rights_of(read=["bank*"], use=["bank*"]))
-    for topic in "loans", "shop":
-        await root.admin.create_topic(topic, queues=1)
-    async with cluster.connect("bank") as bank, bank.subscribe("*", group="bank"):
-        await trio.sleep(5)
-    await b.kill()
-    await partly(root.admin.grant("bank", rights_of(read=["loans"])))
-    await partly(root.admin.delete_account("bank"))
-    await b.boot()
-    await cluster.add()
-    await trio.sleep(AGREE_S)
-    queues = [Queue(topic, f"broker-{letter}", 0) for topic in ("loans", "shop") for letter in "abc"]
-    for topic in "loans", "shop":
-        await root.admin.create_topic(topic, queues=1)
-    await trio.sleep(AGREE_S)
-    async with cluster.connect() as mq, mq.producer() as producer:
-        for queue in queues:
-            await producer.send(Message.of(queue.topic, "x"), queue=queue)
-    assert (await root.admin.lag("bank")).messages == 3

@@ -288,6 +288,12 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             "start its brokers; if they are running, set brokerIP1 to an address that clients can reach",
         )
         return
+    for address in group.strays:
+        yield Finding(
+            f"another broker runs as {group.name}",
+            f"the one at {address} is not a member, and has an unrelated log or a member's node id",
+            "stop it, or give it its own brokerName or dLegerSelfId",
+        )
     if len(group.histories) > 1:
         yield Finding(
             f"{group.name} has been formed twice",

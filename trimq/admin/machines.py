@@ -301,11 +301,13 @@ def _require_majority(
     def reason(node: str) -> str:
         if node == group.maintenance:
             return f"{node} is in maintenance"
-        if node in full and machine.node not in full:  # a full machine must be able to go, to get a larger disk
+        if has_room and node in replicas and replicas[node].onReserve:
             return f"the disk of {node} is nearly full"
         return _shortcoming(group, node)
 
-    full = {node for node, replica in (group.replicas or {}).items() if replica.onReserve}
+    replicas = group.replicas or {}
+    # A machine that is full or down takes no room with it, and must be able to go.
+    has_room = not _shortcoming(group, machine.node) and not replicas[machine.node].onReserve
     weak = sorted(filter(None, map(reason, others)))
     if len(others) - len(weak) + extra <= voters // 2:
         why = "; ".join(weak) or "it has too few voters"

@@ -124,6 +124,8 @@ class GroupReport:
     """The running replicas that have an empty store and are not members, by node id."""
     histories: Sequence[Sequence[str]] = ()
     """The nodes that share a log. There is one such list, unless empty stores have formed the group a second time."""
+    strays: Sequence[str] = ()
+    """The addresses of other brokers that run under its name. No other field includes them."""
 
     @property
     def voters(self) -> list[str]:
@@ -499,6 +501,9 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     errors = {addr: error for addr, error in sorted(errors.items()) if addr not in rivals}
     if not reported:
         return GroupReport(broker.brokerName, broker.cluster, addresses, errors=errors)
+    strays = _strays(reported)
+    reported = [each for each in reported if _address_of(each) not in strays]
+    addresses = tuple(addr for addr in addresses if addr not in strays)
     newest = max(reported, key=lambda each: (each.term, each.leader == each.answeredBy, each.leader is not None))
     # The others may still report a replica that did not respond as the leader.
     replicas = {node: structs.replace(each, role="unknown") for node, each in newest.replicas.items()}
@@ -509,7 +514,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
             replicas[declared.answeredBy] = structs.replace(own, learner=listed.learner, connected=listed.connected)
         elif own is not None and newest.strategy != "raft":  # a slave that is about to join
             replicas[declared.answeredBy] = own
-    addresses = (*addresses, *sorted(members))
+    addresses = (*addresses, *sorted(members.difference(strays)))
     waiting, histories = dict[str, ReplicaStatus](), dict[str, list[str]]()
     for declared in sorted(reported, key=lambda each: each.answeredBy):
         node = declared.answeredBy
@@ -529,7 +534,28 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         newest.configured,
         waiting,
         list(histories.values()),
+        strays,
     )
+
+
+def _address_of(declared: GroupStatus) -> str:
+    return own.addr if (own := declared.replicas.get(declared.answeredBy)) is not None else ""
+
+
+def _strays(reported: Sequence[GroupStatus]) -> list[str]:
+    """Return the addresses of the brokers that only share the group's name, or a responding member's node id."""
+    group = max(reported, key=lambda each: (bool(each.lineage), len(each.replicas), each.leader is not None, each.term))
+    members = {node: replica.addr for node, replica in group.replicas.items() if replica.addr}
+    present = {each.answeredBy for each in reported if members.get(each.answeredBy) == _address_of(each)}
+
+    def is_stray(other: GroupStatus) -> bool:
+        if _address_of(other) in members.values():
+            return False
+        if other.lineage and other.lineage != group.lineage:
+            return {replica.addr for replica in other.replicas.values()}.isdisjoint(members.values())
+        return other.answeredBy in present
+
+    return sorted(map(_address_of, filter(is_stray, reported))) if group.lineage else []
 
 
 async def own_status(session: Session, addr: str, group: str = "") -> tuple[GroupStatus, ReplicaStatus]:

@@ -213,9 +213,9 @@ class Partitioners:
         deadline = deadline_for(self._instance.default_timeout)
         backoff = Backoff(self._instance.rng)
         while True:
-            pause = backoff.next_s()
             late = anyio.current_time() >= patience
-            is_over = late and anyio.current_time() + pause >= deadline
+            pause = backoff.next_s() if late else None
+            is_over = pause is not None and anyio.current_time() + pause >= deadline
             # Check this before fetching the route, so that a leader that registers in between causes no failure.
             last_try = late and await self._any_leader()
             last_try = last_try and (is_over or not await self._instance.namesrv.down_with(topic))
@@ -232,7 +232,7 @@ class Partitioners:
                     f"cannot send to topic {topic!r}: no replica group has a leader",
                     advice="start the brokers, with this name server in their namesrvAddr",
                 )
-            await anyio.sleep(pause)
+            await anyio.sleep(backoff.next_s() if pause is None else pause)
 
     async def _any_leader(self) -> bool:
         groups = (await self._instance.namesrv.cluster()).brokerAddrTable.values()

@@ -20,16 +20,7 @@ from broker.server.request import Refused
 from trimq.wire.body.catalog import ACCOUNT
 from trimq.wire.codes import ResponseCode
 
-__all__ = [
-    "adoption_ops",
-    "copy_ops",
-    "export",
-    "is_outdated",
-    "last_rights",
-    "require_admin_remains",
-    "rule_fields",
-    "version_op",
-]
+__all__ = ["adoption_ops", "copy_ops", "export", "is_outdated", "require_admin_remains", "rule_fields", "version_op"]
 
 _RULE = "rule "
 _QUOTA = "quota "
@@ -42,8 +33,7 @@ def version_op(tables: Tables, name: str, account: Account | None, withdrawn: Co
     """
     version, before = _own(tables, name)
     if account is None:
-        rights = version.rights if before is None else json.dumps(_rights(before), sort_keys=True)
-        version = Version(version.generation + 2 - version.generation % 2, rights=rights)
+        version = Version(version.generation + 2 - version.generation % 2)
     elif before is None:
         version = Version(version.generation + 1 + version.generation % 2, digest_of(account.secrets[0].text))
     else:
@@ -67,15 +57,8 @@ def export(tables: Tables, name: str) -> tuple[Version, Fields | None]:
     """Return what other replica groups get. They learn nothing of an account that was deleted only here."""
     version, fields = _own(tables, name)
     if fields is None:
-        return Version(version.generation - version.generation % 2, rights=version.rights), None
+        return Version(version.generation - version.generation % 2), None
     return version, fields
-
-
-def last_rights(tables: Tables, name: str) -> Account | None:
-    """Return a deleted account without its secrets, or None if it was not deleted in the whole cluster."""
-    if not (rights := _own(tables, name)[0].rights):
-        return None
-    return _account(name, {"secrets": "[]", "disabled": 1, **json.loads(rights)}, None, 0)
 
 
 def is_outdated(tables: Tables, name: str, version: Version, fields: Fields | None) -> bool:
@@ -137,13 +120,8 @@ def _merged(tables: Tables, name: str, version: Version, fields: Fields | None) 
         version = structs.replace(version, stamps=stamps)
     if version.supersedes(known):
         if version.generation % 2 == 0:
-            # Whatever has this name there was created there alone.
-            return Version(version.generation, rights=version.rights), None
+            return Version(version.generation), None  # whatever has this name there was created there alone
         return version, fields
-    if own is None and not known.supersedes(version):  # one of the two may have missed a last grant
-        return structs.replace(
-            known, rights=max(known.rights, version.rights, key=lambda text: (len(text), text))
-        ), None
     if known.supersedes(version) or own is None or fields is None:
         return known, own
     return known.merged(own, version, fields)
@@ -158,10 +136,6 @@ def _fields(account: Account) -> Fields:
     for policy in account.policies:
         fields |= dict.fromkeys(rule_fields(policy), 1)
     return fields | {_QUOTA + quota: limit for quota, limit in account.quotas}
-
-
-def _rights(fields: Fields) -> Fields:
-    return {field: value for field, value in fields.items() if field == "admin" or field.startswith(_RULE)}
 
 
 def _account(name: str, fields: Fields, known: Account | None, now_ms: int) -> Account:

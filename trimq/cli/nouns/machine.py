@@ -190,6 +190,9 @@ def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: 
         from trimq.deploy.files import HOSTS_MAX, checked_hosts
 
         new = checked_hosts(hosts)
+        for member in await change.machines.all():
+            if member.node in new and member.host != member.node:
+                raise BadRequest(f"{member.node} is a node id, not a host: did you mean {member.host}?")
         if len({*change.directory().hosts, *new}) > HOSTS_MAX:
             raise BadRequest(f"a cluster can have at most {HOSTS_MAX} machines")
         await change.add(new, await change.shared_groups(but=new))
@@ -220,6 +223,8 @@ def replace(machine: str, host: str | None, directory: Path, wait_s: float | Non
         if (old := await change.find(machine)) is not None:
             if new == old.host:
                 raise BadRequest(f"{new} is that machine: to refill its disk, leave out --with")
+            if (member := await change.find(new)) is not None:  # also when an interrupted run is repeated
+                echo(f"{member} is a member already, so it adds no machine")
             change.machines.check_removal(old, replaced=True)
             await change.add([new], [group.name for group in old.groups])
         else:  # an earlier run has removed it, or a recovery
