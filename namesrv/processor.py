@@ -325,6 +325,7 @@ def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: 
         deleted=body.deletedTopics or (),
         heartbeat_s=min(millis / 1000, HEARTBEAT_MAX_S) if millis is not None and millis > 0 else HEARTBEAT_LIMIT_S,
         acting_master=header.enable_acting_master,
+        lineage=Recovery.from_ext(command.ext).lineage,
         zone=checked(zone, "__ZONE_NAME") if (zone := command.ext.get("__ZONE_NAME", "")) else "",
     )
 

@@ -103,13 +103,17 @@ class BrokerRegistration:
     heartbeat_s: float = HEARTBEAT_LIMIT_S
     acting_master: bool | None = None
     zone: str = ""
+    lineage: int = 0
+    """The random id of the broker's log, or 0 if it has none or is RocketMQ's."""
 
     @property
     def ends_table(self) -> bool:
         return self.full and not self.through
 
     def replica(self, conn_id: int, now: float) -> RegisteredReplica:
-        return RegisteredReplica(self.addr, self.broker_id, self.ha_addr, self.version, conn_id, self.heartbeat_s, now)
+        return RegisteredReplica(
+            self.addr, self.broker_id, self.ha_addr, self.version, conn_id, self.heartbeat_s, now, self.lineage
+        )
 
     def apply_to(self, table: GroupTopics) -> None:
         topics = self.topics or {}
@@ -132,6 +136,7 @@ class RegisteredReplica:
     conn_id: int
     heartbeat_s: float
     refreshed_at: float
+    lineage: int = 0
 
     def expires_at(self) -> float:
         return self.refreshed_at + self.heartbeat_s
@@ -150,6 +155,8 @@ class BrokerGroup:
     topics: GroupTopics = field(default_factory=GroupTopics)
     leader_version: int = 0
     """The highest stateVersion that has registered as id 0."""
+    lineage: int = 0
+    """That of the last leader. The versions of different lineages cannot be compared."""
     topics_version: DataVersion | None = None
     """Version of the stored topic table, or None if the next table must be accepted."""
     acting_master: bool | None = None
@@ -169,6 +176,9 @@ class BrokerGroup:
         self.topics_version = None
         if (leader := self.replicas.get(LEADER_ID)) is not None:
             leader.version = NO_VERSION
+
+    def is_unrelated(self, reg: BrokerRegistration) -> bool:
+        return bool(self.lineage and reg.lineage) and self.lineage != reg.lineage
 
     def add_rival(self, replica: RegisteredReplica) -> None:
         if len(self.rivals) < REPLICAS_MAX:
@@ -229,7 +239,7 @@ class RouteTable:
     def register(self, reg: BrokerRegistration, *, conn_id: int, now: float) -> Registered:
         """Apply a broker's registration. Raises `TableFull`."""
         group = self._groups.get(reg.broker_name)
-        if group is not None and reg.broker_id == LEADER_ID and (refusal := self._refusal(group, reg)):
+        if group is not None and (refusal := self._refusal(group, reg)):
             if group.find(reg.addr) is None:
                 group.add_rival(reg.replica(conn_id, now))
             return Registered(False, refusal)
@@ -255,7 +265,10 @@ class RouteTable:
             group = self._groups[reg.broker_name] = BrokerGroup(reg.broker_name, reg.cluster)
         self._place(group, reg, conn_id, now)
         if reg.broker_id == LEADER_ID:
+            if group.is_unrelated(reg):
+                group.leader_version, group.topics_version = 0, None
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
+            group.lineage = reg.lineage
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
             self.forget(group.name)
@@ -265,11 +278,17 @@ class RouteTable:
 
     @staticmethod
     def _refusal(group: BrokerGroup, reg: BrokerRegistration) -> str:
-        """Return the reason why `reg` may not register as id 0, or "" if it may.
+        """Return the reason why `reg` may not register, or "" if it may.
 
         The address that currently holds id 0 may register with a lower version. It must be a new process, because its
         predecessor at that address cannot still be running.
         """
+        if group.is_unrelated(reg):
+            holders = [each.addr for each in group.replicas.values() if each.lineage == group.lineage]
+            others = ", ".join(sorted(set(holders) - {reg.addr}))
+            return others and f"{group.name} is registered at {others}, and the log of {reg.addr} is unrelated to that"
+        if reg.broker_id != LEADER_ID:
+            return ""
         version = reg.version.stateVersion
         leader = group.replicas.get(LEADER_ID)
         if version >= group.leader_version or (leader is not None and leader.addr == reg.addr):

@@ -349,6 +349,21 @@ async def test_a_topic_counts_although_the_grpc_send_that_creates_it_was_forward
 
 
 @with_quotas()
+async def test_a_revoked_topic_holds_up_no_commit_of_another(cluster, root, shop):
+    await root.admin.create_account("bank", secret=SECRET, rights=rights_of(read=["jobs", "bank*"], use=["bank*"]))
+    await root.admin.create_topic("bank-loans", queues=1)
+    await trio.sleep(1)
+    async with cluster.connect("bank") as bank, bank.subscribe("*", group="bank") as consumer:
+        await trio.sleep(3)
+        await root.admin.revoke("bank", rights_of(read=["jobs"]))
+        await trio.sleep(40)
+        await root.send("bank-loans", "x")
+        await (await anext(consumer)).ack()
+        await trio.sleep(10)
+        assert (await root.admin.lag("bank")).messages == 0
+
+
+@with_quotas()
 async def test_the_pattern_of_a_deleted_account_hides_nothing_from_its_successor(cluster, root, shop):
     async def subscribe_as(name):
         await root.admin.create_account(name, secret=SECRET, rights=rights_of(read=["bank*"], use=["bank*"]))

@@ -5,6 +5,7 @@ import random
 import shutil
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -208,6 +209,22 @@ async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeyp
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("line", ["machine maintenance n0", "machine remove n0 --yes"])
+async def test_a_leader_stays_if_the_others_cannot_reach_each_other(monkeypatch, autojump_clock, tmp_path, line):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        others = range(1, 4 if "remove" in line else 3)
+        if len(others) == 3:
+            await start_another(site)
+            await site.succeed("machine add 10.0.0.4")
+        for group in "ab":
+            await site.run(f"broker transfer broker-{group} --to n0")
+        for one, other in combinations(others, 2):
+            site.world.network.partition(node_ip(one), [node_ip(other)])
+        await trio.sleep(10)
+        assert "no healthy majority without n0" in await refusal(site, line)
+        assert "maintenance" not in await site.succeed("machine list")
+
+
 async def test_maintenance_does_not_count_on_a_full_disk(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         disk = site.a.nodes[1].disks["broker-a"]

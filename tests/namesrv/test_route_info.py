@@ -319,3 +319,20 @@ def test_a_first_table_appears_with_its_last_page_and_a_new_leader_with_its_firs
     assert not page(1, "B", "", "CD")
     assert page(2, "B", "", "CE")
     assert "".join(table.topics()) == "BCE"
+
+
+def test_an_unrelated_log_gets_the_routes_only_after_the_replicas_of_the_present_one_have_gone() -> None:
+    real, follower = replace(reg(term=2), lineage=1), replace(reg("h2:1", 1, term=2), lineage=1)
+    stray = replace(reg("other:1", term=8, topics={}), lineage=2)
+    table = reported(RouteTable(), real, follower)
+    for conn_id in 1, 2:
+        assert "unrelated" in table.register(stray, conn_id=3, now=0).reason
+        assert list(table.group("broker-a").rivals) == ["other:1"]
+        if conn_id == 2:
+            assert table.register(reg("empty:1", 2), conn_id=4, now=0).accepted  # keeps the name registered
+        table.connection_closed(conn_id, now=0)
+    assert table.register(stray, conn_id=3, now=0).accepted
+    assert table.route("T") is None
+    table.connection_closed(3, now=0)
+    assert table.register(real, conn_id=5, now=0).accepted, "although its term is lower"
+    assert table.route("T") is not None

@@ -291,10 +291,19 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
     for address in group.strays:
         yield Finding(
             f"another broker runs as {group.name}",
-            f"the one at {address} is not a member, and has an unrelated log or a member's node id",
-            "stop it, or give it its own brokerName or dLegerSelfId",
+            f"the one at {address} is not a member of the group that has the routes, at {group.addresses[0]}",
+            "stop whichever does not belong to this cluster, or give it its own brokerName or dLegerSelfId",
         )
-    if len(group.histories) > 1:
+    foreign = [node for nodes in group.histories[1:] for node in nodes]
+    if foreign and group.leader is not None and group.replicas.keys() >= set(foreign):
+        for node in foreign:
+            yield Finding(
+                f"{node} of {group.name} has a store of another replica group",
+                "its log is unrelated to the leader's",
+                f"stop it, move its data directory away, start it, and run trimq machine replace {node}",
+            )
+        return
+    if foreign:
         yield Finding(
             f"{group.name} has been formed twice",
             f"these nodes have unrelated logs: {'; '.join(', '.join(nodes) for nodes in group.histories)}",

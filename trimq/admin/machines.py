@@ -24,6 +24,7 @@ POLL_S: Final = 0.5
 PROGRESS_S: Final = 5.0
 """How often a long catch-up is reported."""
 SETTLE_S: Final = 10.0
+HAND_OVER_S: Final = 20.0
 VOTERS_MIN: Final = 3
 
 
@@ -34,6 +35,10 @@ class Machine:
     node: str
     host: str
     groups: Sequence[GroupReport]
+
+    @property
+    def is_running(self) -> bool:
+        return any((group.replicas or {})[self.node].pid for group in self.groups)
 
     def __str__(self) -> str:
         return f"{self.node} at {self.host}" if self.host else self.node
@@ -195,7 +200,10 @@ class Machines:
         """Remove a machine from all its replica groups."""
         self.check_removal(machine)
         for group in machine.groups:
-            if group.maintenance == machine.node:
+            hands_over = group.leader == machine.node and not group.maintenance
+            if hands_over:
+                await self._hand_over(machine, [group], is_leaving=True)
+            if hands_over or group.maintenance == machine.node:
                 await self._set("maintenanceNode", "", group.name)
             await self._admin.remove_replica(group.name, machine.node)
             self._report(f"{group.name}: removed {machine.node}")
@@ -228,17 +236,44 @@ class Machines:
                     f"{group.maintenance} --end"
                 )
             _require_majority(group, machine, set(group.voters) - {machine.node}, len(group.voters))
-        for group in machine.groups:
+        await self._hand_over(machine, machine.groups)
+
+    async def _hand_over(self, machine: Machine, groups: Sequence[GroupReport], *, is_leaving: bool = False) -> None:
+        """Put a machine into maintenance, and take that back if the new leaders cannot do without it."""
+        for group in groups:
             await self._set("maintenanceNode", machine.node, group.name)
-        for group in machine.groups:
-            now = await self._wait(
-                group.name, lambda now: "waiting for another leader" * (now.leader in (None, machine.node))
-            )
-            self._report(f"{group.name}: {now.leader} leads")
+        try:
+            for group in groups:
+                now = await self._wait_for_successor(group.name, machine, len(group.voters) - is_leaving)
+                self._report(f"{group.name}: {now.leader} leads")
+        except BadRequest:
+            for group in groups:
+                await self._set("maintenanceNode", "", group.name)
+            raise
+
+    async def _wait_for_successor(self, name: str, machine: Machine, voters: int) -> GroupReport:
+        """Wait for another leader. Raises `BadRequest` if that lacks a majority: only it knows whom it can reach."""
+        deadline = anyio.current_time() + HAND_OVER_S
+        while True:
+            try:
+                (now,) = await self._admin.replica_groups(name)
+                if now.leader in (None, machine.node):
+                    raise BadRequest(f"{name} has no healthy majority without {machine}: no other replica takes over")
+                _require_majority(now, machine, set(now.voters) - {machine.node}, voters)
+            except (BadRequest, NoRoute):
+                if anyio.current_time() >= deadline:
+                    raise
+            else:
+                return now
+            await anyio.sleep(POLL_S)
 
     async def end_maintenance(self, machine: Machine) -> None:
         """Wait until a machine has caught up in all its replica groups, and let it lead again."""
         for group in machine.groups:
+            if (group.replicas or {})[machine.node].is_empty:
+                raise BadRequest(
+                    f"{machine} has lost its store", advice=f"first run trimq machine replace {machine.node}"
+                )
             now = await self._wait(group.name, lambda now: _shortcoming(now, machine.node))
             if now.maintenance == machine.node:
                 await self._set("maintenanceNode", "", group.name)
@@ -290,7 +325,7 @@ def _require_leader(group: GroupReport) -> None:
     if group.strategy != "raft":
         raise BadRequest(f"{group.name} has a master and slaves, which join by themselves when they start")
     if len(group.histories) > 1:
-        raise BadRequest(f"{group.name} has been formed twice", advice="see trimq doctor")
+        raise BadRequest(f"{group.name} has replicas with unrelated logs", advice="see trimq doctor")
     if group.leader is None:
         raise NoRoute(f"{group.name} has no leader", advice="see trimq doctor")
 
@@ -307,7 +342,7 @@ def _require_majority(
 
     replicas = group.replicas or {}
     # A machine that is full or down takes no room with it, and must be able to go.
-    has_room = not _shortcoming(group, machine.node) and not replicas[machine.node].onReserve
+    has_room = bool(replicas[machine.node].pid) and not replicas[machine.node].onReserve
     weak = sorted(filter(None, map(reason, others)))
     if len(others) - len(weak) + extra <= voters // 2:
         why = "; ".join(weak) or "it has too few voters"

@@ -123,7 +123,7 @@ class GroupReport:
     waiting: Mapping[str, ReplicaStatus] = field(default_factory=dict)
     """The running replicas that have an empty store and are not members, by node id."""
     histories: Sequence[Sequence[str]] = ()
-    """The nodes that share a log. There is one such list, unless empty stores have formed the group a second time."""
+    """The nodes that share a log, beginning with the one that this report is about. Normally there is one such list."""
     strays: Sequence[str] = ()
     """The addresses of other brokers that run under its name. No other field includes them."""
 
@@ -501,13 +501,16 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     errors = {addr: error for addr, error in sorted(errors.items()) if addr not in rivals}
     if not reported:
         return GroupReport(broker.brokerName, broker.cluster, addresses, errors=errors)
-    strays = _strays(reported)
+    routed = reported[0].lineage if LEADER_ID in broker.brokerAddrs and addresses[0] not in errors else ""
+    main = max(reported, key=lambda each: (bool(each.lineage), each.lineage == routed, len(each.replicas), each.term))
+    strays = _strays(main, reported)
     reported = [each for each in reported if _address_of(each) not in strays]
     addresses = tuple(addr for addr in addresses if addr not in strays)
-    newest = max(reported, key=lambda each: (each.term, each.leader == each.answeredBy, each.leader is not None))
+    related = [each for each in reported if each.lineage in ("", main.lineage)]
+    newest = max(related, key=lambda each: (each.term, each.leader == each.answeredBy, each.leader is not None))
     # The others may still report a replica that did not respond as the leader.
     replicas = {node: structs.replace(each, role="unknown") for node, each in newest.replicas.items()}
-    for declared in reported:
+    for declared in related:
         own = declared.replicas.get(declared.answeredBy)
         if own is not None and (listed := replicas.get(declared.answeredBy)) is not None:
             # A replica that is catching up does not know yet whether it is a learner.
@@ -515,7 +518,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         elif own is not None and newest.strategy != "raft":  # a slave that is about to join
             replicas[declared.answeredBy] = own
     addresses = (*addresses, *sorted(members.difference(strays)))
-    waiting, histories = dict[str, ReplicaStatus](), dict[str, list[str]]()
+    waiting, histories = dict[str, ReplicaStatus](), {main.lineage: list[str]()} if main.lineage else {}
     for declared in sorted(reported, key=lambda each: each.answeredBy):
         node = declared.answeredBy
         if declared.lineage:
@@ -542,9 +545,8 @@ def _address_of(declared: GroupStatus) -> str:
     return own.addr if (own := declared.replicas.get(declared.answeredBy)) is not None else ""
 
 
-def _strays(reported: Sequence[GroupStatus]) -> list[str]:
+def _strays(group: GroupStatus, reported: Sequence[GroupStatus]) -> list[str]:
     """Return the addresses of the brokers that only share the group's name, or a responding member's node id."""
-    group = max(reported, key=lambda each: (bool(each.lineage), len(each.replicas), each.leader is not None, each.term))
     members = {node: replica.addr for node, replica in group.replicas.items() if replica.addr}
     present = {each.answeredBy for each in reported if members.get(each.answeredBy) == _address_of(each)}
 

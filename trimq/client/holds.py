@@ -43,6 +43,7 @@ from trimq.wire.body.holds import (
 )
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.reasons import Reason
 
 __all__ = ["Holds", "Taken"]
 
@@ -111,6 +112,8 @@ class Holds:
         self._token = f"{instance.rng.getrandbits(64):016x}{instance.clock.wall_ms():x}"
         self._serials = count(1)
         self._claims: dict[Queue, _Claim] = {}
+        self._maybe_denied: set[str] = set()
+        """The topics that get requests of their own, because a broker refuses a whole request for one missing right."""
         self._releases: dict[Queue, HoldChange] = {}
         """The releases that are not confirmed yet."""
         self._released_at: dict[Queue, float] = {}
@@ -428,24 +431,32 @@ class Holds:
 
     async def _exchange(self, changes: Mapping[Queue, HoldChange], settle: Callable[[Queue, _Outcome], None]) -> None:
         """Send the changes to their replica groups, and call `settle` for each as soon as its outcome is known."""
-        by_group: dict[str, list[Queue]] = {}
+        by_group: dict[tuple[str, str], list[Queue]] = {}
         for queue in changes:
             try:
-                by_group.setdefault(await self._instance.routes.find_owner(queue), []).append(queue)
+                alone = queue.topic if queue.topic in self._maybe_denied else ""
+                by_group.setdefault((await self._instance.routes.find_owner(queue), alone), []).append(queue)
             except TrimqError as error:
                 settle(queue, error)
 
         async def send(part: tuple[str, list[Queue]]) -> None:
             group, queues = part
             outcomes: Mapping[Queue, _Outcome]
+            topics = {queue.topic for queue in queues}
             try:
                 outcomes = await self._request(group, {queue: changes[queue] for queue in queues})
+                self._maybe_denied -= topics
             except TrimqError as error:
                 outcomes = dict.fromkeys(queues, error)
+                if error.reason == Reason.MISSING_RIGHT:
+                    self._maybe_denied |= topics
+                    if len(topics) > 1:
+                        await self._exchange({queue: changes[queue] for queue in queues}, settle)
+                        return
             for queue in queues:
                 settle(queue, outcomes[queue])
 
-        parts = [(group, batch) for group, queues in by_group.items() for batch in _batches(queues, changes)]
+        parts = [(group, batch) for (group, _), queues in by_group.items() for batch in _batches(queues, changes)]
         if parts:
             await map_concurrently(send, parts, most=PARALLEL)
 

@@ -6,6 +6,7 @@ import dataclasses
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -63,6 +64,10 @@ class _Change:
         node = directory.node_of(name) if found is None else found.node
         if host := next((each for each in directory.hosts if node and directory.node_of(each) == node), None):
             found = found or await self.machines.find(node)
+            if found is not None and found.is_running and name == host and _are_other_addresses(host, found.host):
+                raise BadRequest(
+                    f"{node} has moved from {host} to {found.host}", advice=f"if you mean it, write {node}"
+                )
             return found and dataclasses.replace(found, host=host)
         return found
 
@@ -105,7 +110,7 @@ class _Change:
             await self.machines.remove(machine)
         host = machine.host if machine is not None else self.listed(name)
         await self._record(directory, [each for each in directory.hosts if each != host])
-        echo(f"removed {host or name}: stop its node")
+        echo(f"removed {name}: stop its node")
 
     def listed(self, name: str) -> str:
         """Return the host of a machine that is in no replica group any more, but still has its directory."""
@@ -120,6 +125,14 @@ class _Change:
         await self.machines.register_with(directory.name_servers_of(hosts))
         await update_targets(self.admin, self._path)
         directory.set_hosts(hosts)
+
+
+def _are_other_addresses(*hosts: str) -> bool:
+    """Return whether these are different IP addresses. A host name may stand for any."""
+    try:
+        return len({ip_address(host.strip("[]")) for host in hosts}) > 1
+    except ValueError:
+        return False
 
 
 def _change(namesrv: str, directory: Path, wait_s: float | None, work: Callable[[_Change], Awaitable[None]]) -> None:
