@@ -715,7 +715,7 @@ class Wiring:
         add(Inspection(config, state, store, replicator, clients, statistics))
         add(BrokerAdmin(parts, LiveConfig(config, state, store, admission, replicator), admission))
         add(CleanupAdmin(store))
-        add(ReplicationAdmin(config, replicator, self.hosting))
+        add(ReplicationAdmin(config, replicator, self.store, self.hosting))
         add(MasterSlaveAdmin(config, state, replicator))
         add(InSyncRecorder(state, admission, replicator))
 

@@ -157,6 +157,8 @@ class BrokerGroup:
     """The highest stateVersion that has registered as id 0."""
     lineage: int = 0
     """That of the last leader. The versions of different lineages cannot be compared."""
+    first_lineage: int = 0
+    """That of the first leader with this name, also before an outage."""
     topics_version: DataVersion | None = None
     """Version of the stored topic table, or None if the next table must be accepted."""
     acting_master: bool | None = None
@@ -180,6 +182,9 @@ class BrokerGroup:
     def is_unrelated(self, reg: BrokerRegistration) -> bool:
         return bool(self.lineage and reg.lineage) and self.lineage != reg.lineage
 
+    def addrs_of(self, lineage: int) -> set[str]:
+        return {each.addr for each in (*self.replicas.values(), *self.rivals.values()) if each.lineage == lineage}
+
     def add_rival(self, replica: RegisteredReplica) -> None:
         if len(self.rivals) < REPLICAS_MAX:
             self.rivals[replica.addr] = replica
@@ -200,6 +205,7 @@ class MissingGroup:
     """The group's topics. Empty if none of its leaders ever registered here, and then it may have any."""
     since: float
     wiped: bool = False
+    first_lineage: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +274,8 @@ class RouteTable:
             if group.is_unrelated(reg):
                 group.leader_version, group.topics_version = 0, None
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
+            before = self._missing.get(group.name)
+            group.first_lineage = group.first_lineage or (before.first_lineage if before else 0) or reg.lineage
             group.lineage = reg.lineage
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
@@ -280,13 +288,17 @@ class RouteTable:
     def _refusal(group: BrokerGroup, reg: BrokerRegistration) -> str:
         """Return the reason why `reg` may not register, or "" if it may.
 
+        Of two unrelated logs, the one with more replicas has the name, or else the one that had it first.
+
         The address that currently holds id 0 may register with a lower version. It must be a new process, because its
         predecessor at that address cannot still be running.
         """
         if group.is_unrelated(reg):
-            holders = [each.addr for each in group.replicas.values() if each.lineage == group.lineage]
-            others = ", ".join(sorted(set(holders) - {reg.addr}))
-            return others and f"{group.name} is registered at {others}, and the log of {reg.addr} is unrelated to that"
+            holders = group.addrs_of(group.lineage) - {reg.addr}
+            if len(holders) < len(group.addrs_of(reg.lineage) | {reg.addr}) + (reg.lineage == group.first_lineage):
+                return ""
+            where = ", ".join(sorted(holders))
+            return f"{group.name} is registered at {where}, and the log of {reg.addr} is unrelated to that"
         if reg.broker_id != LEADER_ID:
             return ""
         version = reg.version.stateVersion
@@ -494,7 +506,9 @@ class RouteTable:
         if not group.replicas:
             del self._groups[group.name]
             addrs = {replica.broker_id: replica.addr}
-            gone = MissingGroup(group.name, group.cluster, addrs, group.topics.queues, now, group.wiped)
+            gone = MissingGroup(
+                group.name, group.cluster, addrs, group.topics.queues, now, group.wiped, group.first_lineage
+            )
             self._missing.setdefault(group.name, gone)
             self._limit_missing()
 

@@ -28,6 +28,7 @@ from broker.replication.promotion import MoveRefused, PromotionRefused
 from broker.replication.replicator import RaftReplicator
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
+from broker.store.message_store import MessageStore
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import (
     ChangeMembersHeader,
@@ -45,6 +46,9 @@ __all__ = ["Hosting", "MasterSlaveAdmin", "ReplicationAdmin"]
 
 
 log = logging.getLogger(__name__)
+
+CHANGE_BYTES = 64 << 10
+"""The free space that a change of members needs. Every replica writes a new file for it, and stops if it cannot."""
 
 
 class Hosting(Protocol):
@@ -148,10 +152,13 @@ class MasterSlaveAdmin(Component):
 class ReplicationAdmin(Component):
     """Serves membership changes, leadership transfers, and the creation and removal of replica groups."""
 
-    def __init__(self, config: BrokerConfig, replicator: RaftReplicator, hosting: Hosting | None) -> None:
+    def __init__(
+        self, config: BrokerConfig, replicator: RaftReplicator, store: MessageStore, hosting: Hosting | None
+    ) -> None:
         self._config = config
         self._replicator = replicator
         self._group = self._config.broker_name
+        self._store = store
         self._hosting = hosting
 
     @route(RequestCode.CHANGE_GROUP_MEMBERS, destructive=True)
@@ -175,6 +182,9 @@ class ReplicationAdmin(Component):
             rank=header.rank,
             maintenance=header.maintenance,
         )
+        if self._store.space[1] and self._store.space[0] < CHANGE_BYTES:
+            remark = "the leader's disk is too full to store a change of members: first free some space on the members"
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, remark)
         try:
             await self._replicator.change(change)
         except MemberChangeRefused as error:

@@ -223,6 +223,8 @@ async def test_a_leader_stays_if_the_others_cannot_reach_each_other(monkeypatch,
         await trio.sleep(10)
         assert "no healthy majority without n0" in await refusal(site, line)
         assert "maintenance" not in await site.succeed("machine list")
+        await refusal(site, f"{line} --wait 5")
+        assert "no healthy majority without n0" in await refusal(site, line), "also after an interruption"
 
 
 async def test_maintenance_does_not_count_on_a_full_disk(monkeypatch, autojump_clock, tmp_path):
@@ -237,6 +239,19 @@ async def test_maintenance_does_not_count_on_a_full_disk(monkeypatch, autojump_c
         await site.a.nodes[0].kill()
         await trio.sleep(10)
         await site.succeed("machine maintenance n0")
+
+
+async def test_no_machine_is_added_while_the_disks_could_not_store_that(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await trio.sleep(10)
+        for disk in [node.disks["broker-a"] for node in site.a.nodes]:
+            free, total = await disk.space()
+            disk.capacity = total - free + 20_000
+        await start_another(site)
+        await trio.sleep(2)
+        assert "too full to store a change of members" in await refusal(site, "machine add 10.0.0.4")
+        for node in site.a.nodes[:3]:
+            node.disks["broker-a"].capacity = total
 
 
 async def test_a_broker_with_a_members_node_id_is_not_taken_for_it(monkeypatch, autojump_clock, tmp_path):

@@ -336,3 +336,22 @@ def test_an_unrelated_log_gets_the_routes_only_after_the_replicas_of_the_present
     table.connection_closed(3, now=0)
     assert table.register(real, conn_id=5, now=0).accepted, "although its term is lower"
     assert table.route("T") is not None
+
+
+def test_a_single_broker_takes_its_name_back_after_an_outage() -> None:
+    real, stray = replace(reg(term=2), lineage=1), replace(reg("other:1", term=8, topics={}), lineage=2)
+    table = reported(RouteTable(), real)
+    table.connection_closed(1, now=0)
+    assert table.register(stray, conn_id=2, now=0).accepted, "it may be the same broker after a wipe"
+    assert table.register(real, conn_id=3, now=0).accepted
+    assert not table.register(stray, conn_id=2, now=0).accepted
+    assert table.route("T") is not None
+
+
+def test_a_replica_group_takes_its_name_back_from_a_single_broker() -> None:
+    stray = replace(reg("other:1", term=8, topics={}), lineage=2)
+    table = reported(RouteTable(), stray)
+    assert not table.register(replace(reg("h2:1", 1, term=2), lineage=1), conn_id=2, now=0).accepted
+    assert table.register(replace(reg(term=2), lineage=1), conn_id=3, now=0).accepted
+    assert not table.register(stray, conn_id=1, now=0).accepted
+    assert table.route("T") is not None

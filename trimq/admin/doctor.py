@@ -300,10 +300,11 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             yield Finding(
                 f"{node} of {group.name} has a store of another replica group",
                 "its log is unrelated to the leader's",
-                f"stop it, move its data directory away, start it, and run trimq machine replace {node}",
+                "stop it, and save its messages with trimq backup --store. If the others were started with empty "
+                f"disks, it has the group's data: stop them too, and run trimq broker recover DIRECTORY --broker "
+                f"{group.name} on it. Otherwise start it with an empty store, and run trimq machine replace {node}",
             )
-        return
-    if foreign:
+    elif foreign:
         yield Finding(
             f"{group.name} has been formed twice",
             f"these nodes have unrelated logs: {'; '.join(', '.join(nodes) for nodes in group.histories)}",
@@ -320,7 +321,7 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             f"machine replace {node}; if it is not wanted, stop it",
         )
     silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
-    silent = [node for node in silent if group.replicas[node].addr not in refusals]
+    silent = [node for node in silent if group.replicas[node].addr not in refusals and node not in foreign]
     emptied = [node for node, replica in sorted(group.replicas.items()) if replica.is_empty and group.has_data]
     if group.leader is None:
         yield _leaderless(group, silent, emptied)

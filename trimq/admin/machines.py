@@ -200,9 +200,12 @@ class Machines:
         """Remove a machine from all its replica groups."""
         self.check_removal(machine)
         for group in machine.groups:
-            hands_over = group.leader == machine.node and not group.maintenance
+            hands_over = group.leader == machine.node and group.maintenance in ("", machine.node)
             if hands_over:
                 await self._hand_over(machine, [group], is_leaving=True)
+            elif group.leader == machine.node:
+                await self._admin.transfer_leader(group.name)
+                await self._wait_for_successor(group.name, machine, len(group.voters) - 1)
             if hands_over or group.maintenance == machine.node:
                 await self._set("maintenanceNode", "", group.name)
             await self._admin.remove_replica(group.name, machine.node)
@@ -269,12 +272,15 @@ class Machines:
 
     async def end_maintenance(self, machine: Machine) -> None:
         """Wait until a machine has caught up in all its replica groups, and let it lead again."""
+
+        def missing(now: GroupReport) -> str:
+            if (replica := (now.replicas or {}).get(machine.node)) is not None and replica.is_empty:
+                advice = f"first run trimq machine replace {machine.node}"
+                raise BadRequest(f"{machine} has lost its store", advice=advice)
+            return _shortcoming(now, machine.node)
+
         for group in machine.groups:
-            if (group.replicas or {})[machine.node].is_empty:
-                raise BadRequest(
-                    f"{machine} has lost its store", advice=f"first run trimq machine replace {machine.node}"
-                )
-            now = await self._wait(group.name, lambda now: _shortcoming(now, machine.node))
+            now = await self._wait(group.name, missing)
             if now.maintenance == machine.node:
                 await self._set("maintenanceNode", "", group.name)
             self._report(f"{group.name}: {machine.node} has caught up")

@@ -86,6 +86,9 @@ class _Change:
 
     async def add(self, hosts: Sequence[str], groups: Sequence[str]) -> None:
         directory, members = self.directory(), await self.machines.all()
+        for member in members:
+            if member.node in hosts and member.host != member.node:
+                raise BadRequest(f"{member.node} is the node id of {member.host}, not a new host")
         for host in hosts:
             directory.add(host, directory.hosts, [member.node for member in members])
         for host in hosts:
@@ -203,9 +206,6 @@ def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: 
         from trimq.deploy.files import HOSTS_MAX, checked_hosts
 
         new = checked_hosts(hosts)
-        for member in await change.machines.all():
-            if member.node in new and member.host != member.node:
-                raise BadRequest(f"{member.node} is a node id, not a host: did you mean {member.host}?")
         if len({*change.directory().hosts, *new}) > HOSTS_MAX:
             raise BadRequest(f"a cluster can have at most {HOSTS_MAX} machines")
         await change.add(new, await change.shared_groups(but=new))
