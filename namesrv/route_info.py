@@ -182,9 +182,6 @@ class BrokerGroup:
     def is_unrelated(self, reg: BrokerRegistration) -> bool:
         return bool(self.lineage and reg.lineage) and self.lineage != reg.lineage
 
-    def addrs_of(self, lineage: int) -> set[str]:
-        return {each.addr for each in (*self.replicas.values(), *self.rivals.values()) if each.lineage == lineage}
-
     def add_rival(self, replica: RegisteredReplica) -> None:
         if len(self.rivals) < REPLICAS_MAX:
             self.rivals[replica.addr] = replica
@@ -288,14 +285,14 @@ class RouteTable:
     def _refusal(group: BrokerGroup, reg: BrokerRegistration) -> str:
         """Return the reason why `reg` may not register, or "" if it may.
 
-        Of two unrelated logs, the one with more replicas has the name, or else the one that had it first.
+        Of two unrelated logs, the one that had the name first has it. Another gets it only while that one is gone.
 
         The address that currently holds id 0 may register with a lower version. It must be a new process, because its
         predecessor at that address cannot still be running.
         """
         if group.is_unrelated(reg):
-            holders = group.addrs_of(group.lineage) - {reg.addr}
-            if len(holders) < len(group.addrs_of(reg.lineage) | {reg.addr}) + (reg.lineage == group.first_lineage):
+            holders = {each.addr for each in group.replicas.values() if each.lineage == group.lineage} - {reg.addr}
+            if not holders or reg.lineage == group.first_lineage:
                 return ""
             where = ", ".join(sorted(holders))
             return f"{group.name} is registered at {where}, and the log of {reg.addr} is unrelated to that"

@@ -348,10 +348,9 @@ def test_a_single_broker_takes_its_name_back_after_an_outage() -> None:
     assert table.route("T") is not None
 
 
-def test_a_replica_group_takes_its_name_back_from_a_single_broker() -> None:
-    stray = replace(reg("other:1", term=8, topics={}), lineage=2)
-    table = reported(RouteTable(), stray)
-    assert not table.register(replace(reg("h2:1", 1, term=2), lineage=1), conn_id=2, now=0).accepted
-    assert table.register(replace(reg(term=2), lineage=1), conn_id=3, now=0).accepted
-    assert not table.register(stray, conn_id=1, now=0).accepted
+def test_a_larger_replica_group_does_not_take_the_name() -> None:
+    table = reported(RouteTable(), replace(reg(term=2), lineage=1))
+    for broker_id in 2, 1, 0:
+        stray = replace(reg(f"other{broker_id}:1", broker_id, term=8, topics={}), lineage=2)
+        assert not table.register(stray, conn_id=2 + broker_id, now=0).accepted
     assert table.route("T") is not None
