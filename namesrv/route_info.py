@@ -35,7 +35,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import merge
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import NoReturn
 
 import trio
@@ -74,6 +74,7 @@ REPLICAS_MAX = 64
 TOPICS_MAX = 5_000_000
 """A topic counts once for each replica group that has it."""
 MISSING_MAX = 256
+LINEAGES_MAX = 8
 
 
 class TableFull(Exception):
@@ -157,8 +158,8 @@ class BrokerGroup:
     """The highest stateVersion that has registered as id 0."""
     lineage: int = 0
     """That of the last leader. The versions of different lineages cannot be compared."""
-    first_lineage: int = 0
-    """That of the first leader with this name, also before an outage."""
+    lineages: tuple[int, ...] = ()
+    """The last few that have registered with this name, also before an outage, in order of their first appearance."""
     topics_version: DataVersion | None = None
     """Version of the stored topic table, or None if the next table must be accepted."""
     acting_master: bool | None = None
@@ -202,7 +203,7 @@ class MissingGroup:
     """The group's topics. Empty if none of its leaders ever registered here, and then it may have any."""
     since: float
     wiped: bool = False
-    first_lineage: int = 0
+    lineages: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,13 +267,15 @@ class RouteTable:
             return Registered(True)
         if group is None:
             group = self._groups[reg.broker_name] = BrokerGroup(reg.broker_name, reg.cluster)
+            if (before := self._missing.get(group.name)) is not None:
+                group.lineages = before.lineages
+        if reg.lineage and reg.lineage not in group.lineages:
+            group.lineages = (*group.lineages, reg.lineage)[-LINEAGES_MAX:]
         self._place(group, reg, conn_id, now)
         if reg.broker_id == LEADER_ID:
             if group.is_unrelated(reg):
                 group.leader_version, group.topics_version = 0, None
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
-            before = self._missing.get(group.name)
-            group.first_lineage = group.first_lineage or (before.first_lineage if before else 0) or reg.lineage
             group.lineage = reg.lineage
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
@@ -285,14 +288,14 @@ class RouteTable:
     def _refusal(group: BrokerGroup, reg: BrokerRegistration) -> str:
         """Return the reason why `reg` may not register, or "" if it may.
 
-        Of two unrelated logs, the one that had the name first has it. Another gets it only while that one is gone.
+        Of two unrelated logs, a later one keeps the name only until an earlier one has a leader.
 
         The address that currently holds id 0 may register with a lower version. It must be a new process, because its
         predecessor at that address cannot still be running.
         """
         if group.is_unrelated(reg):
             holders = {each.addr for each in group.replicas.values() if each.lineage == group.lineage} - {reg.addr}
-            if not holders or reg.lineage == group.first_lineage:
+            if not holders or reg.lineage in takewhile(lambda each: each != group.lineage, group.lineages):
                 return ""
             where = ", ".join(sorted(holders))
             return f"{group.name} is registered at {where}, and the log of {reg.addr} is unrelated to that"
@@ -503,10 +506,8 @@ class RouteTable:
         if not group.replicas:
             del self._groups[group.name]
             addrs = {replica.broker_id: replica.addr}
-            gone = MissingGroup(
-                group.name, group.cluster, addrs, group.topics.queues, now, group.wiped, group.first_lineage
-            )
-            self._missing.setdefault(group.name, gone)
+            gone = MissingGroup(group.name, group.cluster, addrs, group.topics.queues, now, group.wiped)
+            self._missing[group.name] = replace(self._missing.get(group.name, gone), lineages=group.lineages)
             self._limit_missing()
 
     def _limit_missing(self) -> None:

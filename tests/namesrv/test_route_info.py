@@ -354,3 +354,15 @@ def test_a_larger_replica_group_does_not_take_the_name() -> None:
         stray = replace(reg(f"other{broker_id}:1", broker_id, term=8, topics={}), lineage=2)
         assert not table.register(stray, conn_id=2 + broker_id, now=0).accepted
     assert table.route("T") is not None
+
+
+@pytest.mark.parametrize("was_wiped", [False, True])
+def test_a_follower_is_enough_to_come_first_also_after_a_wipe(was_wiped: bool) -> None:
+    table = reported(RouteTable(), *[replace(reg(), lineage=9)] * was_wiped)
+    table.connection_closed(1, now=0)
+    assert table.register(replace(reg("h2:1", 1), lineage=1), conn_id=2, now=0).accepted
+    table.connection_closed(2, now=0)
+    stray = replace(reg("other:1", term=8, topics={}), lineage=2)
+    assert table.register(stray, conn_id=3, now=0).accepted
+    assert table.register(replace(reg(term=2), lineage=1), conn_id=4, now=0).accepted
+    assert not table.register(stray, conn_id=3, now=0).accepted
