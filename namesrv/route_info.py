@@ -204,6 +204,8 @@ class MissingGroup:
     since: float
     wiped: bool = False
     lineages: tuple[int, ...] = ()
+    refused: frozenset[int] = frozenset()
+    """The lineages that were waiting for its name when it went down, and so cannot be this group after a wipe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,6 +249,9 @@ class RouteTable:
             if group.find(reg.addr) is None:
                 group.add_rival(reg.replica(conn_id, now))
             return Registered(False, refusal)
+        if (down := self._missing.get(reg.broker_name)) is not None and reg.lineage in down.refused:
+            advice = f"if that is gone for good, run trimq broker delete {down.name} --force"
+            return Registered(False, f"{down.name} is down, and ran beside the unrelated log of {reg.addr}: {advice}")
         if (
             not (reg.full or reg.paged)
             and len(reg.topics or ()) == 1
@@ -507,7 +512,9 @@ class RouteTable:
             del self._groups[group.name]
             addrs = {replica.broker_id: replica.addr}
             gone = MissingGroup(group.name, group.cluster, addrs, group.topics.queues, now, group.wiped)
-            self._missing[group.name] = replace(self._missing.get(group.name, gone), lineages=group.lineages)
+            known = self._missing.get(group.name, gone)
+            refused = known.refused | {rival.lineage for rival in group.rivals.values()}.difference({0}, group.lineages)
+            self._missing[group.name] = replace(known, lineages=group.lineages, refused=refused)
             self._limit_missing()
 
     def _limit_missing(self) -> None:

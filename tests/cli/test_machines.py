@@ -7,9 +7,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 from itertools import combinations
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
+from msgspec import structs
 
 from broker.admin.http_status import make_pages
 from broker.config import Peer
@@ -19,6 +21,7 @@ from namesrv.server import serve_namesrv
 from tests.broker.machines import Node, node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS
 from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
+from trimq.admin.session import Session
 from trimq.deploy.directory import ClusterDirectory
 from trimq.deploy.files import metrics_address
 
@@ -104,6 +107,31 @@ async def test_a_refill_is_repeated_after_it_has_removed_the_lost_store(monkeypa
             assert f"n1 is waiting to join {group}" in await refusal(site, "doctor")
         await site.succeed("machine replace n1 --wait 60")
         assert await voters(site) == ["n0", "n1", "n2"]
+
+
+async def test_a_machine_joins_the_group_that_it_waits_for_although_others_lack_it(
+    monkeypatch, autojump_clock, tmp_path
+):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await refusal(site, "machine add 10.0.0.4 10.0.0.5 --wait 1")
+        await start_another(site)
+        await start_another(site)
+        await trio.sleep(5)
+        await site.succeed("broker add-replica broker-b 10.0.0.5:10931")
+        await site.succeed("machine add 10.0.0.4")
+        assert len(json.loads(await site.succeed("machine list --json"))[3]["roles"]) == 2
+
+
+async def test_no_change_skips_a_group_that_only_another_name_server_lists(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        cluster = Session.cluster
+
+        async def without_b(self, *arguments, **named):
+            info = await cluster(self, *arguments, **named)
+            return structs.replace(info, brokerAddrTable={"broker-a": info.brokerAddrTable["broker-a"]})
+
+        with patch.object(Session, "cluster", without_b):
+            assert "a name server is missing broker-b" in await refusal(site, "machine maintenance n0")
 
 
 async def test_the_founders_of_a_grown_group_do_not_form_it_again(monkeypatch, autojump_clock, tmp_path):

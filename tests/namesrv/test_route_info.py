@@ -348,6 +348,15 @@ def test_a_single_broker_takes_its_name_back_after_an_outage() -> None:
     assert table.route("T") is not None
 
 
+def test_a_refused_log_does_not_get_the_name_during_an_outage() -> None:
+    table, stray = reported(RouteTable(), replace(reg(term=2), lineage=1)), replace(reg("other:1"), lineage=2)
+    assert not table.register(stray, conn_id=2, now=0).accepted
+    table.connection_closed(1, now=0)
+    assert "is down" in table.register(stray, conn_id=2, now=0).reason
+    assert table.forget("broker-a")
+    assert table.register(stray, conn_id=2, now=0).accepted
+
+
 def test_a_larger_replica_group_does_not_take_the_name() -> None:
     table = reported(RouteTable(), replace(reg(term=2), lineage=1))
     for broker_id in 2, 1, 0:

@@ -6,15 +6,17 @@ Each step first looks at the cluster and does only what is missing, so an interr
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 import anyio
 
 from trimq.admin.replica_groups import LAG_BYTES, BrokerAdmin, GroupReport, own_status
-from trimq.admin.session import ChangeFailed
-from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute
+from trimq.admin.session import ChangeFailed, in_parallel
+from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.wire.body.group import ReplicaStatus
+from trimq.wire.body.route import ClusterInfo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
 
@@ -70,6 +72,22 @@ class Machines:
             for host in sorted(hosts[node] - {""}) or [""]
         ]
 
+    async def wait_for_routes(self) -> None:
+        """Wait until the name server in use lists every replica group that another does. It may have just started."""
+        session, known = self._admin.session, set[str]()
+
+        async def ask(address: str) -> None:
+            with suppress(TrimqError):
+                response = await session.request(address, RequestCode.GET_BROKER_CLUSTER_INFO)
+                known.update(ClusterInfo.from_json(response.body).brokerAddrTable)
+
+        await in_parallel(session.namesrvs, ask)
+        deadline = anyio.current_time() + SETTLE_S
+        while lacking := ", ".join(sorted(known.difference((await session.cluster()).brokerAddrTable))):
+            if anyio.current_time() >= deadline:
+                raise NoRoute(f"a name server is missing {lacking}", advice="see trimq doctor")
+            await anyio.sleep(POLL_S)
+
     async def find(self, name: str) -> Machine | None:
         """Return the machine with this host or node id, or None. Raises `BadRequest` if there are several."""
         found = [
@@ -104,11 +122,12 @@ class Machines:
     async def join(self, address: str, groups: Sequence[str]) -> None:
         """Make the process at a client address a voter of these replica groups, with new replicas where it has none.
 
-        A member whose store is empty is removed and added again.
+        It also joins those for which its empty replica is waiting. A member whose store is empty is added again.
         """
         session, host = self._admin.session, address.rpartition(":")[0]
         declared, own = await own_status(session, address)
         node = declared.answeredBy
+        groups = sorted({*groups, *await self._waiting({node.lower()})})
         for name in sorted(groups, key=lambda name: name != declared.group):  # the first one brings the accounts
             (group,) = await self._admin.replica_groups(name)
             _require_leader(group)
@@ -142,8 +161,6 @@ class Machines:
         addresses = [*filter(None, places.values())]
         address = await self.wait_for_start(*sorted(addresses, key=lambda each: int(each.rpartition(":")[2])))
         await self.join(address, list(places))
-        if late := await self._waiting(names):  # it was down at first
-            await self.join(address, list(late))
 
     async def _waiting(self, names: Collection[str]) -> dict[str, str]:
         """Return the addresses of the empty replicas of a node or host that are not members, by replica group."""

@@ -144,6 +144,7 @@ def _change(namesrv: str, directory: Path, wait_s: float | None, work: Callable[
 
         change = _Change(admin, directory)
         with anyio.move_on_after(wait_s) as limit:
+            await change.machines.wait_for_routes()
             await work(change)
         if change.has_new_servers:
             _name_servers_changed(directory)
