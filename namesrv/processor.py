@@ -567,7 +567,7 @@ class Processor:
         if body is None:
             found = self.table.route(topic) or self.table.route(resolve(self.table, topic))
             if found is None:
-                groups = self.table.missing(topic) if header.logical else []
+                groups = [group for group in self.table.missing(topic) if header.logical and topic in group.topics]
                 down = ",".join(group.name for group in groups if request.now < group.since + KEYED_S)
                 return response_to(
                     request.command,

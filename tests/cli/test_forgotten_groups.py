@@ -11,7 +11,6 @@ from namesrv.server import serve_namesrv
 from tests.broker.machines import node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS
 from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
-from trimq.message.keys import KEYED_S
 
 pytestmark = pytest.mark.trio
 SERVER = f"{node_ip(0)}:9876"
@@ -41,8 +40,6 @@ async def test_it_counts_as_down_until_it_is_deleted(monkeypatch, autojump_clock
             await node.start()
         async with name_server(world):
             assert "broker-b is down" in (await site.run("doctor")).stdout
-            assert "may exist in replica group broker-b" in (await site.run("send jobs one")).stderr
-            await trio.sleep(KEYED_S)
             await site.succeed("send jobs one")
             for partial_result in ("topic delete jobs --yes", "topic purge jobs --yes", f"backup {tmp_path}/b -t jobs"):
                 refused = await site.run(partial_result)

@@ -101,17 +101,13 @@ async def test_so_it_does_after_a_restart_of_the_name_server(sim, send, tmp_path
     assert found == {key: pick_by_key(QUEUES, key) for key in KEYS}
 
 
-@pytest.mark.parametrize("is_forgotten", [False, True])
 @pytest.mark.parametrize("send", [by_producer, by_outbox, by_grpc])
 @two_groups
-async def test_a_topic_whose_only_replica_group_is_down_is_not_created_again(sim, send, is_forgotten, tmp_path):
+async def test_a_topic_whose_only_replica_group_is_down_is_not_created_again(sim, send, tmp_path):
     async with sim.client() as mq:
         await mq.admin.create_topic("t", queues=2, groups=[B])
         await trio.sleep(5)
     await restart_with(sim, A)
-    if is_forgotten:
-        await sim.restart_name_server()
-        await trio.sleep(8)
     with simulated_tools():
         async with sim.client() as mq, trio.open_nursery() as nursery:
             for key in KEYS:

@@ -334,7 +334,7 @@ class NameServers:
         return route if route.groups else None
 
     async def down_with(self, topic: str) -> str:
-        """For a topic without a route, return the replica groups that have just gone down and may have it, or ""."""
+        """For a topic without a route, return the replica groups that had it when they just went down, or ""."""
         return (await self._request_route(topic)).ext.get("down", "")
 
     async def _request_route(self, topic: str) -> Command:
@@ -487,7 +487,7 @@ class Routes:
     async def confirm_missing(self, topic: str) -> Route | None:
         """Call this before creating a topic that has no route. Return its route if it has appeared after all.
 
-        Raises `NoRoute` if a replica group that has just gone down may have it, because new queues would move its keys.
+        Raises `NoRoute` if a replica group that has just gone down had it, because new queues would move its keys.
         """
         if down := await self._namesrv.down_with(topic):
             raise topic_may_be_down(topic, down)
