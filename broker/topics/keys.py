@@ -171,10 +171,11 @@ class KeyRouter:
 
         Its first FIFO message creates it in one replica group, which every broker chooses in the same way.
         """
-        self.learn(name, TopicRouteData(), now)
+        unknown = [down for down in template.missingQueues or () if not down.writeQueueNums]
+        self.learn(name, TopicRouteData(missingQueues=unknown), now)
         placement = self._placements[name]
         creators = sorted((each.brokerName, each.writeQueueNums) for each in template.queueDatas if each.perm & _WRITE)
-        if creators and not placement.groups and not placement.tid:
+        if creators and not (placement.groups or placement.tid or unknown):
             group, count = pick_by_key(creators, name)
             placement.groups[group] = min(count, self._queues_of_new), math.inf
 

@@ -118,6 +118,37 @@ async def test_a_topic_whose_only_replica_group_is_down_is_not_created_again(sim
     assert found == {key: pick_by_key(QUEUES[2:], key) for key in KEYS}
 
 
+@pytest.mark.parametrize("send", [by_producer, by_grpc])
+@pytest.mark.parametrize("fate", ["had it", "never had it", "stays down"])
+@two_groups
+async def test_a_key_waits_for_a_group_whose_topics_a_restarted_name_server_does_not_know(sim, send, fate, tmp_path):
+    async def insist(key):
+        while True:
+            with suppress(NoRoute):
+                return await send(sim, mq, key, tmp_path)
+            await trio.sleep(1)
+
+    async with sim.client() as mq:
+        await mq.admin.create_topic("t" if fate == "had it" else "other", queues=2, groups=[B])
+        await trio.sleep(5)
+    await restart_with(sim, A)
+    await sim.restart_name_server()
+    await trio.sleep(8)
+    with simulated_tools(), trio.fail_after(KEYED_S if fate == "stays down" else 25):
+        async with sim.client() as mq, mq.subscribe("t", group="g"), trio.open_nursery() as nursery:
+            await mq.send("new", "no key")
+            for key in KEYS:
+                nursery.start_soon(insist, key)
+            if fate != "stays down":
+                await restart_with(sim, A, B, after=5)
+    await restart_with(sim, A, B)
+    async with sim.client() as mq, mq.pull() as reader:
+        found = {message.text: message.queue async for message in reader.iterate("t")}
+    assert sorted(found) == KEYS
+    if fate == "had it":
+        assert found == {key: pick_by_key(QUEUES[2:], key) for key in KEYS}
+
+
 async def subscribe(sim, mq):
     async with mq.subscribe("t", group="g"):
         await trio.sleep(5)

@@ -301,7 +301,10 @@ class Partitioners:
         """Switch a topic's partitioner to its new route."""
         partitioner = self.known.get(topic)
         route = self._instance.routes.known(topic)
-        if partitioner is None or route is None:
+        if partitioner is None:
+            return
+        if route is None:
+            partitioner.unknown = ()
             return
         queues = route.write_queues
         if queues and partitioner.unknown:

@@ -231,7 +231,7 @@ class BrokerApi:
         Raises `NoRoute` if no name server responds, and `BadRequest` for a filter that the brokers cannot evaluate.
         """
         found = route = await self._instance.routes.refresh(topic)
-        if route is None and create and not await self._instance.namesrv.down_with(topic):  # else it waits for it
+        if route is None and create and not await self._instance.routes.may_be_down(topic):  # else it waits for it
             route = await self.create_missing(topic)
         if route is not None and isinstance(wanted, Sql):
             await self.check_filter(consumer_group, route.groups[0].name, topic, wanted)

@@ -180,6 +180,7 @@ class Route:
                 )
                 for group in self.groups
             ),
+            unknown=self.unknown,
         )
 
 
@@ -418,6 +419,8 @@ class Routes:
         """
         self._absent: set[str] = set()
         """The wanted topics that did not exist at the last query. Only used for membership tests."""
+        self._unconfirmed: set[str] = set()
+        """The topics without a route that a replica group may have, because the name server lacks its topics."""
         self._sooner = anyio.Event()
 
     @property
@@ -482,6 +485,8 @@ class Routes:
                 advice="create the topic, or set autoCreateTopicEnable=true on the brokers",
             )
         self._created.setdefault(topic, set())
+        if template.unknown:
+            self._unconfirmed.add(topic)
         return template.provisional(topic, queues), False
 
     async def confirm_missing(self, topic: str) -> Route | None:
@@ -492,6 +497,11 @@ class Routes:
         if down := await self._namesrv.down_with(topic):
             raise topic_may_be_down(topic, down)
         return await self.refresh(topic)
+
+    async def may_be_down(self, topic: str) -> bool:
+        """Return whether a topic without a route may exist in a replica group that has just gone down."""
+        template = await self.refresh(DEFAULT_TOPIC)
+        return bool((template and template.unknown) or await self._namesrv.down_with(topic))
 
     async def whole(self, topic: str) -> Route:
         """Return a fresh route that includes every replica group that has stored a message from this client.
@@ -557,6 +567,7 @@ class Routes:
         if (route.missing or route.unknown) and topic in self._wanted:  # its keys wait for the next route
             self._refresh_within(topic, max((route.missing_until - anyio.current_time()) / 2, ROUTE_EXPECTED_S))
         self._absent.discard(topic)
+        self._unconfirmed.discard(topic)
         if topic in self._created:
             self._created[topic].difference_update(group.name for group in route.groups)
         for group in route.groups:
@@ -565,11 +576,17 @@ class Routes:
             if not known:
                 self._new_group()
         if before != route:
-            for watcher in self._watchers:
-                watcher(topic)
+            self._notify(topic)
+
+    def _notify(self, topic: str) -> None:
+        for watcher in self._watchers:
+            watcher(topic)
 
     def watch(self, callback: Callable[[str], None]) -> Callable[[], None]:
-        """Register a callback for each topic whose route changes, and return a function that unregisters it."""
+        """Register a callback for each topic whose route changes, and return a function that unregisters it.
+
+        It is also called when a topic turns out not to exist in a replica group that was `Route.unknown`.
+        """
         self._watchers.append(callback)
         return lambda: self._watchers.remove(callback)
 
@@ -650,7 +667,10 @@ class Routes:
                 topics = list(dict.fromkeys([*self._wanted, *self._routes]))
             for topic in topics:
                 try:
-                    await self.refresh(topic)
+                    is_confirmed = topic in self._unconfirmed and not await self.may_be_down(topic)
+                    if await self.refresh(topic) is None and is_confirmed:
+                        self._unconfirmed.discard(topic)
+                        self._notify(topic)
                 except TrimqError as error:
                     log.info("cannot refresh route", extra={"topic": topic, "error": error})
                     break
