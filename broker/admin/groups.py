@@ -37,6 +37,7 @@ from broker.metadata.topics import Topic
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
 from broker.server.routes import Needs, route
+from broker.slices import Sliced
 from broker.store.errors import StoreError
 from broker.store.pulls import Found
 from broker.topics.queue import Queue
@@ -136,6 +137,14 @@ class GroupAdmin(Component):
                 await trio.lowlevel.checkpoint()
         body = SubscriptionGroupTable(dataVersion=version, subscriptionGroupTable=table)
         return request.success(page.ext, body=body.to_json())
+
+    @route(RequestCode.LIST_DELETED_GROUPS, pool="query", right=LOGIN)
+    async def deleted_groups(self, request: Request) -> bytes:
+        """List the deleted consumer groups that have kept their offsets, and that the account may see."""
+        page, kept = Page(request.ext), self._state.groups.retired
+        names = page.names(kept.keys() & {request.ext["groupName"]} if "groupName" in request.ext else kept)
+        visible = [name async for name in Sliced(names) if self._access.sees(request, GROUP, name)]
+        return request.success(page.ext, body=encode_body(visible))
 
     @route(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, right=see_group("group"))
     async def one_group(self, request: Request) -> bytes:

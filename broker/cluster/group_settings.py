@@ -10,7 +10,7 @@ from broker.consuming.subscriptions import check_binding
 from broker.log.admission import Admission
 from broker.metadata.groups import PRIORITY_FACTOR, SINCE, settings_of
 from broker.metadata.lite import attribute_error, bound_topic
-from broker.metadata.ops import GroupDel, Op, Scalar
+from broker.metadata.ops import GroupDel, GroupPut, Op, Scalar
 from broker.metadata.retry_topics import deletions_with_group
 from broker.metadata.tables import Tables
 from broker.server.request import Refused
@@ -62,11 +62,12 @@ def copied_settings(admission: Admission, name: str, settings: Mapping[str, Scal
 
 
 def deletion_ops(tables: Tables, name: str, *, drop_offsets: bool) -> list[Op]:
-    """Return the ops that delete a consumer group and its pop retry topics, if it exists."""
-    group = tables.groups.get(name)
-    if group is None:
-        return []
-    return [*deletions_with_group(tables, name), GroupDel(group.gid, drop_offsets)]
+    """Return the ops that delete a consumer group and its pop retry topics, or the offsets that it has left."""
+    if (group := tables.groups.get(name)) is not None:
+        return [*deletions_with_group(tables, name), GroupDel(group.gid, drop_offsets)]
+    if drop_offsets and (gid := tables.groups.retired.get(name)) is not None:
+        return [GroupPut(gid, name, {}), GroupDel(gid, True)]  # the op deletes only a group that exists
+    return []
 
 
 def check_config(config: SubscriptionGroupConfig) -> None:

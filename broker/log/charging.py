@@ -15,7 +15,8 @@ from typing import Final
 from broker.accounts import Account
 from broker.log.requests import Refused
 from broker.metadata.charges import CHARGES, Charge, amounts_of
-from broker.metadata.ops import LEVEL_7, GroupPut, Op, ProgressDel, ProgressPut, TopicPut
+from broker.metadata.groups import KEPT_GROUPS_COUNT
+from broker.metadata.ops import LEVEL_7, GroupDel, GroupPut, Op, ProgressDel, ProgressPut, TopicPut
 from broker.metadata.row_kinds import SCHEDULES
 from broker.metadata.subscriptions import SUBSCRIPTIONS
 from broker.metadata.tables import Tables
@@ -29,11 +30,13 @@ from trimq.wire.reasons import Reason
 __all__ = [
     "OverQuota",
     "Payer",
+    "copy_charges",
     "current_payer",
     "lacks_room",
     "lite_charges",
     "on_behalf_of",
     "paid_alike",
+    "payer_of_group",
     "require_room",
     "schedule_charges",
     "unpaid",
@@ -51,6 +54,8 @@ class OverQuota(Refused):
             f"account {account.name} would exceed its quota of {account.limit(quota)} {quota}: remove some, or raise "
             f"it with trimq account quota {account.name} --{quota.replace('_', '-')}"
         )
+        if quota in (Quota.GROUPS, Quota.SUBSCRIPTIONS):
+            remark += f". {KEPT_GROUPS_COUNT}"
         super().__init__(ResponseCode.NO_PERMISSION, remark, Reason.OVER_QUOTA.ext)
         self.quota = quota
 
@@ -138,6 +143,26 @@ def lite_charges(tables: Tables, gid: int, counts: Mapping[str, tuple[int, int]]
     return charges
 
 
+def copy_charges(tables: Tables, name: str, account: str) -> list[Op]:
+    """Return the ops that charge a copied consumer group to the account that pays for it in another replica group.
+
+    No quota refuses a copy, because the replica groups would then disagree.
+    """
+    if tables.settings.feature_level < LEVEL_7:
+        return []
+    group = tables.groups.get(name)
+    if group is None or not account or payer_of_group(tables, name):
+        return []
+    return [CHARGES[Quota.GROUPS].put(group.gid, Charge(account))]
+
+
+def payer_of_group(tables: Tables, name: str) -> str:
+    """Return the account for which a consumer group counts, or ""."""
+    group = tables.groups.get(name)
+    charge = None if group is None else tables.rows.get(CHARGES[Quota.GROUPS], group.gid)
+    return charge.account if charge else ""
+
+
 def _require_room_for(tables: Tables, charges: Sequence[ProgressPut | ProgressDel]) -> None:
     if _paying_account():
         added = Counter[tuple[str, str]]()
@@ -211,7 +236,7 @@ def _charges(tables: Tables, op: Op, entry: Sequence[Op]) -> Sequence[ProgressPu
     match op:
         case TopicPut() if charge := _topic_charge(tables, op, entry):
             return [charge]
-        case GroupPut(gid=gid, name=name) if gid not in tables.groups.by_id:
+        case GroupPut(gid=gid, name=name) if gid not in tables.groups.by_id and GroupDel(gid, True) not in entry:
             if not _is_bookkeeping(tables, name) and (account := _paying_account()):
                 kept = tables.rows.keys_of_group(SUBSCRIPTIONS, gid)  # with the offsets of a deleted group
                 subscriptions = [CHARGES[Quota.SUBSCRIPTIONS].put(key, Charge(account)) for key in kept]

@@ -14,7 +14,7 @@ from typing import Final
 
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
-from broker.metadata.groups import Groups
+from broker.metadata.groups import KEPT_GROUPS_COUNT, Groups
 from broker.metadata.ops import (
     LEVEL_7,
     LEVEL_OF,
@@ -93,7 +93,7 @@ def create_topic(
         if tables.groups.get(group) is None and group != QUARANTINE_GROUP:
             if not rules.auto_create_group:
                 raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
-            _check_room(tables.topics, TOPICS_MAX, "topic", text)
+            _check_topic_room(tables.topics, text)
         return _new(tables, text, 1, _READ_WRITE)
     template = tables.topics.get(default_topic or TEMPLATE_TOPIC)
     usable = default_topic in (b"", TEMPLATE_TOPIC) if template is None else bool(template.perm & _INHERIT)
@@ -109,7 +109,7 @@ def create_topic(
             f"topic {text!r} is {kind} in replica group {group} and cannot be created here automatically; start "
             "that replica group if it is down, or create the topic here (updateTopic)",
         )
-    _check_room(tables.topics, TOPICS_MAX, "topic", text)
+    _check_topic_room(tables.topics, text)
     most, perm = (rules.default_queues, _READ_WRITE | _INHERIT) if template is None else (
         template.write_queues, template.perm,
     )  # fmt: skip
@@ -135,7 +135,7 @@ def topic_change(
     """Return the op that creates a topic or updates it to these settings."""
     known = tables.topics.get(name.encode())
     if known is None:
-        _check_room(tables.topics, TOPICS_MAX, "topic", name)
+        _check_topic_room(tables.topics, name)
     tid = tables.topics.highest + 1 if known is None else known.tid
     settings = TopicPut(
         tid, name, read_queues, write_queues, perm, filter_type, sys_flag, order, dict(attributes or {})
@@ -171,8 +171,8 @@ def create_group(
 ) -> list[Op]:
     """Return the ops that create a consumer group and its retry topic, or update it to these settings."""
     known = tables.groups.get(name)
-    if known is None:
-        _check_room(tables.groups, GROUPS_MAX, "consumer group", name)
+    if known is None and name not in tables.groups.retired:
+        _check_group_room(tables.groups, name)
     gid = tables.groups.next_id(name) if known is None else known.gid
     ops: list[Op] = [GroupPut(gid, name, dict(settings or {}))]
     retry = retry_topic(name)
@@ -203,13 +203,21 @@ def check_ops(ops: Sequence[Op], feature_level: int) -> None:
                 raise Refused(ResponseCode.INVALID_PARAMETER, str(problem)) from None
 
 
-def _check_room(table: Topics | Groups, limit: int, what: str, name: str) -> None:
-    if table.highest >= limit and len(table.by_id) >= limit:
-        raise Refused(
-            ResponseCode.INVALID_PARAMETER,
-            f"{what} {name!r} cannot be created: this replica group has reached its limit of {limit:,} {what}s; "
-            "delete some",
-        )
+def _check_topic_room(topics: Topics, name: str) -> None:
+    if topics.highest >= TOPICS_MAX and len(topics.by_id) >= TOPICS_MAX:
+        raise _full("topic", name, TOPICS_MAX, "delete some")
+
+
+def _check_group_room(groups: Groups, name: str) -> None:
+    if groups.highest >= GROUPS_MAX and len(groups.by_id) + len(groups.retired) >= GROUPS_MAX:
+        raise _full("consumer group", name, GROUPS_MAX, f"delete some. {KEPT_GROUPS_COUNT}")
+
+
+def _full(what: str, name: str, limit: int, advice: str) -> Refused:
+    return Refused(
+        ResponseCode.INVALID_PARAMETER,
+        f"{what} {name!r} cannot be created: this replica group has reached its limit of {limit:,} {what}s; {advice}",
+    )
 
 
 def _new(tables: Overlaid, name: str, queues: int, perm: int, sys_flag: int = 0) -> TopicPut:

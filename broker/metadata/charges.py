@@ -1,6 +1,7 @@
 """Which account has created each topic, consumer group, subscription and schedule, for its quotas.
 
-A charge is a row that is deleted with its object. The progress table sums the charges of each account.
+A charge is a row that is deleted with its object, and for a consumer group with its offsets. The progress table
+sums the charges of each account.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ class Charge(NamedTuple):
 _CODEC: Final = packed(Charge)
 CHARGES: Final[Mapping[Quota, RowKind[Any, Charge]]] = {  # Any: each has the key of its object
     Quota.TOPICS: RowKind("topic charge", (Part.TOPIC,), _CODEC),
-    Quota.GROUPS: RowKind("group charge", (Part.GROUP,), _CODEC),
-    Quota.SUBSCRIPTIONS: RowKind("subscription charge", (Part.GROUP, Part.TOPIC_NAME_OR_PATTERN), _CODEC),
+    Quota.GROUPS: RowKind("group charge", (Part.GROUP_OFFSETS,), _CODEC),
+    Quota.SUBSCRIPTIONS: RowKind("subscription charge", (Part.GROUP_OFFSETS, Part.TOPIC_NAME_OR_PATTERN), _CODEC),
     Quota.LITE_SUBSCRIPTIONS: RowKind("lite charge", (Part.GROUP, Part.TEXT), _CODEC),
     Quota.SCHEDULES: RowKind("schedule charge", (Part.TOPIC, Part.TEXT), _CODEC, separator=":"),
 }

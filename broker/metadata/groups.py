@@ -20,6 +20,7 @@ from trimq.wire.sorted_names import SortedNames
 
 __all__ = [
     "DEFAULTS",
+    "KEPT_GROUPS_COUNT",
     "KEYS",
     "PATTERNS_MAX",
     "PRIORITY_FACTOR",
@@ -62,6 +63,7 @@ RETRY_LIMIT_SET = "retryMaxTimesSet"
 SINCE = "since "
 """A key prefix, followed by a topic pattern. The value is the time when the group first subscribed to it."""
 PATTERNS_MAX = 256
+KEPT_GROUPS_COUNT = "Deleted groups that have kept their offsets count too: see trimq group list --deleted"
 
 
 def _camel(name: str) -> str:

@@ -4,6 +4,7 @@ import json
 import sqlite3
 from contextlib import closing, suppress
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -84,18 +85,58 @@ def test_a_consumer_over_a_quota_is_told_and_the_others_keep_working(mode, quota
     scenario()
 
 
-@with_quotas(subscriptions=1)
-async def test_a_subscription_that_is_kept_with_offsets_counts_only_while_its_group_exists(cluster, root, shop):
+@with_quotas(groups=1, subscriptions=1)
+async def test_kept_offsets_count_until_they_are_deleted(cluster, root, shop):
     async def subscribe(group):
         async with shop.subscribe("jobs", group=group):
             await trio.sleep(1)
 
     await subscribe("first")
     await root.admin.delete_group("first", offsets=False)
-    assert (await used(shop))["subscriptions"] == 0
+    with pytest.raises(Denied, match=r"quota of 1 groups.*--deleted"):
+        await subscribe("second")
+    await subscribe("first")
+    assert await shop.admin.deleted_groups() == []
+    await root.admin.delete_group("first", offsets=False)
+    assert await shop.admin.deleted_groups() == ["first"]
+    await root.admin.delete_group("first")
+    assert await shop.admin.deleted_groups() == []
+    assert [(await used(shop))[quota] for quota in ("groups", "subscriptions")] == [0, 0]
     await subscribe("second")
-    with pytest.raises(Denied, match="quota of 1 subscriptions"):
-        await subscribe("first")
+
+
+@with_quotas()
+async def test_kept_offsets_count_for_the_limit_of_groups(cluster, root, shop):
+    with patch("broker.log.metadata_ops.GROUPS_MAX", len(await root.admin.list_groups(system=True)) + 1):
+        await shop.admin.update_group("first", max_retries=1)
+        await root.admin.delete_group("first", offsets=False)
+        with pytest.raises(TrimqError, match="--deleted"):
+            await shop.admin.update_group("second", max_retries=1)
+        await shop.admin.update_group("first", max_retries=1)
+
+
+@with_quotas(replica_groups=2, groups=1)
+async def test_a_group_counts_where_it_is_copied_also_beyond_the_quota(cluster, root, shop):
+    await shop.admin.update_group("first", max_retries=1, broker="broker-a")
+    with pytest.raises(TrimqError, match="quota of 1 groups"):
+        await shop.admin.update_group("second", max_retries=1)
+    await trio.sleep(5)
+    assert sorted(await root.admin.group_settings("second")) == ["broker-a", "broker-b"]
+    assert [use.used for use in await shop.admin.quotas("shop") if use.quota == "groups"] == [2, 1]
+    await root.admin.delete_group("second")
+    assert [use.used for use in await shop.admin.quotas("shop") if use.quota == "groups"] == [1, 0]
+
+
+@with_quotas(replica_groups=2)
+async def test_a_group_counts_where_its_topic_takes_it(cluster, root, shop):
+    for group, topic, at in ("first", "a", "broker-a"), ("second", "b", "broker-b"):
+        await root.admin.create_topic(topic, queues=1, groups=[at])
+        async with shop.subscribe(topic, group=group):
+            await trio.sleep(1)
+    assert (await used(shop))["groups"] == 1
+    await root.admin.create_topic("a", queues=1, groups=["broker-b"])
+    await trio.sleep(5)
+    assert (await used(shop))["groups"] == 2
 
 
 @with_quotas(topics=2)

@@ -267,6 +267,11 @@ class GroupAdmin(AdminBase):
         names = [name for name in sorted(found) if system or not is_internal_group(name)]
         return await self._visible([_info(name, found[name]) for name in names], "consumer group")
 
+    async def deleted_groups(self) -> list[str]:
+        """Return the deleted consumer groups that have kept their offsets. `delete_group` deletes those too."""
+        found = await self.session.read_each(partial(_deleted_at, self.session))
+        return sorted({name for names in found.values() for name in names})
+
     async def group_info(self, name: str) -> GroupInfo:
         """Return a consumer group's main settings. Raises `NoRoute` if it does not exist."""
         return _info(name, await self.group_settings(name))
@@ -333,7 +338,8 @@ class GroupAdmin(AdminBase):
     ) -> list[Outcome]:
         """Delete a consumer group with its retries and dead letters. Raises `NoRoute` if it does not exist.
 
-        With `offsets=False`, a new group of the same name resumes at its oldest unfinished messages.
+        With `offsets=False`, a new group of the same name resumes at its oldest unfinished messages. Until then, the
+        offsets count as a group for quotas and limits, and another call deletes them.
         """
         targets = await leaders(self.session, cluster, broker)
         with strict():
@@ -591,9 +597,15 @@ def is_internal_group(name: str) -> bool:
     return is_system_group(name) or name == ANONYMOUS or name.startswith(REDRIVE_PREFIX)
 
 
+async def _deleted_at(session: Session, address: str, group: str = "") -> list[str]:
+    ext = {"groupName": group} if group else {}
+    response = await if_supported(session.request(address, RequestCode.LIST_DELETED_GROUPS, ext))
+    return [] if response is None else decode_body(response.body, list[str])
+
+
 async def _has_remains(session: Session, group: str, address: str) -> bool:
-    """Return whether a broker has a consumer group, or something that an interrupted deletion of it left behind."""
-    if await settings_at(session, group, address):
+    """Return whether a broker has a consumer group, its kept offsets, or the remains of an interrupted deletion."""
+    if await settings_at(session, group, address) or await _deleted_at(session, address, group):
         return True
     with suppress(Denied, BrokerError):  # the account may lack the rights, or the name may be invalid
         for topic in (retry_topic(group), dlq_topic(group)):

@@ -268,6 +268,10 @@ class Admin:
         """Return all consumer groups, sorted by name. `system` includes those used by RocketMQ's and trimq's tools."""
         return self._portal.call(partial(self._inner.list_groups, system=system), timeout)
 
+    def deleted_groups(self, *, timeout: float | None = None) -> list[str]:
+        """Return the deleted consumer groups that have kept their offsets. `delete_group` deletes those too."""
+        return self._portal.call(self._inner.deleted_groups, timeout)
+
     def group_info(self, name: str, *, timeout: float | None = None) -> GroupInfo:
         """Return a consumer group's main settings. Raises `NoRoute` if it does not exist."""
         return self._portal.call(partial(self._inner.group_info, name), timeout)
@@ -327,7 +331,8 @@ class Admin:
     ) -> list[Outcome]:
         """Delete a consumer group with its retries and dead letters. Raises `NoRoute` if it does not exist.
 
-        With `offsets=False`, a new group of the same name resumes at its oldest unfinished messages.
+        With `offsets=False`, a new group of the same name resumes at its oldest unfinished messages. Until then, the
+        offsets count as a group for quotas and limits, and another call deletes them.
         """
         return self._portal.call(
             partial(self._inner.delete_group, name, offsets=offsets, cluster=cluster, broker=broker), timeout

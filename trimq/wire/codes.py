@@ -225,6 +225,8 @@ class RequestCode(IntEnum):
     SET_QUOTAS = 9077
     GET_QUOTAS = 9078
     """Get an account's quotas with their use. Body: a list of `trimq.wire.body.quotas.QuotaRow`."""
+    LIST_DELETED_GROUPS = 9079
+    """List the deleted consumer groups that have kept their offsets. Body: their names."""
     MARK_REDRIVEN = 9080
     """Mark dead letters as individually redriven, and list all that are marked."""
     LIST_TOPIC_TOTALS = 9081

@@ -41,6 +41,7 @@ PAGED: Final[Mapping[int, tuple[str, ...]]] = {
     RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST: ("topicList",),
     RequestCode.AUTH_LIST_USER: (),
     RequestCode.AUTH_LIST_ACL: (),
+    RequestCode.LIST_DELETED_GROUPS: (),
     RequestCode.READ_CUT: ("topics", "offsets"),
     RequestCode.LIST_TOPIC_TOTALS: ("totals",),
 }

@@ -21,6 +21,7 @@ from broker.cluster.wire_forms import group_config, group_scalars
 from broker.config import BrokerConfig
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.log.admission import Admission
+from broker.log.charging import copy_charges, payer_of_group
 from broker.log.requests import Refusals
 from broker.metadata.accounts import AccountPut, Audited
 from broker.metadata.catalog_versions import VERSIONS, Version
@@ -151,7 +152,8 @@ class Catalog:
         entry = CatalogEntry.of(kind, name, value, time_ms, topic)
         version = _version_of(self._state.tables, entry)
         whole = msgspec.to_builtins(version) if entry.kind in (ACCOUNT, CONSUMER_GROUP) else None
-        return msgspec.structs.replace(entry, generation=version.generation, version=whole or None)
+        payer = "" if kind == ACCOUNT else payer_of_group(self._state.tables, name)
+        return msgspec.structs.replace(entry, generation=version.generation, version=whole or None, payer=payer)
 
     async def _topic_kinds(self) -> Iterator[CatalogEntry]:
         kinds = all_kinds_elsewhere(self._state.tables)
@@ -196,6 +198,13 @@ class Catalog:
                 missing.append(msgspec.structs.replace(record, sinceMs=self._admission.log_time()))
         if missing:
             await self._subscriptions.merge(missing)
+            await self._charge(wanted)
+
+    async def _charge(self, copied: Iterable[CatalogEntry]) -> None:
+        async for entry in Sliced(copied):
+            if ops := copy_charges(self._admission.view.tables, entry.name, entry.payer):
+                self._admission.put_ops(ops)
+                await self._replicator.capacity()
 
     async def merge(
         self, entries: Sequence[CatalogEntry], *, by: tuple[str, str] | None = None, restore: bool = False
@@ -252,6 +261,8 @@ class Catalog:
         if subscriptions:
             unchanged |= {(SUBSCRIPTION, each.group, each.topic) for each in subscriptions if self._has(each)}
             await self._subscriptions.merge(subscriptions)
+        if not restore:
+            await self._charge(missing)
         await self._admission.settle()
         refusals.check()
         return [entry for entry in missing if entry.key not in unchanged]

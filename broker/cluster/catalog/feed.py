@@ -15,6 +15,7 @@ import trio
 
 from broker.cluster.catalog import shared_accounts, shared_groups
 from broker.cluster.catalog.entries import Catalog
+from broker.log.charging import payer_of_group
 from broker.metadata.catalog_versions import VERSIONS, Fields, Version
 from broker.metadata.progress import Key
 from broker.metadata.state import GroupState
@@ -41,6 +42,8 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     version: Version
     fields: Fields | None
     subscriptions: tuple[CatalogEntry, ...] = ()
+    payer: str = ""
+    """The account for whose quota a consumer group counts."""
 
 
 class ChangePage(msgspec.Struct, frozen=True):
@@ -97,7 +100,7 @@ class ChangeFeed:
         kind, name = VERSIONS.decode_key(key)
         if kind == ACCOUNT:
             return Change(kind, name, *shared_accounts.export(tables, name))
-        return Change(kind, name, *shared_groups.export(tables, name))
+        return Change(kind, name, *shared_groups.export(tables, name), payer=payer_of_group(tables, name))
 
     def _begin(self) -> None:
         self._id = f"{self._rng.getrandbits(64):x}"

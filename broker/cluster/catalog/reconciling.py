@@ -25,6 +25,7 @@ from broker.cluster.catalog.sources import CatalogSources
 from broker.config import BrokerConfig
 from broker.hooks import Component, background_task, before_serving, leader_task
 from broker.log.admission import Admission
+from broker.log.charging import copy_charges
 from broker.metadata.catalog_versions import VERSIONS
 from broker.metadata.change_times import DELETIONS_MAX
 from broker.metadata.ops import LEVEL_4
@@ -172,7 +173,10 @@ class Reconciler(Component):
             if ops := shared_accounts.adoption_ops(tables, name, change.version, change.fields, source, now_ms):
                 admission.put_ops(ops)
         elif change.kind == CONSUMER_GROUP:
+            known = tables.groups.get(name)
             shared_groups.adopt(admission, name, change.version, change.fields)
+            if known is None and (ops := copy_charges(tables, name, change.payer)):
+                admission.put_ops(ops)
             entries = [structs.replace(entry, generation=change.version.generation) for entry in change.subscriptions]
             await self._catalog.add_subscriptions(self._catalog.without_topics_after(highest_topic, entries))
 

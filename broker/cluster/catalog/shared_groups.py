@@ -17,7 +17,7 @@ from broker.log.admission import Admission
 from broker.metadata.catalog_versions import VERSIONS, Fields, Version
 from broker.metadata.change_times import configured
 from broker.metadata.groups import KEYS, RETRY_DELAYS, RETRY_LIMIT_SET, SINCE, GroupInfo
-from broker.metadata.ops import GroupDel, GroupPut, Op, TopicDel
+from broker.metadata.ops import Op, TopicDel
 from broker.metadata.subscriptions import SUBSCRIPTIONS
 from broker.metadata.tables import Tables
 from trimq.message.imports import REDRIVE_PREFIX
@@ -183,13 +183,11 @@ def _delete_unless_used(admission: Admission, name: str, deletion: Version, *, d
 
 
 def _drop_kept_offsets(admission: Admission, name: str, deletion: Version) -> None:
-    """Drop the offsets that an earlier deletion has kept. Only a group can be deleted."""
-    gid = admission.view.tables.groups.retired.get(name)
+    """Drop the offsets that an earlier deletion has kept."""
+    ops = deletion_ops(admission.view.tables, name, drop_offsets=True)
     is_earlier = admission.state.change_times.deleted[CONSUMER_GROUP].get(name, 0) < deletion.since_ms
-    if gid is not None and is_earlier:
-        admission.put_ops(
-            [GroupPut(gid, name, {}), GroupDel(gid, True), VERSIONS.put((CONSUMER_GROUP, name), deletion)]
-        )
+    if ops and is_earlier:
+        admission.put_ops([*ops, VERSIONS.put((CONSUMER_GROUP, name), deletion)])
 
 
 def _last_use_ms(admission: Admission, group: GroupInfo) -> int:

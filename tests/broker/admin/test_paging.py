@@ -35,7 +35,8 @@ AT_NAME_SERVERS = {
 def content(code: int, response: Command) -> Any:
     assert response.code == 0, response
     body = json.loads(response.body)
-    body.pop("dataVersion", None)
+    if isinstance(body, dict):
+        body.pop("dataVersion", None)
     if code == RequestCode.GET_BROKER_CONSUME_STATS:
         body["consumeStatsList"] = read_consume_stats_list(response.body)
     return body
@@ -53,6 +54,10 @@ async def test_pages_add_up(autojump_clock: MockClock, monkeypatch: pytest.Monke
                 assert (await user.request(RequestCode.UPDATE_CONSUMER_OFFSET, ext)).code == 0
                 mode = json.dumps({"consumerGroup": group, "topic": topic, "mode": "POP"}).encode()
                 assert (await user.request(RequestCode.SET_MESSAGE_REQUEST_MODE, body=mode)).code == 0
+        for group in ("old-2", "old", "b"):
+            config = json.dumps({"groupName": group}).encode()
+            assert (await user.request(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=config)).code == 0
+            assert (await user.request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group})).code == 0
         assert (await user.request(RequestCode.CREATE_CUT, {"name": "cut"})).code == 0
         sent: list[Command] = []
 

@@ -41,13 +41,20 @@ def command() -> None:
 @command.command("list")
 @click.option("-t", "--topic", help="Only groups that read this topic, and their lag in it.")
 @click.option("-a", "--all", "system", is_flag=True, help="Include system groups.")
+@click.option("--deleted", is_flag=True, help="List the deleted groups that have kept their offsets instead.")
 @common_options
-def list_groups(topic: str | None, system: bool, namesrv: str, as_json: bool) -> None:
+def list_groups(topic: str | None, system: bool, deleted: bool, namesrv: str, as_json: bool) -> None:
     """List consumer groups, sorted by lag.
 
     Lag is the number of messages that a group has yet to process, including its retries.
     """
     from trimq.admin.consumers import is_internal_group
+
+    if deleted:
+        if topic is not None:
+            raise click.UsageError("--deleted cannot be combined with --topic")
+        _list_deleted(namesrv, as_json)
+        return
 
     async def read(admin: Admin) -> list[dict[str, Any]]:
         if topic is not None:
@@ -77,6 +84,17 @@ def list_groups(topic: str | None, system: bool, namesrv: str, as_json: bool) ->
             _warn(row["group"], row["warnings"])
     else:
         echo("no consumer groups" + (f" read {topic}" if topic else ""), err=True)
+
+
+def _list_deleted(namesrv: str, as_json: bool) -> None:
+    names = call(namesrv, lambda admin: admin.deleted_groups())
+    if as_json:
+        print_json([{"group": name} for name in names])
+    elif names:
+        print_table(["group"], [[name] for name in names])
+        echo("trimq group delete GROUP deletes the offsets", err=True)
+    else:
+        echo("no deleted consumer group has kept its offsets", err=True)
 
 
 def _warn(group: str, warnings: Sequence[str]) -> None:
@@ -403,6 +421,8 @@ def delete(group: str, keep_offsets: bool, yes: bool, namesrv: str, as_json: boo
     """Delete a group, its offsets, retries and dead letters."""
 
     async def at_stake(admin: Admin) -> list[str]:
+        if group in await admin.deleted_groups() and all(each.name != group for each in await admin.list_groups()):
+            return [f"{group} is deleted, and has kept its offsets."]
         await admin.group_info(group)
         lag, dead = await admin.lag(group), sum(each.total for each in await admin.dead_letter_queues(group))
         lines = [f"{group} has a lag of {plural(lag.messages, 'message')}, and {plural(dead, 'dead letter')}."]

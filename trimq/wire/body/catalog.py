@@ -68,6 +68,8 @@ class CatalogEntry(Body, frozen=True, kw_only=True, omit_defaults=True):
     """The generation of the `owner` in the replica group that listed the entry. It means nothing in another cluster."""
     version: dict[str, Any] | None = None
     """For an account or consumer group, the cluster-wide changes that its value includes. Only brokers read it."""
+    payer: str = ""
+    """The account for whose quota the consumer group counts."""
 
     @classmethod
     def of(cls, kind: str, name: str, value: object, time_ms: int = 0, topic: str = "") -> Self:
