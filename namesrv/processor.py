@@ -460,7 +460,8 @@ class Processor:
         who = {"broker": header.broker_name, "id": header.broker_id, "addr": header.broker_addr}
         if not result.accepted:
             log.warning("registration refused", extra={**who, "peer": request.peer, "reason": result.reason})
-            return response_to(command, ResponseCode.SYSTEM_ERROR, remark=result.reason)
+            ext = {"outranked": "true"} if result.is_outranked else {}
+            return response_to(command, ResponseCode.SYSTEM_ERROR, ext=ext, remark=result.reason)
         self._recoveries.note(header.broker_name, own)
         for name, addr in others.items():
             if name not in self.kinds.groups():  # otherwise it has registered, or was removed

@@ -215,6 +215,8 @@ class Registered:
     accepted: bool
     reason: str = ""
     """The reason for a rejection."""
+    is_outranked: bool = False
+    """Whether it is rejected because an unrelated log has the name."""
     master_addr: str = ""
     """The address of id 0, if it is known and the registering replica has another id."""
     ha_addr: str = ""
@@ -248,10 +250,11 @@ class RouteTable:
         if group is not None and (refusal := self._refusal(group, reg)):
             if group.find(reg.addr) is None:
                 group.add_rival(reg.replica(conn_id, now))
-            return Registered(False, refusal)
+            return Registered(False, refusal, group.is_unrelated(reg))
         if (down := self._missing.get(reg.broker_name)) is not None and reg.lineage in down.refused:
             advice = f"if that is gone for good, run trimq broker delete {down.name} --force"
-            return Registered(False, f"{down.name} is down, and ran beside the unrelated log of {reg.addr}: {advice}")
+            reason = f"{down.name} is down, and ran beside the unrelated log of {reg.addr}: {advice}"
+            return Registered(False, reason, is_outranked=True)
         if (
             not (reg.full or reg.paged)
             and len(reg.topics or ()) == 1
@@ -287,7 +290,7 @@ class RouteTable:
             self.forget(group.name)
             return Registered(True)
         leader = group.replicas.get(LEADER_ID)
-        return Registered(True, "", leader.addr, leader.ha_addr) if leader else Registered(True)
+        return Registered(True, master_addr=leader.addr, ha_addr=leader.ha_addr) if leader else Registered(True)
 
     @staticmethod
     def _refusal(group: BrokerGroup, reg: BrokerRegistration) -> str:

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -94,6 +95,7 @@ CALL_S = 3.0
 COALESCE_S = 0.02
 """Topic changes within this time share one registration. The documented limit is 50 ms."""
 RETRY_S = 1.0
+GIVE_WAY_S = 10.0
 PUBLISH_TIMEOUT_S = 1.0
 """The longest that a topic creation waits for the name servers."""
 UNREGISTER_TIMEOUT_S = 1.0
@@ -195,6 +197,8 @@ class _Server:
     """Why the name server may lack routes although it responds."""
     failure: str = ""
     """Why the last attempt to register got no response."""
+    outranked: int | None = None
+    """The value of `losses` when the name server last gave this broker's name to an unrelated log."""
 
 
 _Send = Callable[[RoutePage, DataVersion, dict[str, str]], Awaitable[None]]
@@ -408,6 +412,8 @@ class Registration(Component):
             return True
         if self._replicator.is_ready and self.may_lead is not None and not await self.may_lead():
             return False
+        if server.outranked not in (None, server.losses) and not await self._give_way(address, server):
+            return False
         begun = self._tables, server.losses
 
         async def send(page: RoutePage, version: DataVersion, ext: dict[str, str]) -> None:
@@ -416,6 +422,7 @@ class Registration(Component):
             with trio.fail_after(CALL_S):
                 response = await self._invoke(address, self._command(registration_body(page, version), ext))
             server.alive = trio.current_time()
+            server.outranked = server.losses if "outranked" in response.ext else None
             if response.code != ResponseCode.SUCCESS:
                 raise _Rejected(response.remark)
 
@@ -436,6 +443,15 @@ class Registration(Component):
         if server.losses == begun[1]:
             server.table = begun[0]
         return True
+
+    async def _give_way(self, address: str, server: _Server) -> bool:
+        """Let the log that had this name register first, if the name server has restarted. Return whether it is up."""
+        losses = server.losses
+        with trio.move_on_after(CALL_S + GIVE_WAY_S), suppress(TrimqError):
+            await self._invoke(address, Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))
+            await trio.sleep(GIVE_WAY_S)
+            return server.losses == losses
+        return False
 
     def _report(self, address: str, server: _Server, problem: str) -> None:
         if problem and problem != server.problem:

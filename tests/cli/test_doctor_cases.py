@@ -24,6 +24,7 @@ from tests.broker.machines import Cluster, open_cluster
 from tests.broker.support import SLOW_TIMERS, LoopClock, World, open_local
 from tests.cli.helpers.clocks import Machines, SetClock, TieredMachines
 from trimq.admin.doctor import Finding, examine_with
+from trimq.admin.machine_checks import Machine, of_machines
 from trimq.admin.session import Session
 from trimq.cli import main
 from trimq.client.client import Client, open_client
@@ -90,6 +91,13 @@ async def test_a_clock_that_was_wrong_from_the_start_is_compared_with_the_others
         await trio.sleep(5)
         (found,) = await here.findings()
         assert (found.what, found.seen) == ("the clock of n2 (broker-a) is skewed", "it is 60 s ahead of the others")
+        assert found.next.startswith("synchronize its clock")
+
+
+async def test_the_clock_that_differs_is_not_blamed_alone_if_it_agrees_with_the_operators():
+    machines = [Machine(f"n{number}", "broker-a", {}, ahead_ms) for number, ahead_ms in enumerate((20_000, 20_000, 0))]
+    (found,) = [each for each in of_machines(machines) if "skewed" in each.what]
+    assert "the others may be wrong" in found.next
 
 
 @pytest.mark.long

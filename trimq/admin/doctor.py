@@ -28,10 +28,10 @@ from trimq.admin.catalog import (
 from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of, progress_at, summaries, whole_progress
 from trimq.admin.dead_letters import open_since
 from trimq.admin.findings import Finding, unchecked, untrusted
+from trimq.admin.group_checks import of_group
 from trimq.admin.machine_checks import Machine, of_hosts, of_machines
-from trimq.admin.machines import VOTERS_MIN
 from trimq.admin.placement import reopened_topics, unclear_owners
-from trimq.admin.replica_groups import LAG_BYTES, GroupReport, statuses
+from trimq.admin.replica_groups import LAG_BYTES, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.admin.topics import counted
@@ -48,7 +48,17 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import TimeSpanHeader
 from trimq.wire.reasons import Reason, reason_of
 
-__all__ = ["Finding", "Machine", "examine", "examine_with", "of_consumers", "of_group", "of_machines", "of_member"]
+__all__ = [
+    "LAG_BYTES",
+    "Finding",
+    "Machine",
+    "examine",
+    "examine_with",
+    "of_consumers",
+    "of_group",
+    "of_machines",
+    "of_member",
+]
 
 
 STALLED_MS = 60_000
@@ -267,144 +277,6 @@ async def _of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str,
         )
         for group, count in (await open_since(session, leaders, clock.wall_ms() - NEW_MS)).items()
     ]
-
-
-def of_group(group: GroupReport) -> Iterator[Finding]:
-    """Yield the findings for a replica group."""
-    command = f"trimq broker show {group.name}"
-    if group.is_apache:
-        seen = "Apache RocketMQ brokers do not report the state of their replicas"
-        yield Finding(f"{group.name} could not be checked", seen, f"trimq admin haStatus -b {group.name}", "unknown")
-        return
-    if refusals := group.refusals:
-        subject = group.name if group.replicas is None else f"{group.name} at {', '.join(refusals)}"
-        yield unchecked(subject, group.errors[min(refusals)])
-        if group.replicas is None:
-            return
-    if group.replicas is None:
-        yield Finding(
-            f"no replica of {group.name} is responding",
-            f"it is registered at {', '.join(group.addresses)}, which is unreachable from this machine",
-            "start its brokers; if they are running, set brokerIP1 to an address that clients can reach",
-        )
-        return
-    for address in group.strays:
-        yield Finding(
-            f"another broker runs as {group.name}",
-            f"the one at {address} is not a member of the group that has the routes, at {group.addresses[0]}",
-            "stop whichever does not belong to this cluster, or give it its own brokerName or dLegerSelfId",
-        )
-    foreign = [node for nodes in group.histories[1:] for node in nodes]
-    if foreign and group.leader is not None and group.replicas.keys() >= set(foreign):
-        for node in foreign:
-            yield Finding(
-                f"{node} of {group.name} has a store of another replica group",
-                "its log is unrelated to the leader's",
-                "stop it, and save its messages with trimq backup --store. If the others were started with empty "
-                f"disks, it has the group's data: stop them too, and run trimq broker recover DIRECTORY --broker "
-                f"{group.name} on it. Otherwise start it with an empty store, and run trimq machine replace {node}",
-            )
-    elif foreign:
-        yield Finding(
-            f"{group.name} has been formed twice",
-            f"these nodes have unrelated logs: {'; '.join(', '.join(nodes) for nodes in group.histories)}",
-            "stop them all. On the nodes that were started with empty disks, save the new log with trimq backup "
-            f"--store, and remove it. Then run trimq broker recover DIRECTORY --broker {group.name} on the most recent "
-            "of the others, which --dry-run shows",
-        )
-        return
-    for node, replica in group.waiting.items() if group.leader is not None else ():
-        yield Finding(
-            f"{node} is waiting to join {group.name}",
-            f"it is running at {replica.addr} with an empty store, and is not a member",
-            f"run trimq machine add {replica.addr.rpartition(':')[0]}, or without a directory from trimq init, trimq "
-            f"machine replace {node}; if it is not wanted, stop it",
-        )
-    silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
-    silent = [node for node in silent if group.replicas[node].addr not in refusals and node not in foreign]
-    emptied = [node for node, replica in sorted(group.replicas.items()) if replica.is_empty and group.has_data]
-    if group.leader is None:
-        yield _leaderless(group, silent, emptied)
-    elif group.strategy == "raft" and len(group.voters) < VOTERS_MIN and max(len(group.replicas), group.configured) > 1:
-        yield Finding(
-            f"{group.name} has too few voters to survive a failure",
-            f"it has {plural(len(group.voters), 'voter')}: {', '.join(group.voters)}",
-            f"run trimq machine add HOST, or trimq broker add-replica {group.name}, until it has {VOTERS_MIN}",
-        )
-    if group.maintenance:
-        seen = "it is down" if group.maintenance in silent else "it is up"
-        advice = f"when it is running again, run trimq machine maintenance {group.maintenance} --end"
-        yield Finding(f"{group.maintenance} of {group.name} is in maintenance", seen, advice)
-    for node in silent:
-        if node != group.maintenance:
-            address = group.replicas[node].addr
-            yield untrusted(address, group.errors.get(address)) or Finding(
-                f"{node} of {group.name} is not responding",
-                f"its client address is {address or 'unknown'}",
-                _for_silent(group, node),
-            )
-    leader = group.replicas.get(group.leader or "")
-    for node, replica in sorted(group.replicas.items()):
-        if node in emptied and not replica.learner and group.strategy == "raft":
-            yield Finding(
-                f"{node} of {group.name} has lost its store",
-                "it is a member, but has started with an empty disk, so it cannot vote",
-                f"trimq machine replace {node} (it does remove-replica --maintenance, add-replica and promote-learner)"
-                if leader is not None
-                else "see the advice for the replica group",
-            )
-        elif replica.detail:
-            advice = f"check its disk and its log, and watch it with {command}"
-            if replica.is_empty and not group.has_data:
-                advice = "start all nodes: a new replica group forms only when all are up"
-                if not silent:
-                    advice = (
-                        f"if the group's earlier data is gone for good, restart {min(group.replicas)} to form it anew"
-                    )
-            yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, advice)
-        elif replica.pid and not replica.connected:
-            yield Finding(
-                f"{node} of {group.name} has no contact with the leader",
-                f"it is running, but {group.leader} has no connection to it at {replica.peer}",
-                "check the network and the certificates between them; both logs give the reason. If its store is a "
-                f"copy from before a replacement, start it without a store, and run trimq machine replace {node}",
-            )
-        lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
-        if lacks > LAG_BYTES:
-            yield Finding(
-                f"{node} of {group.name} is lagging",
-                f"its log is {lacks >> 20:,} MiB behind the leader's",
-                "check again in a minute; if the lag grows, its disk or network is too slow",
-            )
-
-
-def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str]) -> Finding:
-    what, command = f"{group.name} has no leader and cannot accept messages", f"trimq broker show {group.name}"
-    total, causes = len(group.replicas or ()), []
-    if silent:
-        causes.append(f"{len(silent)} of {total} replicas not responding: {', '.join(silent)}")
-    if emptied:
-        causes.append(f"{len(emptied)} of {total} stores lost: {', '.join(emptied)}")
-    intact = [node for node in group.voters if node not in (*silent, *emptied)]
-    if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
-        ends = {node: (each.lastTerm, each.last) for node, each in (group.replicas or {}).items() if node in intact}
-        best = [node for node in intact if ends[node] == max(ends.values())]
-        command = (
-            f"start the others with their stores; if those are lost, stop all nodes and run trimq broker recover "
-            f"DIRECTORY --broker {group.name} on {' or '.join(best)}"
-        )
-    return Finding(what, "; ".join(causes) or "all replicas are responding; an election may be in progress", command)
-
-
-def _for_silent(group: GroupReport, node: str) -> str:
-    if group.strategy != "raft" or group.leader is None:
-        return "start it"
-    flag = " --maintenance" if node in group.voters and len(group.voters) <= 3 else ""
-    return (
-        f"start it; if its process is running, look for disk errors in its log. If its disk is lost, start it and run "
-        f"trimq machine replace {node}. If the machine is lost, run trimq "
-        f"machine replace {node} --with HOST, or trimq broker remove-replica {group.name} {node}{flag}"
-    )
 
 
 async def _stalled_members(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:

@@ -108,7 +108,13 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         elif abs(machine.ahead_ms - usual) > CLOCK_MS:
             apart = machine.ahead_ms - usual
             seen = f"it is {abs(apart) / 1000:,.0f} s {'ahead of' if apart > 0 else 'behind'} the others"
-            yield Finding(f"the clock of {machine.name} is skewed", seen, set_clock)
+            advice = set_clock
+            if abs(machine.ahead_ms) <= CLOCK_MS:
+                advice = (
+                    "it agrees with this machine's, so the others may be wrong: check chronyc tracking on all nodes, "
+                    "and synchronize them with NTP"
+                )
+            yield Finding(f"the clock of {machine.name} is skewed", seen, advice)
         if float(machine.figures.get("diskWriteMs", 0)) > SLOW_MS:
             yield Finding(
                 f"the disk of {machine.name} is slow",

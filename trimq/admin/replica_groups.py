@@ -508,15 +508,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     addresses = tuple(addr for addr in addresses if addr not in strays)
     related = [each for each in reported if each.lineage in ("", main.lineage)]
     newest = max(related, key=lambda each: (each.term, each.leader == each.answeredBy, each.leader is not None))
-    # The others may still report a replica that did not respond as the leader.
-    replicas = {node: structs.replace(each, role="unknown") for node, each in newest.replicas.items()}
-    for declared in related:
-        own = declared.replicas.get(declared.answeredBy)
-        if own is not None and (listed := replicas.get(declared.answeredBy)) is not None:
-            # A replica that is catching up does not know yet whether it is a learner.
-            replicas[declared.answeredBy] = structs.replace(own, learner=listed.learner, connected=listed.connected)
-        elif own is not None and newest.strategy != "raft":  # a slave that is about to join
-            replicas[declared.answeredBy] = own
+    replicas = _members(newest, related)
     addresses = (*addresses, *sorted(members.difference(strays)))
     waiting, histories = dict[str, ReplicaStatus](), {main.lineage: list[str]()} if main.lineage else {}
     for declared in sorted(reported, key=lambda each: each.answeredBy):
@@ -539,6 +531,20 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
         list(histories.values()),
         strays,
     )
+
+
+def _members(newest: GroupStatus, related: Sequence[GroupStatus]) -> dict[str, ReplicaStatus]:
+    """Return the members that `newest` lists, each as it reports itself."""
+    # The others may still report a replica that did not respond as the leader.
+    replicas = {node: structs.replace(each, role="unknown") for node, each in newest.replicas.items()}
+    for declared in related:
+        own = declared.replicas.get(declared.answeredBy)
+        if own is not None and (listed := replicas.get(declared.answeredBy)) is not None:
+            # A replica that is catching up does not know yet whether it is a learner.
+            replicas[declared.answeredBy] = structs.replace(own, learner=listed.learner, connected=listed.connected)
+        elif own is not None and newest.strategy != "raft":  # a slave that is about to join
+            replicas[declared.answeredBy] = own
+    return replicas
 
 
 def _address_of(declared: GroupStatus) -> str:
