@@ -108,7 +108,7 @@ def test_a_relay_that_dies_sends_nothing_twice(
             if moment == "before sending":
                 monkeypatch.setattr(outbox.Relay, "_send", before_sending)
             else:
-                monkeypatch.setattr(outbox, "_settle", dying(outbox._settle))
+                monkeypatch.setattr(outbox.batches, "settle", dying(outbox.batches.settle))
             lives = 0
             async with trimq.connect(namesrv) as mq:
                 with anyio.fail_after(20):
@@ -208,8 +208,8 @@ def test_a_row_that_one_group_does_not_take_goes_to_another(tmp_path: Path) -> N
 
 
 def test_a_relay_outlives_a_locked_database(namesrv: str, fresh: Names, tmp_path: Path, monkeypatch: Patch) -> None:
-    monkeypatch.setattr(outbox, "LOCKED_S", 0.01)
-    monkeypatch.setattr(outbox, "RETRY_S", 0.01)
+    monkeypatch.setattr(outbox.database, "LOCKED_S", 0.01)
+    monkeypatch.setattr(outbox.relay, "RETRY_S", 0.01)
     topic, path = fresh("orders"), tmp_path / "shop.db"
     with closing(shop(path)) as db, blocking.connect(namesrv) as mq, mq.outbox(path) as relay:
         relay.drain(timeout=15)
@@ -379,12 +379,12 @@ def test_put_async_rejects_a_synchronous_connection(tmp_path: Path) -> None:
 
 
 def test_rows_for_an_unknown_topic_wait_without_blocking_others(tmp_path: Path, monkeypatch: Patch) -> None:
-    monkeypatch.setattr(outbox, "RETRY_S", 0.01)
+    monkeypatch.setattr(outbox.relay, "RETRY_S", 0.01)
 
     async def body() -> None:
         path = tmp_path / "shop.db"
         cluster = Cluster({"a": 1}, topics={"t": 1, "TBW102": 0})
-        group, late = cluster.groups["a"], [str(number) for number in range(2 * outbox.BATCH_ROWS + 1)]
+        group, late = cluster.groups["a"], [str(number) for number in range(2 * outbox.batches.BATCH_ROWS + 1)]
         put_all(path, "late", *late)
         put_all(path, "t", "known")
         async with client_of(cluster) as mq, outbox.open_relay(mq, path) as relay:

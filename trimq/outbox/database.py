@@ -1,0 +1,172 @@
+"""Runs statements and transactions on the supported databases, whatever their driver."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+
+from trimq.errors import BadRequest
+
+if TYPE_CHECKING:
+    pass
+
+__all__ = ["Connection", "Postgres", "Sqlite", "database_at", "driver_of", "explain_sqlite_errors", "is_async", "run"]
+
+T = TypeVar("T")
+
+LOCKED_S: Final = 5.0
+"""The timeout of one wait for a database lock. It is short, because closing the relay waits for that thread."""
+TURN: Final = 0x7472696D71
+"""The key of the PostgreSQL advisory lock that relays take: "trimq" in ASCII."""
+_POSTGRES_ADDRESS: Final = re.compile(
+    r"postgres(ql)?://|(\s*\w+\s*=.*\s|\s*)(host|hostaddr|port|dbname|user|password|service)\s*=", re.DOTALL
+)
+
+Connection: TypeAlias = sqlite3.Connection | Any
+"""`Any` stands for the connections of psycopg and Django, which are optional dependencies."""
+
+
+def driver_of(db: Connection) -> str | None:
+    """Return the name of the connection's driver package, if it is one that needs special handling."""
+    packages = (cls.__module__.partition(".")[0] for cls in type(db).__mro__)
+    return next((name for name in packages if name in ("psycopg", "aiosqlite", "asyncpg", "sqlalchemy")), None)
+
+
+def is_async(db: Connection) -> bool:
+    return driver_of(db) in ("aiosqlite", "asyncpg") or inspect.iscoroutinefunction(getattr(db, "execute", None))
+
+
+def _async_error() -> BadRequest:
+    return BadRequest(
+        "the connection is asynchronous, so the statement was not run",
+        advice="use `await outbox.put_async(db, message)`; the outbox's other functions need a synchronous connection",
+    )
+
+
+def _not_awaitable(result: T) -> T:
+    """Return a driver call's result. Raise `BadRequest` if it is an awaitable, which would never run."""
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise _async_error()
+    return result
+
+
+def run(db: Connection, statement: str, *values: object) -> Any:  # Any: a cursor
+    """Execute one statement, with `?` placeholders, on any synchronous connection. The cursor yields tuples."""
+    if isinstance(db, sqlite3.Connection):
+        cursor: Any = db.cursor()
+        cursor.row_factory = None
+        return cursor.execute(statement, values)
+    if is_async(db):
+        raise _async_error()
+    if not hasattr(db, "cursor"):
+        raise BadRequest(
+            f"{type(db).__name__} is not a database connection",
+            advice="pass a sqlite3, psycopg or Django connection",
+        )
+    cursor = _not_awaitable(db.cursor())
+    if driver_of(cursor) == "psycopg":
+        cursor.row_factory = import_module("psycopg.rows").tuple_row
+    _not_awaitable(cursor.execute(statement.replace("?", "%s"), values))
+    return cursor
+
+
+@contextmanager
+def explain_sqlite_errors() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        if "no such table" in str(error):
+            advice = "call trimq.outbox.create(db) once first"
+        elif _is_transient(error):
+            advice = "nothing was written: roll back and retry the transaction, or give connect() a longer timeout"
+        else:
+            advice = "nothing was written"
+        raise BadRequest(f"cannot write to the outbox: {error}", advice=advice) from error
+
+
+def _is_transient(error: sqlite3.OperationalError) -> bool:
+    """Return whether the error is transient: the database is locked or full, not corrupt or missing."""
+    return error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL)
+
+
+class Sqlite:
+    """The relay's access to an SQLite file."""
+
+    def __init__(self, path: Path) -> None:
+        self.name = str(path)
+
+    def transact(self, work: Callable[..., T], *args: object) -> T:
+        """Run `work` in one transaction on a new connection. If it fails, closing the connection rolls back."""
+        with closing(sqlite3.connect(self.name, timeout=LOCKED_S, isolation_level=None)) as db:
+            db.execute("BEGIN IMMEDIATE")
+            result = work(db, *args)
+            db.execute("COMMIT")
+            return result
+
+    def is_transient(self, error: Exception) -> bool:
+        return isinstance(error, sqlite3.OperationalError) and _is_transient(error)
+
+    def close(self) -> None:
+        pass
+
+
+class Postgres:
+    """The relay's access to a PostgreSQL database, through one connection that is reopened after a failure."""
+
+    def __init__(self, address: str) -> None:
+        try:
+            import psycopg
+        except ImportError:
+            raise BadRequest("a PostgreSQL outbox requires psycopg", advice="pip install 'psycopg[binary]'") from None
+
+        try:
+            psycopg.conninfo.conninfo_to_dict(address)
+        except psycopg.ProgrammingError:
+            raise BadRequest(
+                "the PostgreSQL connection string is malformed", advice="check its keywords and quoting"
+            ) from None
+        self.name = "PostgreSQL"  # the address may contain a password
+        self._connect = partial(psycopg.connect, address, connect_timeout=int(LOCKED_S))
+        self._lost: type[Exception] = psycopg.OperationalError
+        self._db: Any = None
+
+    def transact(self, work: Callable[..., T], *args: object) -> T:
+        if self._db is None:
+            self._db = self._connect()
+        try:
+            with self._db.transaction():
+                run(self._db, "SELECT pg_advisory_xact_lock(?)", TURN)
+                return work(self._db, *args)
+        except self._lost:
+            self.close()
+            raise
+
+    def is_transient(self, error: Exception) -> bool:
+        return isinstance(error, self._lost)
+
+    def close(self) -> None:
+        db, self._db = self._db, None
+        if db is not None:
+            db.close()
+
+
+def database_at(path: str | Path) -> Sqlite | Postgres:
+    """Return the database for an address. Errors do not quote the address, which may contain a password."""
+    text = str(path)
+    if isinstance(path, str) and _POSTGRES_ADDRESS.match(text):
+        return Postgres(text)
+    if text in ("", ":memory:") or re.match(r"[\w+]+://", text):
+        raise BadRequest(
+            "the outbox's address is neither an SQLite file nor a PostgreSQL database",
+            advice="pass a file path, 'postgresql://user@host/database' or 'host=... dbname=...'",
+        )
+    return Sqlite(Path(path))

@@ -1,0 +1,373 @@
+"""The relay, which sends an outbox's rows."""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import anyio
+import anyio.to_thread
+
+from trimq.client.connection import Instance, refusal
+from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, is_postponed, prepare, send_fields
+from trimq.client.model import Queue
+from trimq.client.partitioner import queue_key
+from trimq.client.routes import Route, pick_by_key
+from trimq.client.timing import open_background
+from trimq.errors import BadRequest, Denied, NoRoute, TrimqError, group_is_down, keys_are_unplaced
+from trimq.logs import library_log
+from trimq.message.names import LOGICAL_GROUP
+from trimq.outbox import batches
+from trimq.outbox.batches import Batch, Row, stream_of
+from trimq.outbox.database import Postgres, Sqlite, database_at
+from trimq.outbox.tables import COMPRESS_OVER, create_for_relay, pending
+from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
+from trimq.wire.command import Command
+
+if TYPE_CHECKING:
+    from trimq.client.client import Client
+
+__all__ = ["Relay", "open_relay"]
+
+log = library_log("trimq.outbox")
+
+T = TypeVar("T")
+
+PRODUCER_GROUP: Final = "TRIMQ_OUTBOX"
+BATCH_BYTES: Final = 256 * 1024
+POLL_S: Final = 0.2
+"""The interval at which the relay polls for new rows, unless `notify` wakes it earlier."""
+RESPONSE_TIMEOUT_S: Final = 30.0
+RETRY_S: Final = 1.0
+REDIRECTS_MAX: Final = 6
+"""The number of redirects that a batch for a logical queue follows before it waits for `RETRY_S`."""
+_SEQUENCE_CONFLICT: Final = frozenset({ResponseCode.STALE_SEQUENCE, ResponseCode.OUT_OF_SEQUENCE})
+_REFUSED: Final = frozenset(
+    {
+        ResponseCode.MESSAGE_ILLEGAL,
+        ResponseCode.NO_PERMISSION,
+        ResponseCode.TOPIC_NOT_EXIST,
+        ResponseCode.INVALID_PARAMETER,
+        ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+    }
+)
+
+
+class Relay:
+    """A background sender of the rows in one outbox. Use `open_relay` to open one."""
+
+    def __init__(self, client: Client, place: Sqlite | Postgres) -> None:
+        self._instance: Instance = client.instance
+        self._producer = client._sender
+        self._place = place
+        self._confirmed: dict[str, tuple[str, int]] = {}
+        """For each stream, the producer id and end sequence at which this relay last saw the broker."""
+        self._items: dict[str, tuple[str, int]] = {}
+        """For each logical queue's stream, the replica group and generation of the mapping item that stored it."""
+        self._turns: Counter[str] = Counter()
+        """The number of batches per replica group, for choosing its queues round-robin."""
+        self._refused_by: dict[int, set[str]] = {}
+        """For each row number, the replica groups that have rejected the row."""
+        self._unroutable: dict[str, TrimqError] = {}
+        """Topics whose rows are skipped until `_reroute_at`, and why."""
+        self._reroute_at = 0.0
+        self._wake = anyio.Event()
+        self._requested = 0
+        """The number of `drain` calls so far."""
+        self._responded = 0
+        """The number of `drain` calls since which the outbox has been seen empty."""
+        self._moved = anyio.Event()
+        self.sent = 0
+        """The number of messages that this relay has sent, including those that the broker deduplicated."""
+        self.duplicates = 0
+
+    def notify(self) -> None:
+        """Wake the relay after a commit, so that it sends the new rows now instead of at its next poll."""
+        self._wake.set()
+
+    async def drain(self) -> None:
+        """Wait until the outbox has been empty at some point after this call. Failed rows are ignored."""
+        self._requested += 1
+        mine = self._requested
+        self._wake.set()
+        while self._responded < mine:
+            await self._moved.wait()
+
+    # The relay loop
+
+    async def run(self) -> None:
+        """Send rows until cancelled, retrying after transient errors."""
+        waits = False
+        while True:
+            self._wake = anyio.Event()
+            try:
+                # First resend, unchanged, the batches that an earlier run or another relay left open.
+                for begun in await self._with_db(batches.unsettled):
+                    with suppress(NoRoute):  # a new client learns the replica group's addresses from the route
+                        await self._instance.routes.publish_route(begun.queue.topic, DEFAULT_TOPIC_QUEUES)
+                    await self._send(begun, again=True)
+                requested = self._requested
+                while (batch := await self._next()) is not None:
+                    await self._send(batch, again=False)
+                    requested = self._requested
+                waits = False
+                if not await self._with_db(pending):  # another relay may still be sending
+                    self._responded = requested
+                    moved, self._moved = self._moved, anyio.Event()
+                    moved.set()
+                with anyio.move_on_after(POLL_S):
+                    await self._wake.wait()
+            except TrimqError as error:
+                if not waits:
+                    log.warning(
+                        "the outbox is waiting for a broker", extra={"path": self._place.name, "error": str(error)}
+                    )
+                waits = True
+                await anyio.sleep(RETRY_S)
+
+    def _new_pid(self) -> str:
+        return f"{self._instance.rng.getrandbits(64):016x}"
+
+    async def _with_db(self, work: Callable[..., T], *args: object) -> T:
+        """Run `work` in a worker thread as one transaction, retrying while the database is locked or unavailable."""
+
+        waits = False
+        while True:
+            try:
+                return await anyio.to_thread.run_sync(partial(self._place.transact, work, *args))
+            except Exception as error:
+                if not self._place.is_transient(error):
+                    raise
+                if not waits:
+                    log.warning(
+                        "the outbox is waiting for its database", extra={"path": self._place.name, "error": str(error)}
+                    )
+                waits = True
+            await anyio.sleep(RETRY_S)
+
+    async def _next(self) -> Batch | None:
+        """Choose the rows, queue and sequence of the next batch, and commit that choice."""
+        while (routed := await self._routed_rows()) is not None and routed[1][0].message.idempotency_key is not None:
+            await self._send_keyed(routed[1])
+        if routed is None:
+            return None
+        route, rows = routed
+        head, queue = rows[0].message, self._target(route, rows[0])
+        self._turns[queue.group] += 1
+        chosen = [rows[0]]
+        size = len(head.body)
+        # A former owner can only report a whole batch as stored, so send rows singly until one is not a duplicate.
+        probing = queue.group == LOGICAL_GROUP and stream_of(queue) not in self._items
+        for row in rows[1:]:
+            if probing or rows[0].alone or is_postponed(head) or head.priority is not None:
+                break
+            message = row.message
+            if message.topic != head.topic:
+                continue
+            key = queue_key(message, route.sys_flag)
+            if message.idempotency_key is not None or (key and route.unknown):
+                break
+            pinned = key or queue.group == LOGICAL_GROUP
+            if self._target(route, row) != queue if pinned else self._group(route.write_queues, row) != queue.group:
+                continue
+            size += len(message.body) + 256
+            if size > BATCH_BYTES or row.alone or is_postponed(message) or message.priority is not None:
+                break
+            chosen.append(row)
+        return await self._with_db(batches.assign, queue, chosen, self._new_pid())
+
+    async def _send_keyed(self, rows: Sequence[Row]) -> None:
+        """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them.
+
+        A key is forgotten after its window, so a row that may have been sent before is first looked up by its id.
+        """
+        head, *others = rows
+
+        def may_follow(row: Row) -> bool:
+            message = row.message
+            is_ordered = message.order_key is not None or message.lite_topic is not None
+            return message.idempotency_key is not None and message.topic == head.message.topic and not is_ordered
+
+        async def send(row: Row) -> None:
+            try:
+                (receipt,) = await self._producer._send_once([row.message], None, again=row.alone)
+            except (BadRequest, Denied) as error:
+                ended.append((row, str(error)))
+            except TrimqError as error:
+                failures.append(error)
+            else:
+                ended.append((row, None))
+                self.sent += 1
+                self.duplicates += receipt.duplicate
+
+        chosen = [head, *takewhile(may_follow, others)]
+        await self._with_db(batches.begin_keyed, chosen)
+        started = anyio.current_time()
+        ended, failures = list[tuple[Row, str | None]](), list[TrimqError]()
+        async with anyio.create_task_group() as tasks:
+            for row in chosen:
+                tasks.start_soon(send, row)
+        await self._with_db(batches.end_keyed, ended)
+        if failures:  # the other topics get as much time as this attempt may have taken
+            self._unroutable[head.message.topic] = failures[0]
+            self._reroute_at = anyio.current_time() + max(RETRY_S, anyio.current_time() - started)
+
+    async def _routed_rows(self) -> tuple[Route, list[Row]] | None:
+        """Return the route of the first writable topic and the oldest rows from there on, or None if there are none.
+
+        Raises `NoRoute` if all pending rows are for topics that cannot be written now.
+        """
+        if anyio.current_time() >= self._reroute_at:
+            self._unroutable.clear()
+        while rows := await self._with_db(batches.open_rows, list(self._unroutable)):
+            for at, row in enumerate(rows):
+                topic = row.message.topic
+                if topic in self._unroutable:
+                    continue
+                try:
+                    route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
+                    if route.missing:
+                        route = await self._instance.routes.refresh(topic) or route
+                    self._check_routable(route, row)
+                    return route, rows[at:]
+                except NoRoute as error:
+                    self._unroutable[topic] = error
+                    self._reroute_at = anyio.current_time() + RETRY_S
+        if self._unroutable:
+            raise next(iter(self._unroutable.values())).with_traceback(None)
+        return None
+
+    def _check_routable(self, route: Route, row: Row) -> None:
+        if not route.write_queues:
+            raise NoRoute(f"topic {route.topic!r} has no writable queue", advice="check the topic's permission")
+        if route.unknown and queue_key(row.message, route.sys_flag):
+            raise keys_are_unplaced(route.topic, *route.unknown)
+        if route.missing and (queue := self._target(route, row)) in route.missing:
+            raise group_is_down(queue.group)
+
+    def _target(self, route: Route, row: Row) -> Queue:
+        if key := queue_key(row.message, route.sys_flag):
+            return pick_by_key(route.key_queues, key)
+        queues = route.write_queues
+        if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
+            return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
+        group = self._group(queues, row)
+        own = [queue for queue in queues if queue.group == group]
+        return own[self._turns[group] % len(own)]
+
+    def _group(self, queues: Sequence[Queue], row: Row) -> str:
+        """Return the replica group for a row without an order key. It is stable, so a restore finds the id there."""
+        if refused_by := self._refused_by.get(row.number):
+            queues = [queue for queue in queues if queue.group not in refused_by] or queues
+        return queues[zlib.crc32(row.message.id.encode()) % len(queues)].group
+
+    async def _another_may_take(self, row: Row, refused: Queue) -> bool:
+        """Record that a replica group rejected the row's topic, and return whether another one may accept it."""
+        refused_by = self._refused_by.setdefault(row.number, set())
+        refused_by.add(refused.group)
+        route = await self._instance.routes.refresh(refused.topic)
+        if route is not None and route.write_queues and self._target(route, row).group not in refused_by:
+            return True
+        del self._refused_by[row.number]
+        return False
+
+    async def _send(self, batch: Batch, *, again: bool) -> None:
+        stream, again = stream_of(batch.queue), again or batch.restored
+        if batch.queue.group == LOGICAL_GROUP:
+            group, response = await self._follow_queue(batch, again=again)
+        else:
+            group = batch.queue.group
+            response = await self._offer(group, batch, {}, again=again)
+        duplicate = bool(response.ext.get("dup"))
+        if response.code in _SEQUENCE_CONFLICT or (duplicate and not batch.identified):
+            self._items.clear()
+            if await self._with_db(batches.recover, batch, self._new_pid()):
+                log.warning(
+                    "the broker is ahead of the outbox's database, as after a restore: checking pending rows by id",
+                    extra={"path": self._place.name, "group": group},
+                )
+        elif response.code in STORED_CODES:
+            self._instance.routes.stored(batch.queue.topic, group)
+            self._confirmed[stream] = (batch.pid, batch.first + len(batch.rows))
+            self.sent += len(batch.rows)
+            self.duplicates += len(batch.rows) if duplicate else 0
+            await self._with_db(batches.settle, batch)
+            self._refused_by.pop(batch.rows[0].number, None)
+        elif response.code in _REFUSED:
+            # The batch was definitely not stored, so its sequences can be reused.
+            here = response.code in (ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST)
+            final = len(batch.rows) == 1 and not (here and await self._another_may_take(batch.rows[0], batch.queue))
+            await self._with_db(batches.refused, batch, str(refusal(response, group)) if final else None)
+        else:
+            raise refusal(response, group)
+
+    async def _follow_queue(self, batch: Batch, *, again: bool) -> tuple[str, Command]:
+        """Send a batch to the open mapping item of its logical queue. Return the replica group and its response."""
+        routes, stream = self._instance.routes, stream_of(batch.queue)
+        group, generation = self._items.pop(stream, ("", -1))
+        redirects = 0
+        while True:
+            if generation < 0:
+                await routes.refresh(batch.queue.topic)
+                group = group or await routes.find_owner(batch.queue)
+            response = await self._offer(group, batch, {"generation": str(generation)}, again=again)
+            if response.code != ResponseCode.NOT_LEADER_FOR_QUEUE or "home" not in response.ext:
+                break
+            if (redirects := redirects + 1) > REDIRECTS_MAX:
+                raise refusal(response, group)
+            group, generation, again = response.ext["home"], int(response.ext["generation"]), True
+        if response.code in STORED_CODES and not response.ext.get("dup"):
+            self._items[stream] = group, generation
+        return group, response
+
+    async def _offer(self, group: str, batch: Batch, ext: dict[str, str], *, again: bool) -> Command:
+        # Unless this relay saw the previous batch stored, first offer this one without skipping the gap.
+        # The broker rejects it with the sequence that it expects, which shows whether it is ahead of the database.
+        in_step = self._confirmed.get(stream_of(batch.queue)) == (batch.pid, batch.previous_end)
+        response = await self._request(group, batch, batch.first if in_step else batch.previous_end, ext, again=again)
+        if response.code == ResponseCode.OUT_OF_SEQUENCE and response.ext.get("next") == str(batch.previous_end):
+            self._confirmed[stream_of(batch.queue)] = batch.pid, batch.previous_end  # a quota charges for each offer
+            response = await self._request(group, batch, batch.first, ext, again=again)
+        return response
+
+    async def _request(self, group: str, batch: Batch, floor: int, more: dict[str, str], *, again: bool) -> Command:
+        single = len(batch.rows) == 1
+        messages = [prepare(row.message, COMPRESS_OVER if single else 1 << 62) for row in batch.rows]
+        ext = send_fields(batch.queue, messages, PRODUCER_GROUP, self._instance.clock.wall_ms())
+        ext.update(more, pid=batch.pid, pe="0", ps=str(batch.first), pf=str(floor))
+        if again:
+            ext["again"] = "1"  # if the sequence is new to the broker, it looks up the ids
+        command = Command(
+            code=RequestCode.SEND_MESSAGE_V2 if single else RequestCode.SEND_BATCH_MESSAGE,
+            ext=ext,
+            body=messages[0].body if single else batch_body(messages),
+        )
+        return await self._instance.call(group, command, deadline=anyio.current_time() + RESPONSE_TIMEOUT_S)
+
+
+@asynccontextmanager
+async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
+    """Run a `Relay`, which sends the rows of a database's outbox, for the duration of the block.
+
+    The outbox's tables are created or upgraded if necessary.
+
+    Args:
+        client: The client to send with.
+        path: The path of an SQLite file, or a PostgreSQL address: `postgresql://user@host/database` or `host=...
+            dbname=...`.
+    """
+    place = database_at(path)
+    relay = Relay(client, place)
+    try:
+        await relay._with_db(create_for_relay)
+        async with open_background() as tasks:
+            tasks.start_soon(relay.run)
+            yield relay
+    finally:
+        place.close()
