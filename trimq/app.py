@@ -36,7 +36,6 @@ from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from math import inf
-from operator import attrgetter
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -59,12 +58,11 @@ import anyio.to_thread
 import sniffio
 
 from trimq.blocking.portal import Portal
-from trimq.client.bodies import check_decodable
 from trimq.client.callbacks import call_in_thread, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
 from trimq.client.handlers import CLOSE_GRACE_S, check_concurrency
 from trimq.client.mistakes import needs_asyncio
-from trimq.client.model import EVERYTHING, Filter, Received, Start
+from trimq.client.model import EVERYTHING, Filter, Message, Receipt, Received, Start
 from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
@@ -79,10 +77,11 @@ from trimq.message.allocation import AllocationStrategy
 from trimq.message.names import DLQ_PREFIX, check_topic
 from trimq.message.properties import DLQ_REASON
 from trimq.message.retry import RetryPolicy
-from trimq.outbox import Relay, open_relay
+from trimq.outbox.relay import Relay, running_relay
 from trimq.tasks import Job, JobFailed, Task, injected
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
-from trimq.tasks.resources import Resources, annotations_of
+from trimq.tasks.reading import ArgumentReader
+from trimq.tasks.resources import Resources
 from trimq.tasks.task import Definition
 
 if TYPE_CHECKING:
@@ -97,8 +96,6 @@ CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
 Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
 _SetupStep: TypeAlias = Callable[[], Awaitable[bool]]
 """Returns False if it must be repeated, because a replica group is unavailable."""
-_Supply: TypeAlias = Callable[[object], object]
-_Read: TypeAlias = Callable[[Received, _Supply], object]
 
 F = TypeVar("F", bound=Callable[..., object])
 M = TypeVar("M", bound=Middleware)
@@ -411,7 +408,7 @@ class App:
         readers = {name: self._readers_of(group) for name, group in self._groups.items()}
         topics = {task.settings.topic for task in self._tasks}
         for task in (task for task in self._tasks if task.has_results):
-            if f"{task.settings.group}-results" in self._groups or task.results_topic in topics:
+            if task.settings.results_group in self._groups or task.settings.results_topic in topics:
                 raise BadRequest(f"task {task.name} needs the name that ends in -results", advice="rename the other")
         async with self._connected(namesrv) as run, AsyncExitStack() as stack:
             client = run.client
@@ -462,8 +459,14 @@ class App:
             client = self._current_run().client
             client.instance.loop.require_current()
             steps = [task.topic_in(client).declare for task in self._tasks]
-            async with _set_up(steps), open_relay(client, os.fspath(database)) as relay:
+            repeated = partial(self._job_repeated, client)
+            async with _set_up(steps), running_relay(client, os.fspath(database), repeated) as relay:
                 yield relay
+
+    async def _job_repeated(self, client: Client, message: Message, first: Receipt) -> None:
+        for task in self._tasks:
+            if task.settings.topic == message.topic:
+                await task.refer(message, first.id, client)
 
     @asynccontextmanager
     async def _handling(
@@ -538,11 +541,14 @@ class App:
             while not stop.is_set():  # noqa: ASYNC110  (asyncio cannot wait for signals on Windows)
                 await anyio.sleep(STOP_POLL_S)
 
-    def _readers_of(self, group: _Group) -> dict[str, _Reader]:
-        return {topic: _Reader(handler, self._resources) for topic, handler in group.handlers.items()}
+    def _readers_of(self, group: _Group) -> dict[str, ArgumentReader]:
+        return {
+            topic: ArgumentReader(handler.function, handler.task, self._resources)
+            for topic, handler in group.handlers.items()
+        }
 
     def _dispatcher(
-        self, group: _Group, readers: Mapping[str, _Reader], run: _Run, workers: Mapping[Definition, TaskWorker]
+        self, group: _Group, readers: Mapping[str, ArgumentReader], run: _Run, workers: Mapping[Definition, TaskWorker]
     ) -> CallNext:
         """Return the consumer group's handler, which dispatches each message to the function for its topic."""
         supply = partial(self._resources.get, opened=run.resources)
@@ -774,62 +780,3 @@ async def _finish_setup(steps: Sequence[_SetupStep]) -> None:
                     break
             except TrimqError as error:
                 log.warning("cannot finish setting up the application, will retry", extra={"error": error})
-
-
-class _Reader:
-    """Builds a handler's arguments from a message and the resources."""
-
-    def __init__(self, handler: _Handler, resources: Resources) -> None:
-        self._resources = resources
-        self._task = handler.task
-        self._needs: dict[str, object] = {}
-        """The types of the parameters that receive resources."""
-        self._positional: list[_Read] = []
-        self._named: dict[str, _Read] = {}
-        if self._task is not None:
-            self._needs = {name: kind for name, kind in self._task.arguments.supplied.items() if kind is not Received}
-            return
-        function, hints = handler.function, annotations_of(handler.function)
-        bound = function.keywords if isinstance(function, partial) else {}
-        for name, parameter in inspect.signature(function).parameters.items():
-            if name in bound or parameter.kind is parameter.VAR_KEYWORD:
-                continue
-            read = self._read_of(name, hints.get(name, Received), is_injected=parameter.default is injected)
-            if parameter.kind is parameter.KEYWORD_ONLY:
-                self._named[name] = read
-            else:
-                self._positional.append(read)
-
-    def _read_of(self, name: str, kind: object, *, is_injected: bool) -> _Read:
-        try:
-            if not is_injected:  # a type that a body can have means the body, as it did before there was injection
-                read = _reader(kind)
-                return lambda message, _: read(message)
-        except (BadRequest, TypeError):
-            if not self._resources.provides(kind):
-                raise
-        self._needs[name] = kind
-        return lambda _, supply: supply(kind)
-
-    def require_resources(self, opened: Mapping[object, object]) -> None:
-        for name, kind in self._needs.items():
-            self._resources.require(kind, opened, f"parameter {name}")
-
-    def read(self, message: Received, supply: _Supply) -> tuple[Sequence[object], Mapping[str, object]]:
-        if self._task is not None:
-            bound = self._task.arguments.decode(message, supply)
-            return bound.args, bound.kwargs
-        named = {name: read(message, supply) for name, read in self._named.items()}
-        return [read(message, supply) for read in self._positional], named
-
-
-def _reader(wanted: Any) -> Callable[[Received], object]:  # Any: any type annotation
-    plain = wanted.__origin__ if hasattr(wanted, "__metadata__") else wanted
-    if plain in (Received, Any):
-        return lambda message: message
-    if plain in (bytes, str):
-        return attrgetter("body" if plain is bytes else "text")
-    if hasattr(plain, "model_validate_json"):
-        wanted = plain
-    check_decodable(wanted)
-    return lambda message: message.json(wanted)

@@ -54,6 +54,30 @@ def test_a_job_goes_through_the_outbox(mq, tmp_path, backend):
     assert anyio.run(main, backend=backend) == 42
 
 
+def test_a_repeated_job_in_the_outbox_has_the_result_of_the_first(mq, tmp_path):
+    app, add, _ = calculator(mq.namesrv)
+    messages = [add.options(idempotency_key="sum").message(20, other) for other in (22, 0, 1)]
+
+    async def main():
+        async with app.relay(tmp_path / "shop.db") as relay:
+            for message in messages:
+                with closing(sqlite3.connect(tmp_path / "shop.db")) as db, db:
+                    outbox.put(db, message)
+                await relay.drain()
+        async with app.open():
+            with anyio.fail_after(30):
+                return [await add.job(message.id).result() for message in messages]
+
+    assert anyio.run(main) == [42, 42, 42]
+
+
+def test_the_spellings_of_other_task_queues_name_the_remedy():
+    _, add, _ = calculator(None)
+    with pytest.raises(AttributeError, match=r"task\.blocking\.send"):
+        add.delay(1, 2)
+    assert not hasattr(add, "other")
+
+
 def test_sending_without_a_running_application_names_the_remedy():
     _, add, _ = calculator(None)
     with pytest.raises(RuntimeError, match=r"app\.sending"):

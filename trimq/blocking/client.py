@@ -64,7 +64,7 @@ from trimq.client.table import Table as AsyncTable
 from trimq.client.transactions import Transaction as AsyncTransaction
 from trimq.errors import TrimqError
 from trimq.message.allocation import AllocationStrategy, Averagely
-from trimq.outbox import Relay as AsyncRelay
+from trimq.outbox.relay import Relay as AsyncRelay
 from trimq.wire.headers.pop import COUNT_MAX
 
 if TYPE_CHECKING:
@@ -721,7 +721,7 @@ class Received:
 
 
 class Relay:
-    """The blocking form of `trimq.outbox.Relay`."""
+    """The blocking form of `trimq.outbox.relay.Relay`."""
 
     def __init__(self, inner: AsyncRelay, portal: Portal) -> None:
         self._inner = inner

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 import anyio
 import anyio.to_thread
 
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, is_postponed, prepare, send_fields
-from trimq.client.model import Queue
+from trimq.client.model import Message, Queue, Receipt
 from trimq.client.partitioner import queue_key
 from trimq.client.routes import Route, pick_by_key
 from trimq.client.timing import open_background
@@ -33,11 +33,13 @@ from trimq.wire.command import Command
 if TYPE_CHECKING:
     from trimq.client.client import Client
 
-__all__ = ["Relay", "open_relay"]
+__all__ = ["Relay", "open_relay", "running_relay"]
 
 log = library_log("trimq.outbox")
 
 T = TypeVar("T")
+OnRepeat: TypeAlias = Callable[[Message, Receipt], Awaitable[None]]
+"""Receives a row's message that repeats an idempotency key, and the first receipt, before the row is deleted."""
 
 PRODUCER_GROUP: Final = "TRIMQ_OUTBOX"
 BATCH_BYTES: Final = 256 * 1024
@@ -62,10 +64,11 @@ _REFUSED: Final = frozenset(
 class Relay:
     """A background sender of the rows in one outbox. Use `open_relay` to open one."""
 
-    def __init__(self, client: Client, place: Sqlite | Postgres) -> None:
+    def __init__(self, client: Client, place: Sqlite | Postgres, on_repeat: OnRepeat | None = None) -> None:
         self._instance: Instance = client.instance
         self._producer = client._sender
         self._place = place
+        self._on_repeat = on_repeat
         self._confirmed: dict[str, tuple[str, int]] = {}
         """For each stream, the producer id and end sequence at which this relay last saw the broker."""
         self._items: dict[str, tuple[str, int]] = {}
@@ -202,6 +205,8 @@ class Relay:
             except TrimqError as error:
                 failures.append(error)
             else:
+                if receipt.id != row.message.id and self._on_repeat is not None:
+                    await self._on_repeat(row.message, receipt)
                 ended.append((row, None))
                 self.sent += 1
                 self.duplicates += receipt.duplicate
@@ -362,8 +367,14 @@ async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
         path: The path of an SQLite file, or a PostgreSQL address: `postgresql://user@host/database` or `host=...
             dbname=...`.
     """
+    async with running_relay(client, path) as relay:
+        yield relay
+
+
+@asynccontextmanager
+async def running_relay(client: Client, path: str | Path, on_repeat: OnRepeat | None = None) -> AsyncIterator[Relay]:
     place = database_at(path)
-    relay = Relay(client, place)
+    relay = Relay(client, place, on_repeat)
     try:
         await relay._with_db(create_for_relay)
         async with open_background() as tasks:

@@ -19,9 +19,8 @@ from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
 from trimq.tasks.arguments import refuse_lossy
-from trimq.tasks.results import Failed, Outcome, ResultWriter
+from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
-from trimq.tasks.topics import DeclaredTopic, TopicSpec
 from trimq.wire.codes import RequestCode
 
 __all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
@@ -79,8 +78,6 @@ def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSe
         raise BadRequest(f"{function!r:.60} has no name that a topic can have", advice="write @app.task(topic=...)")
     topic = check_topic(options.get("topic", name))
     group, priorities = options.get("group", topic), options.get("priorities")
-    check_topic(f"{topic}-results")
-    check_group(f"{group}-results")
     if priorities is not None and priorities not in range(2, PRIORITIES_MAX + 1):
         raise BadRequest(f"priorities must be 2 to {PRIORITIES_MAX}, got {priorities!r}")
     timeout: object = options.get("timeout")
@@ -88,7 +85,7 @@ def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSe
         raise BadRequest(f"timeout must be a positive number of seconds, got {timeout!r}")
     if "zone" in options and "cron" not in options:
         raise BadRequest("zone has no effect without cron")
-    return TaskSettings(
+    settings = TaskSettings(
         topic=topic,
         group=group,
         results=options.get("results"),
@@ -97,6 +94,9 @@ def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSe
         cron=options.get("cron"),
         zone=options.get("zone", "UTC"),
     )
+    check_topic(settings.results_topic)
+    check_group(settings.results_group)
+    return settings
 
 
 class TaskWorker:
@@ -105,16 +105,16 @@ class TaskWorker:
     def __init__(self, task: Definition, client: Client) -> None:
         self._task = task
         self._client = client
-        self._results = ResultWriter(client, task.results_topic)
+        self._results = ResultWriter(client, task.settings.results_topic)
 
     @staticmethod
     def needed_rights(task: Definition) -> Iterator[tuple[str, str]]:
         """Yield the rights to send and run a task, beside those that every handler needs."""
-        topic, group = task.settings.topic, task.settings.group
+        topic = task.settings.topic
         yield from (("create", topic), ("send", topic))
         if task.has_results:
-            yield from ((right, task.results_topic) for right in ("create", "send", "read"))
-            yield "use", f"{group}-results"
+            yield from ((right, task.settings.results_topic) for right in ("create", "send", "read"))
+            yield "use", task.settings.results_group
 
     async def set_up(self) -> bool:
         """Set up the task's topics and schedule. Return False if a replica group is missing. Raises `TrimqError`."""
@@ -124,8 +124,8 @@ class TaskWorker:
             raise BadRequest(f"task {task.name} has a cron schedule, so its parameter {missing} needs a default")
         is_complete = await task.topic_in(self._client).declare()
         if task.has_results:
-            await DeclaredTopic(self._client, TopicSpec(task.results_topic, queues=1)).declare()
-            await self._require_right_to_send(task.results_topic)
+            await task.results_topic_in(self._client).declare()
+            await self._require_right_to_send(task.settings.results_topic)
         try:
             await self._set_schedule()
         except (NoRoute, Disconnected):
@@ -165,13 +165,15 @@ class TaskWorker:
 
     def open_dead_letters(self) -> AbstractAsyncContextManager[PopConsumer] | None:
         """Return the consumer for `store_failure`, if there are results. Only a broker knows that a job has ended."""
-        group = self._task.settings.group
+        settings = self._task.settings
         if not self._task.has_results:
             return None
-        return self._client.pop(dlq_topic(group), group=f"{group}-results", start=Start.FIRST)
+        return self._client.pop(dlq_topic(settings.group), group=settings.results_group, start=Start.FIRST)
 
     async def store_failure(self, letter: Received) -> None:
         if WANTS_RESULT in letter.properties:
             found = letter.all_properties
             failed = Failed(found.get(properties.DLQ_REASON, ""), found.get(properties.DLQ_ERROR_TYPE, ""))
-            await self._client._sender.send(self._results.message(letter.id, Outcome(error=failed)))
+            await self._client._sender.send(
+                result_message(self._task.settings.results_topic, letter.id, Outcome(error=failed))
+            )

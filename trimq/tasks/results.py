@@ -14,7 +14,7 @@ from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.logs import library_log
 from trimq.wire.reasons import Reason
 
-__all__ = ["Failed", "JobFailed", "Outcome", "ResultWriter"]
+__all__ = ["Failed", "JobFailed", "Outcome", "ResultWriter", "result_message"]
 
 log = library_log(__name__)
 
@@ -43,6 +43,12 @@ class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
     value: msgspec.Raw = msgspec.Raw()
     error: Failed | None = None
+    same_as: str = ""
+    """For a job that was not stored because it repeats an idempotency key, the id of the first."""
+
+
+def result_message(topic: str, job: str, outcome: Outcome) -> Message:
+    return Message.of(topic, msgspec.json.encode(outcome), keys=[job], content_type="application/json")
 
 
 class ResultWriter:
@@ -53,15 +59,12 @@ class ResultWriter:
         self._topic = topic
         self._is_full = False
 
-    def message(self, job: str, outcome: Outcome) -> Message:
-        return Message.of(self._topic, msgspec.json.encode(outcome), keys=[job], content_type="application/json")
-
     async def store(self, job: str, outcome: Outcome) -> None:
         """Store the outcome of a job that has run, also through an outage. It never fails, or the job would run again.
 
         A full disk costs the result, because only finished jobs may free it.
         """
-        message, backoff = self.message(job, outcome), Backoff(self._client.instance.rng)
+        message, backoff = result_message(self._topic, job, outcome), Backoff(self._client.instance.rng)
         while True:
             try:
                 with anyio.move_on_after(BRIEF_S if self._is_full else ATTEMPT_S, shield=True):
@@ -75,7 +78,7 @@ class ResultWriter:
                     outcome = Outcome(
                         error=Failed(f"the job has run, but its result cannot be stored: {error.message}")
                     )
-                    message = self.message(job, outcome)
+                    message = result_message(self._topic, job, outcome)
                 elif self._is_full or isinstance(error, BadRequest | Denied):
                     log.error("cannot store the result of a job", extra=facts)
                     return

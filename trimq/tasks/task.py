@@ -8,21 +8,24 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
-from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from trimq.client.bodies import JSON, check_decodable, decoder, explain
 from trimq.client.client import Client
 from trimq.client.connection import Instance
 from trimq.client.model import Message, MessageFields, Receipt
 from trimq.client.unawaited import noted
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, TrimqError
+from trimq.logs import library_log
 from trimq.tasks.arguments import Arguments
 from trimq.tasks.resources import Resources
-from trimq.tasks.results import JobFailed
+from trimq.tasks.results import JobFailed, Outcome, result_message
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
 from trimq.tasks.waiting import ResultReader
 
 __all__ = ["WANTS_RESULT", "BlockingJob", "Definition", "Host", "Job", "Task", "TaskSettings"]
+
+log = library_log(__name__)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -30,6 +33,7 @@ T = TypeVar("T")
 
 WANTS_RESULT: Final = "wantsResult"
 """The property of a job whose result is stored."""
+_RESULTS: Final = "-results"
 
 
 class Host(Protocol):
@@ -52,6 +56,15 @@ class TaskSettings:
     cron: str | None
     zone: str
 
+    @property
+    def results_topic(self) -> str:
+        return self.topic + _RESULTS
+
+    @property
+    def results_group(self) -> str:
+        """The consumer group that turns dead letters into results."""
+        return self.group + _RESULTS
+
 
 @dataclass(slots=True)
 class _ClientState:
@@ -72,7 +85,6 @@ class Definition:
         self.function = function
         self.settings = settings
         self.name: str = getattr(function, "__name__", settings.topic)
-        self.results_topic = f"{settings.topic}-results"
         self._resources = resources
         for parameter in inspect.signature(function).parameters.values():
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
@@ -105,18 +117,40 @@ class Definition:
             topics[settings.topic] = DeclaredTopic(client, spec)
         return topics[settings.topic]
 
+    def results_topic_in(self, client: Client) -> DeclaredTopic:
+        topics, name = client.instance.feature(_ClientState).topics, self.settings.results_topic
+        if name not in topics:
+            topics[name] = DeclaredTopic(client, TopicSpec(name, queues=1))
+        return topics[name]
+
+    async def refer(self, repeat: Message, first: str, client: Client) -> None:
+        """Give a job that its idempotency key has kept from being stored the result of the first.
+
+        A failure is only logged, because the key may have expired before its sender could try again.
+        """
+        if WANTS_RESULT not in repeat.properties:
+            return
+        try:
+            await self.results_topic_in(client).prepare()
+            await client._sender.send(result_message(self.settings.results_topic, repeat.id, Outcome(same_as=first)))
+        except TrimqError as error:
+            log.error("a repeated job will have no result", extra={"id": repeat.id, "first": first, "error": error})
+
     async def send(self, message: Message, client: Client) -> Receipt:
         await (topic := self.topic_in(client)).prepare()
-        if (reader := client.instance.feature(_ClientState).readers.get(self.results_topic)) and message.properties:
+        reader = client.instance.feature(_ClientState).readers.get(self.settings.results_topic)
+        if reader and message.properties:
             reader.expect(message.id)
         await topic.protect(receipt := await client._sender.send(message))
         return receipt
 
     async def result(self, job: str, client: Client) -> Any:
-        readers = client.instance.feature(_ClientState).readers
-        if self.results_topic not in readers:
-            readers[self.results_topic] = ResultReader(client, self.results_topic)
-        outcome = await readers[self.results_topic].wait(job)
+        readers, topic = client.instance.feature(_ClientState).readers, self.settings.results_topic
+        if topic not in readers:
+            readers[topic] = ResultReader(client, topic)
+        outcome = await readers[topic].wait(job)
+        if outcome.same_as:
+            outcome = await readers[topic].wait(outcome.same_as)
         if (error := outcome.error) is not None:
             raise JobFailed(f"job {job} of {self.name} failed: {error.reason}", id=job, error_type=error.type)
         try:
@@ -246,6 +280,13 @@ class Task(_Sender[P], Generic[P, R]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:  # Any: a result, or a coroutine that returns one
         """Call the function here and now, as in a unit test. Nothing is sent or injected."""
         return self._task.function(*args, **kwargs)
+
+    if not TYPE_CHECKING:  # type checkers must still report unknown attributes
+
+        def __getattr__(self, name: str) -> object:
+            if name in ("delay", "apply_async", "kiq", "enqueue"):
+                raise AttributeError(f"a task has no {name}: write `await task.send(...)` or task.blocking.send(...)")
+            raise AttributeError(f"'Task' object has no attribute {name!r}", name=name, obj=self)
 
     def __repr__(self) -> str:
         return f"<task {self._task.name}>"
