@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from broker.metadata.tables import Tables
     from broker.metadata.topics import Topic
     from broker.server.access import Access
+    from broker.topics.queue import Queue
     from broker.topics.resolver import Queues
 
 __all__ = ["SubscriptionRegistry", "Usage", "check_binding"]
@@ -112,6 +113,12 @@ class SubscriptionRegistry(Component):
         """
         found = self.tracked(group, topic)
         return None if found is None else found.start_of(queue)
+
+    def recovered_start(self, group: str, queue: Queue) -> int | None:
+        """Return where a group without a `start` begins, while a recovery may have lost its subscription."""
+        return (
+            self._recovered.of(queue) if self._recovered.apply and self._is_tracked(group, queue.topic.name) else None
+        )
 
     def tracked(self, group: str, topic: Topic) -> Subscription | None:
         """Like `get`, by the group's name. Retry topics and the system's groups have no subscriptions."""

@@ -237,16 +237,24 @@ def _charges(tables: Tables, op: Op, entry: Sequence[Op]) -> Sequence[ProgressPu
         case TopicPut() if charge := _topic_charge(tables, op, entry):
             return [charge]
         case GroupPut(gid=gid, name=name) if gid not in tables.groups.by_id and GroupDel(gid, True) not in entry:
-            if not _is_bookkeeping(tables, name) and (account := _paying_account()):
-                kept = tables.rows.keys_of_group(SUBSCRIPTIONS, gid)  # with the offsets of a deleted group
-                subscriptions = [CHARGES[Quota.SUBSCRIPTIONS].put(key, Charge(account)) for key in kept]
-                return [CHARGES[Quota.GROUPS].put(gid, Charge(account)), *subscriptions]
+            return _group_charges(tables, gid, "" if _is_bookkeeping(tables, name) else _paying_account())
         case ProgressPut(kind=SUBSCRIPTIONS.name as kind, key=key):
             if tables.progress.get(kind, key) is None and (account := _paying_account()):
                 return [CHARGES[Quota.SUBSCRIPTIONS].put(key, Charge(account))]
         case ProgressDel(kind=kind, key=key) if kind in _QUOTA_OF_ROW:
             return [CHARGES[_QUOTA_OF_ROW[kind]].delete(key)]
     return ()
+
+
+def _group_charges(tables: Tables, gid: int, account: str) -> Sequence[ProgressPut | ProgressDel]:
+    """A new group counts for its creator, who also takes over the charges that a deleted one has kept."""
+    groups, subscriptions = CHARGES[Quota.GROUPS], CHARGES[Quota.SUBSCRIPTIONS]
+    kept = list(tables.rows.keys_of_group(subscriptions, gid))
+    if account:
+        return [groups.put(gid, Charge(account)), *(subscriptions.put(key, Charge(account)) for key in kept)]
+    if not kept and tables.rows.get(groups, gid) is None:
+        return ()
+    return [groups.delete(gid), *map(subscriptions.delete, kept)]
 
 
 def _is_bookkeeping(tables: Tables, group: str) -> bool:

@@ -105,6 +105,20 @@ async def test_kept_offsets_count_until_they_are_deleted(cluster, root, shop):
     await subscribe("second")
 
 
+@with_quotas(replica_groups=2)
+async def test_kept_offsets_count_for_whoever_creates_their_group_again(cluster, root, shop):
+    async def uses(account):
+        return [use.used for use in await root.admin.quotas(account) if use.quota == "groups"]
+
+    await root.admin.create_account("bank", secret=SECRET, rights=RIGHTS)
+    async with cluster.connect("bank") as bank:
+        for creator, expected in (shop, [1, 1, 0, 0]), (bank, [0, 0, 1, 1]), (root, [0, 0, 0, 0]):
+            await creator.admin.update_group("billing", max_retries=1)
+            await trio.sleep(5)
+            await root.admin.delete_group("billing", offsets=False)
+            assert await uses("shop") + await uses("bank") == expected
+
+
 @with_quotas()
 async def test_kept_offsets_count_for_the_limit_of_groups(cluster, root, shop):
     with patch("broker.log.metadata_ops.GROUPS_MAX", len(await root.admin.list_groups(system=True)) + 1):

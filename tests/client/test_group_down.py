@@ -3,6 +3,7 @@
 import sqlite3
 from contextlib import closing, suppress
 from datetime import timedelta
+from itertools import product
 
 import pytest
 import trio
@@ -27,6 +28,10 @@ two_groups = simulate(seeds=1, settings=SimSettings(nodes=1, groups=2, broker={"
 
 async def by_producer(sim, mq, key, folder):
     await mq.send("t", key, order_key=key)
+
+
+async def by_idempotent_send(sim, mq, key, folder):
+    await mq.send("t", key, order_key=key, idempotency_key=key)
 
 
 async def by_atomic_send(sim, mq, key, folder):
@@ -118,8 +123,13 @@ async def test_a_topic_whose_only_replica_group_is_down_is_not_created_again(sim
     assert found == {key: pick_by_key(QUEUES[2:], key) for key in KEYS}
 
 
-@pytest.mark.parametrize("send", [by_producer, by_grpc])
-@pytest.mark.parametrize("fate", ["had it", "never had it", "stays down"])
+@pytest.mark.parametrize(
+    ("send", "fate"),
+    [
+        *product([by_producer, by_idempotent_send, by_grpc], ["had it", "never had it"]),
+        *product([by_producer, by_grpc], ["stays down"]),
+    ],
+)
 @two_groups
 async def test_a_key_waits_for_a_group_whose_topics_a_restarted_name_server_does_not_know(sim, send, fate, tmp_path):
     async def insist(key):

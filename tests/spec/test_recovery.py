@@ -228,6 +228,42 @@ async def test_a_consumer_whose_subscription_is_lost_misses_nothing_new(sim, mod
     assert received[3:] == ["new"] * sent
 
 
+@pytest.mark.parametrize("mode", ["subscribe", "pop"])
+@pytest.mark.parametrize("topic", ["jobs", "job*"])
+@pytest.mark.parametrize("is_restarted", [False, True])
+@in_cluster
+async def test_it_gets_nothing_older_and_may_be_restarted(sim, mode, topic, is_restarted):
+    received = []
+
+    async def consume(mq, task_status):
+        with trio.CancelScope() as scope:
+            async with getattr(mq, mode)(topic, group="g", start=Start.LAST) as jobs:
+                task_status.started(scope)
+                await jobs.run(lambda message: received.append(message.text))
+
+    with patch("broker.topics.queue.YOUNG_BYTES", 0):
+        async with sim.client() as mq, trio.open_nursery() as nursery:
+            await mq.admin.create_topic("jobs", queues=1)
+            await mq.send("jobs", "older")
+            await trio.sleep(10)
+            survivor = await outdated_store(sim, mq)
+            first = await nursery.start(consume, mq)
+            await trio.sleep(4)
+            if is_restarted:
+                first.cancel()
+                await trio.sleep(3)
+            await lose_three_messages(sim, mq, survivor)
+            await survivor.start()
+            await trio.sleep(3)
+            await mq.send("jobs", "new")
+            await trio.sleep(8)
+            if is_restarted:
+                await nursery.start(consume, mq)
+            await trio.sleep(40)
+            nursery.cancel_scope.cancel()
+    assert [text for text in received if text != "lost"] == ["new"]
+
+
 @pytest.mark.parametrize("first", ["heartbeat", "commit", "pull"])
 @in_cluster
 async def test_so_does_a_rocketmq_consumer(sim, first):

@@ -35,6 +35,7 @@ from trimq.client.time_limit import watch_blocks
 from trimq.client.timing import open_background
 from trimq.client.unawaited import as_handler
 from trimq.client.wildcards import Match, Wildcards
+from trimq.errors import TrimqError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL
 from trimq.wire.body.heartbeat import ConsumerData
@@ -476,7 +477,11 @@ class _Source:
         if self._start is Start.LAST and topic in consumer._matched:
             await consumer._begin_at(topic, self._group, consumer._matched[topic])
             self._start = Start.FIRST
-        await consumer._pop(address, self._group, topic, self._filter, self._start, self._attempt)
+        try:
+            await consumer._pop(address, self._group, topic, self._filter, self._start, self._attempt)
+        except TrimqError:
+            self._start = consumer._options.start  # the outage may end with a recovery, which loses those offsets
+            raise
         self._attempt = consumer._new_attempt()
 
 
