@@ -24,7 +24,6 @@ from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.filter.selection import FilterError, parse_filter
 from broker.hooks import Component, background_task, on_connection_closed
 from broker.log.admission import Admission
-from broker.log.charging import OverQuota
 from broker.metadata.clients import ClientLink, ClientTable, Consumer, DeclaredSubscription, ProducerMember
 from broker.metadata.state import GroupState
 from broker.replication.base import NotLeading, Overloaded
@@ -137,10 +136,10 @@ class ClientProcessor(Component):
             raise Refused(first.code, first.remark, ext)
         return request.success(response.to_ext())
 
-    async def _within_quotas(self, data: HeartbeatData) -> tuple[list[ConsumerData], dict[str, OverQuota]]:
-        """Return the consumers to register, and the groups that are over a quota. These do not affect the others."""
+    async def _within_quotas(self, data: HeartbeatData) -> tuple[list[ConsumerData], dict[str, Refused]]:
+        """Return the consumers to register, and the groups over a quota or limit. These do not affect the others."""
         known: list[ConsumerData] = []
-        refusals: dict[str, OverQuota] = {}
+        refusals: dict[str, Refused] = {}
         for consumer in data.consumerDataSet:
             try:
                 if await self._known(consumer.groupName, consumer.unitMode):
@@ -148,7 +147,7 @@ class ClientProcessor(Component):
                 if self._replicator.admitting and consumer.messageModel != "BROADCASTING":
                     topics = {each.topic for each in consumer.subscriptionDataSet}
                     self._subscriptions.check_quota(consumer.groupName, topics)
-            except OverQuota as error:
+            except Refused as error:
                 refusals[consumer.groupName] = error
         return known, refusals
 

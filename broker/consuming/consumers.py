@@ -133,8 +133,9 @@ class ConsumerProcessor(Component):
                 if start == 0 or header.set_zero_if_not_found:
                     return request.success(OffsetResponse(offset=offset, provisional=alone, uncommitted=True).to_ext())
                 ext["start"] = str(offset)  # trimq's client may have an earlier start
-            elif (start := self._subscriptions.recovered_start(header.consumer_group, queue)) is not None:
-                ext["start"] = str(start)
+            elif self._replicator.admitting:
+                start = self._subscriptions.recovered_start(header.consumer_group, queue)
+                ext |= {} if start is None else {"start": str(start)}
         raise Refused(
             ResponseCode.QUERY_NOT_FOUND, "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first", ext
         )

@@ -129,6 +129,18 @@ async def test_kept_offsets_count_for_the_limit_of_groups(cluster, root, shop):
         await shop.admin.update_group("first", max_retries=1)
 
 
+@with_quotas()
+async def test_a_group_beyond_the_limit_is_refused_and_stops_no_other_consumer(cluster, root, shop):
+    await shop.admin.update_group("old", max_retries=1)
+    await shop.send("jobs", "x")
+    with patch("broker.log.metadata_ops.GROUPS_MAX", 1), trio.fail_after(60):
+        with pytest.raises(Denied, match="limit of 1 consumer groups"):
+            async with shop.subscribe("jobs", group="new"):
+                pass
+        async with shop.subscribe("jobs", group="old", start=Start.FIRST) as jobs:
+            assert (await anext(jobs)).text == "x"
+
+
 @with_quotas(replica_groups=2, groups=1)
 async def test_a_group_counts_where_it_is_copied_also_beyond_the_quota(cluster, root, shop):
     await shop.admin.update_group("first", max_retries=1, broker="broker-a")

@@ -16,6 +16,7 @@ from trimq.admin.placement import Placement
 from trimq.errors import NoRoute, TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.message.keys import KEYED_S, pick_by_key
+from trimq.message.names import LOGICAL_GROUP
 from trimq.sim import SimSettings, simulate
 from trimq.sim.cluster import CLIENT_IP, CLIENT_PORT
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
@@ -157,6 +158,21 @@ async def test_a_key_waits_for_a_group_whose_topics_a_restarted_name_server_does
     assert sorted(found) == KEYS
     if fate == "had it":
         assert found == {key: pick_by_key(QUEUES[2:], key) for key in KEYS}
+
+
+@two_groups
+async def test_a_pattern_is_popped_from_the_logical_queues_that_are_up(sim):
+    with simulated_tools():
+        async with sim.client() as mq:
+            await mq.admin.create_topic("t", queues=1, groups=[A])
+            await (await Placement.of(mq.admin.session, "t")).change({0: A, 1: B})
+            async with mq.pop("t*", group="g") as jobs:
+                await trio.sleep(5)
+                await restart_with(sim, A)
+                await trio.sleep(15)
+                await mq.send("t", "x", queue=Queue("t", LOGICAL_GROUP, 0))
+                with trio.fail_after(30):
+                    assert (await anext(jobs)).text == "x"
 
 
 async def subscribe(sim, mq):

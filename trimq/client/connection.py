@@ -436,10 +436,12 @@ class Instance:
                 group.start_soon(self._send_heartbeat, addr, responses)
         reports: list[ConflictReport] = []
         for addr, response in responses.items():
-            if response.code == ResponseCode.NO_PERMISSION:
-                refused = response.ext.get("refusedGroups")
-                if joining is None or refused is None or joining in refused.split(","):
-                    raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
+            refused = response.ext.get("refusedGroups")
+            is_denied = response.code == ResponseCode.NO_PERMISSION
+            if refused is not None:
+                is_denied = joining is None or joining in refused.split(",")
+            if is_denied:
+                raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
             conflicts = response.ext.get("conflicts")
             reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
         self._conflicts.note(reports)

@@ -19,7 +19,7 @@ from trimq.client.model import Message, Queue, Receipt, SendStatus, from_ms
 from trimq.client.partitioner import Partitioner, Partitioners
 from trimq.client.routes import Route
 from trimq.client.timing import Backoff, deadline_for
-from trimq.errors import BadRequest, Denied, NotStored, SendUnknown, TrimqError, keys_are_unplaced
+from trimq.errors import BadRequest, Denied, NotStored, SendUnknown, TrimqError, group_is_down
 from trimq.message.keys import pick_by_key
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.once import KEY_MAX, Placement, StoredOnce
@@ -124,7 +124,7 @@ class OnceSender:
         while True:
             partitioner = await self._partitioners.find(head.topic)
             if partitioner.unknown and partitioner.provisional_until:  # the request would create the topic
-                raise keys_are_unplaced(head.topic, *partitioner.unknown)
+                raise group_is_down(*partitioner.unknown)
             suggested = _placement_of(self._instance.routes.known(head.topic), partitioner)
             corrected = self._corrected.get(head.topic)
             placement = corrected[1] if corrected is not None and corrected[0] == suggested else suggested

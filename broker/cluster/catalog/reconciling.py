@@ -173,9 +173,9 @@ class Reconciler(Component):
             if ops := shared_accounts.adoption_ops(tables, name, change.version, change.fields, source, now_ms):
                 admission.put_ops(ops)
         elif change.kind == CONSUMER_GROUP:
-            known = tables.groups.get(name)
             shared_groups.adopt(admission, name, change.version, change.fields)
-            if known is None and (ops := copy_charges(tables, name, change.payer)):
+            is_same = shared_groups.export(tables, name)[0].identity == change.version.identity
+            if is_same and (ops := copy_charges(tables, name, change.payer)):
                 admission.put_ops(ops)
             entries = [structs.replace(entry, generation=change.version.generation) for entry in change.subscriptions]
             await self._catalog.add_subscriptions(self._catalog.without_topics_after(highest_topic, entries))
