@@ -61,7 +61,7 @@ case $tier in
     if $whole; then
       step mypy --platform darwin --cache-dir .mypy_cache/darwin
       step mypy --platform win32 --cache-dir .mypy_cache/win32 \
-        -p trimq.client -p trimq.blocking -m trimq.app -p trimq.tasks -m trimq.outbox -m trimq.cli.run
+        -p trimq.client -p trimq.blocking -m trimq.app -p trimq.tasks -p trimq.outbox -m trimq.cli.run
       tests "${parallel[@]}" --hypothesis-profile fresh -m "not (long or interop)" "$@"
       tests -m "long and not interop" "$@"
       step tests/lowest.sh

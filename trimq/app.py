@@ -68,6 +68,7 @@ from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
 from trimq.client.request_reply import refuse_late_retry
 from trimq.client.signals import stopping_at_signals
+from trimq.client.time_limit import until_given_up
 from trimq.client.timing import deadline_for, open_background
 from trimq.client.unawaited import Calls, checking_calls, is_in_handler, noted, noting, recording, require_awaited
 from trimq.errors import BadRequest, TrimqError
@@ -79,6 +80,7 @@ from trimq.message.properties import DLQ_REASON
 from trimq.message.retry import RetryPolicy
 from trimq.outbox.relay import Relay, running_relay
 from trimq.tasks import Job, JobFailed, Task, injected
+from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
@@ -141,6 +143,9 @@ class _Monitor(Protocol):
 
     def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
         """Receive the consumers, before any handler runs."""
+
+    def thread_is_lost(self) -> None:
+        """Note that a job has timed out, and that its thread may never end."""
 
     async def run(self, client: Client, topics: Sequence[str]) -> None:
         """Return when the application should stop."""
@@ -553,8 +558,13 @@ class App:
         """Return the consumer group's handler, which dispatches each message to the function for its topic."""
         supply = partial(self._resources.get, opened=run.resources)
         has_outputs = any(handler.task or handler.to for handler in group.handlers.values())
-        threads = anyio.CapacityLimiter(group.concurrency)
         under_trio = sniffio.current_async_library() == "trio"
+        is_task = any(handler.task for handler in group.handlers.values())
+        has_threads = not all(inspect.iscoroutinefunction(handler.function) for handler in group.handlers.values())
+        in_thread: Callable[[Callable[[], object]], Awaitable[object]]
+        in_thread = partial(_call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
+        if is_task and group.options["process_s"]:
+            in_thread = self._call_timed_job
 
         async def call_handler(message: Received) -> object:
             topic = _declared_topic(group, message)
@@ -563,13 +573,15 @@ class App:
             if not inspect.iscoroutinefunction(function):
                 async with checking_calls(message):
                     with _letting_finish(_message_scope.get() or anyio.CancelScope()):
-                        return await _call_in_thread(partial(function, *arguments, **named), threads)
+                        return await in_thread(partial(function, *arguments, **named))
             result = await function(*arguments, **named)
             return await result if inspect.iscoroutine(result) else result
 
         chain: CallNext = call_handler
         for middleware in reversed(self._middleware):
             chain = partial(_call_middleware, middleware, chain)
+        if is_task and not has_threads:
+            chain = partial(_call_apart, chain)
 
         async def handle(message: Received) -> None:
             try:
@@ -601,8 +613,16 @@ class App:
                 _message_scope.set(scope)
                 await handle(message)
 
-        has_threads = not all(inspect.iscoroutinefunction(handler.function) for handler in group.handlers.values())
         return handle_in_scope if has_threads else handle
+
+    async def _call_timed_job(self, job: Callable[[], object]) -> object:
+        """Call a plain task. Once its message has been given up, its thread no longer counts for the concurrency."""
+        await anyio.lowlevel.checkpoint_if_cancelled()
+        with until_given_up():
+            return await _call_in_thread(job, anyio.CapacityLimiter(1), abandon=True)
+        if self._monitor is not None:
+            self._monitor.thread_is_lost()
+        raise TimeoutError("its thread is still running")
 
 
 @contextmanager
@@ -641,13 +661,19 @@ async def _call_middleware(middleware: Middleware, call_next: CallNext, message:
     return result
 
 
-async def _call_in_thread(handler: Callable[[], object], threads: anyio.CapacityLimiter) -> object:
+async def _call_apart(call: CallNext, message: Received) -> object:
+    return await run_apart(partial(call, message))
+
+
+async def _call_in_thread(
+    handler: Callable[[], object], threads: anyio.CapacityLimiter, *, abandon: bool = False
+) -> object:
     def call() -> object:
         _thread_calls.set(calls)  # in the thread's copy of the context
         return handler()
 
     calls: Calls = []
-    result = await call_in_thread(call, threads)
+    result = await call_in_thread(call, threads, abandon=abandon)
     if inspect.isawaitable(result):
         result = await result
     await require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import os
+import runpy
 import signal
+import sys
 import time
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from tests.cli.helpers.run import ready, running
 from tests.support.ports import free_port
 from trimq import blocking
+from trimq.app import JobFailed
+from trimq.cli.workers import supervisor
 from trimq.cli.workers.pages import PAGES, Status, WorkerStatus
-from trimq.cli.workers.report import Report
+from trimq.cli.workers.report import Jobs, Report
 from trimq.platform import resident_bytes
 from trimq.standalone import BrokerThread
 
@@ -103,12 +109,68 @@ def test_a_worker_at_its_limit_finishes_its_jobs_and_is_replaced(mq, project: Pa
         assert process.stderr.readline() == "begun\n"
         assert process.stderr.readline() == f"trimq: worker {first} has reached its limit on {limit}, restarting\n"
         assert ready(process) != first
+        wait_for_page(port, "/metrics", 200, 'trimq_worker_jobs_total{group="billing",outcome="succeeded"} 2')
         client.send("orders", {})
         wait_for_page(port, "/metrics", 200, 'trimq_worker_jobs_total{group="billing",outcome="failed"} 1')
         metrics = page(port, "/metrics")[1]
         assert 'trimq_worker_jobs_total{group="billing",outcome="succeeded"} 2' in metrics
         assert f'trimq_worker_restarts_total{{reason="{limit}"}}' in metrics
         assert 'trimq_worker_job_seconds_bucket{group="billing",le="0.5"} 2' in metrics
+
+
+TASKS = """
+import os, time
+from trimq import RetryPolicy
+from trimq.app import App
+
+app = App()
+
+@app.task
+async def child(number: int) -> int:
+    return number
+
+@app.task
+async def parent() -> int:
+    return sum([await (await child.send(number)).result() for number in range(5)])
+
+@app.task(timeout=0.2, concurrency=1, retry=RetryPolicy(max_attempts=1))
+def sleep(seconds: float) -> int:
+    time.sleep(seconds)
+    return os.getpid()
+"""
+
+
+@pytest.fixture
+def tasks(mq, project: Path):
+    (project / "shop.py").write_text(TASKS)
+    module = SimpleNamespace(**runpy.run_path(str(project / "shop.py")))
+    module.app.namesrv = mq.namesrv
+    return module
+
+
+def test_a_job_of_a_worker_at_its_limit_can_wait_for_others(mq, project: Path, tasks) -> None:
+    with running(project, "shop", "-n", mq.namesrv, "--max-jobs", "2"):
+        assert tasks.parent.blocking.send().result(timeout=60) == 10
+
+
+def test_a_worker_with_a_thread_that_has_timed_out_is_replaced(mq, project: Path, tasks) -> None:
+    with running(project, "shop", "-n", mq.namesrv, "--max-jobs", "100") as process:
+        first = ready(process, ".*")
+        job = tasks.sleep.blocking.send(3600)
+        assert f"trimq: worker {first} has reached its limit on timeout, restarting\n" in process.stderr
+        with pytest.raises(JobFailed, match=r"more than 0\.2 s"):
+            job.result(timeout=60)
+        assert tasks.sleep.blocking.send(0).result(timeout=60) != first
+
+
+def test_a_finished_worker_that_does_not_exit_is_killed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(supervisor, "EXIT_S", -1)
+    worker = supervisor._Worker([sys.executable, "-c", "input()"], "app", tmp_path / "report.json")
+    with worker.process:
+        for report in Report(), Report({"g": Jobs(running=1)}, limit="jobs"), Report(limit="jobs"):
+            assert worker.poll() is None
+            worker.report.write_bytes(msgspec.json.encode(report))
+        assert worker.poll()
 
 
 def test_a_worker_without_brokers_is_alive_but_not_ready(project: Path) -> None:

@@ -99,9 +99,9 @@ def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Cal
     return call
 
 
-async def call_in_thread(function: Callable[[], R], threads: anyio.CapacityLimiter) -> R:
+async def call_in_thread(function: Callable[[], R], threads: anyio.CapacityLimiter, *, abandon: bool = False) -> R:
     """Call a function in a worker thread. Its result may be a coroutine, which Trio only accepts inside a list."""
-    (result,) = await anyio.to_thread.run_sync(lambda: [function()], limiter=threads)
+    (result,) = await anyio.to_thread.run_sync(lambda: [function()], limiter=threads, abandon_on_cancel=abandon)
     return result
 
 

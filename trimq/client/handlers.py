@@ -14,7 +14,7 @@ import anyio.abc
 from trimq.client.callbacks import report_recovery
 from trimq.client.model import Received
 from trimq.client.time_limit import TimeLimit
-from trimq.client.timing import EventLoop, is_being_cancelled
+from trimq.client.timing import EventLoop, cancellation_test
 from trimq.client.unawaited import as_handler
 from trimq.errors import BadRequest, TrimqError
 from trimq.message.retry import Failure
@@ -50,6 +50,7 @@ async def run_handlers(
     limit = TimeLimit(timeout)
     working = concurrency
     watching, cancelled = anyio.CancelScope(), anyio.get_cancelled_exc_class()
+    is_being_cancelled = cancellation_test()
 
     async def worker() -> None:
         nonlocal working

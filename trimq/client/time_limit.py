@@ -24,7 +24,7 @@ from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
 
-__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s", "stop_timer", "watch_blocks"]
+__all__ = ["GRACE_MAX_S", "TimeLimit", "give_up", "grace_s", "stop_timer", "until_given_up", "watch_blocks"]
 
 log = library_log(__name__)
 
@@ -89,6 +89,8 @@ class _Timer:
         self.message: Received | None = None
         self.due = inf
         """When the running handler is cancelled or, after that, given up."""
+        self.waiting = anyio.CancelScope()
+        """The scope of the latest `until_given_up`."""
 
     def of(self, message: Received) -> _Timer:
         self.message = message
@@ -124,6 +126,12 @@ def stop_timer() -> None:
         timer.due = inf
 
 
+def until_given_up() -> anyio.CancelScope:
+    """Return a scope for the calling handler that only the end of its grace period cancels."""
+    _timer.get().waiting = scope = anyio.CancelScope(shield=True)
+    return scope
+
+
 class TimeLimit:
     """The limit for the handlers of one `run`."""
 
@@ -157,6 +165,7 @@ class TimeLimit:
                     timer.due = inf
                     assert timer.message is not None
                     give_up(timer.message, self._limit_s, tasks)
+                    timer.waiting.cancel()
                 else:
                     timer.due = now + grace_s(self._limit_s)
                     timer.scope.cancel()

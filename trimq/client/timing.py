@@ -28,9 +28,9 @@ __all__ = [
     "EventLoop",
     "Waitable",
     "bounded_deadline",
+    "cancellation_test",
     "deadline_for",
     "interrupt_in",
-    "is_being_cancelled",
     "map_concurrently",
     "open_background",
 ]
@@ -210,14 +210,20 @@ class EventLoop:
         return _bounded(self.now(), theirs, default_timeout)
 
 
-def is_being_cancelled() -> bool:
-    """Tell this task's cancellation from that of another, which asyncio raises in whoever awaits that task."""
-    if sniffio.current_async_library() == "trio" or anyio.current_effective_deadline() == -inf:
-        return True
+def cancellation_test() -> Callable[[], bool]:
+    """Return a function that tells this task's children whether they are being cancelled.
+
+    asyncio also raises `CancelledError` in whoever awaits another cancelled task. A child's own count of cancellations
+    does not tell, because a `TaskGroup` with a failed task can leave it raised.
+    """
+    if sniffio.current_async_library() == "trio":
+        return lambda: True
     import asyncio  # noqa: TID251  (AnyIO does not know of `Task.cancel`)
 
-    task = asyncio.current_task()
-    return task is None or task.cancelling() > 0
+    parent = asyncio.current_task()
+    assert parent is not None
+    before = parent.cancelling()
+    return lambda: anyio.current_effective_deadline() == -inf or parent.cancelling() > before
 
 
 class Backoff:

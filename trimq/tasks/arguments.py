@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
+from importlib import import_module
+from types import UnionType
+from typing import Any, Union, cast, get_args, get_origin
 
 import msgspec
 
@@ -14,7 +17,7 @@ from trimq.client.model import InvalidBody, Received, Retry
 from trimq.errors import BadRequest
 from trimq.tasks.resources import Resources, annotations_of, injected
 
-__all__ = ["Arguments", "refuse_lossy"]
+__all__ = ["Arguments", "refuse_lossy", "refuse_recoded", "validating_decoder"]
 
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -22,15 +25,54 @@ _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 def refuse_lossy(value: object, encoded: bytes) -> None:
     """Raise `TypeError` if a value has a part that its JSON replaces by another valid value."""
     is_masked = b'"**********"' in encoded
-    pending, seen = [value] if is_masked or b"null" in encoded else [], set[int]()
-    while pending:
-        if isinstance(part := pending.pop(), float) and not math.isfinite(part):
+    for part in _all_parts(value) if is_masked or b"null" in encoded else ():
+        if isinstance(part, float) and not math.isfinite(part):
             raise TypeError(f"JSON cannot hold {part}")
         if is_masked and hasattr(part, "get_secret_value"):
             raise TypeError(f"a {type(part).__name__} would be sent as asterisks")
-        if id(part) not in seen:
+
+
+def refuse_recoded(value: object, decoded: object) -> None:
+    """Raise `TypeError` if bytes have become text, or the reverse. JSON holds bytes as Base64, and does not say so."""
+
+    def has_bytes(whole: object) -> bool:
+        return any(isinstance(part, bytes | bytearray | memoryview) for part in _all_parts(whole))
+
+    if has_bytes(value) and not has_bytes(decoded):
+        raise TypeError("bytes would arrive as Base64 text: annotate them as bytes")
+    if isinstance(value, str) and isinstance(decoded, bytes | bytearray):
+        raise TypeError("expected bytes, got text")
+
+
+def _all_parts(value: object) -> Iterator[object]:
+    pending, seen = [value], set[int]()
+    while pending:
+        yield (part := pending.pop())
+        if not isinstance(part, str | int | float) and id(part) not in seen:
             seen.add(id(part))
             pending += _parts_of(part)
+
+
+def validating_decoder(kind: Any) -> Callable[[bytes], Any]:
+    """Return the decoder of an argument or result. Raises `BadRequest` or `TypeError` if JSON cannot hold the type."""
+    if not _needs_pydantic(kind):
+        check_decodable(kind)
+        return decoder(kind)
+    try:
+        return cast(Callable[[bytes], Any], import_module("pydantic").TypeAdapter(kind).validate_json)
+    except ImportError:
+        raise BadRequest("its constraints need pydantic", advice="install that, or use msgspec.Meta") from None
+
+
+def _needs_pydantic(kind: Any) -> bool:
+    """Return whether a generic type has parts that msgspec would refuse, or would not validate."""
+    parts, metadata = get_args(kind), getattr(kind, "__metadata__", ())
+    if any(type(each).__module__.startswith(("pydantic", "annotated_types")) for each in metadata):
+        return True
+    models = [each for each in parts if hasattr(each, "__pydantic_validator__")]
+    if any(map(is_dataclass, models)) or (len(models) > 1 and get_origin(kind) in (Union, UnionType)):
+        return True
+    return any(map(_needs_pydantic, parts))
 
 
 def _parts_of(value: Any) -> Iterable[object]:
@@ -40,6 +82,7 @@ def _parts_of(value: Any) -> Iterable[object]:
         return value
     fields = ("__dataclass_fields__", "__struct_fields__", "model_fields")
     names = next((getattr(type(value), name) for name in fields if hasattr(type(value), name)), ())
+    names = names or [each.name for each in getattr(type(value), "__attrs_attrs__", ())]
     return [getattr(value, name, None) for name in names]
 
 
@@ -66,19 +109,19 @@ class Arguments:
 
     def _decoder(self, name: str, kind: Any) -> Callable[[bytes], object]:
         try:
-            check_decodable(kind)
+            return validating_decoder(kind)
         except (BadRequest, TypeError) as error:
             advice = "use a type that JSON can hold, or declare it with @app.resource"
             reason = error.message if isinstance(error, BadRequest) else error
             raise BadRequest(f"parameter {name} of task {self._name}: {reason}", advice=advice) from None
-        return decoder(kind)
 
     def encode(self, positional: Sequence[object], named: Mapping[str, object]) -> bytes:
         """Return the body of a job, if a worker would accept it. Raises `BadRequest`."""
         try:
             body, _ = encode(given := dict(self._sent.bind(*positional, **named).arguments))
             refuse_lossy(given, body)
-            self._validated(_decode_object(body))
+            for name, decoded in self._validated(_decode_object(body)).items():
+                refuse_recoded(given[name], decoded)
         except (TypeError, InvalidBody) as error:
             raise BadRequest(f"cannot send task {self._name}: {error}", advice="") from None
         return body

@@ -18,7 +18,7 @@ from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
-from trimq.tasks.arguments import refuse_lossy
+from trimq.tasks.arguments import refuse_lossy, refuse_recoded
 from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 from trimq.wire.codes import RequestCode
@@ -155,7 +155,7 @@ class TaskWorker:
         try:
             value = encode_value(result)
             refuse_lossy(result, value)
-            self._task.decode_result(value)
+            refuse_recoded(result, self._task.decode_result(value))
             outcome = Outcome(value=msgspec.Raw(value))
         except Exception as error:  # a validator may raise anything, and the job must not run again
             reason = error.message if isinstance(error, BadRequest) else explain(error) or type(error).__name__

@@ -10,14 +10,14 @@ from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
-from trimq.client.bodies import JSON, check_decodable, decoder, explain
+from trimq.client.bodies import JSON, explain
 from trimq.client.client import Client
 from trimq.client.connection import Instance
 from trimq.client.model import Message, MessageFields, Receipt
 from trimq.client.unawaited import noted
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
-from trimq.tasks.arguments import Arguments
+from trimq.tasks.arguments import Arguments, validating_decoder
 from trimq.tasks.resources import Resources
 from trimq.tasks.results import JobFailed, Outcome, result_message
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
@@ -100,13 +100,13 @@ class Definition:
         returns, chosen = self.arguments.returns, self.settings.results
         if (returns is type(None) and chosen is None) or chosen is False:
             return False
-        check_decodable(returns)
+        validating_decoder(returns)
         return True
 
     @cached_property
     def decode_result(self) -> Callable[[bytes], Any]:
         is_annotated = inspect.signature(self.function).return_annotation is not inspect.Signature.empty
-        return decoder(self.arguments.returns if is_annotated else Any)
+        return validating_decoder(self.arguments.returns if is_annotated else Any)
 
     def topic_in(self, client: Client) -> DeclaredTopic:
         topics, settings = client.instance.feature(_ClientState).topics, self.settings

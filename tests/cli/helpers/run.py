@@ -19,9 +19,9 @@ def running(folder: Path, *arguments: str):
             process.kill()
 
 
-def ready(process: subprocess.Popen) -> int:
+def ready(process: subprocess.Popen, what: str = r"orders \(group billing\)") -> int:
     """Return the process id in the next startup line."""
     for line in process.stderr:
-        if found := re.fullmatch(r"trimq: consuming orders \(group billing\) from \S+ \[asyncio, pid (\d+)\]\n", line):
+        if found := re.fullmatch(rf"trimq: consuming {what} from \S+ \[asyncio, pid (\d+)\]\n", line):
             return int(found[1])
     raise AssertionError("no worker started")

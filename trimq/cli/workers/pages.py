@@ -29,7 +29,8 @@ class WorkerStatus:
 
     @property
     def is_stalled(self) -> bool:
-        return self.report is not None and self.age_s > STALLED_S
+        is_done = self.report is not None and self.report.limit and not self.report.is_busy
+        return self.report is not None and self.age_s > STALLED_S and not is_done
 
     @property
     def problems(self) -> list[str]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trimq.client.pop_consumer import PopConsumer
     from trimq.client.push_consumer import PushConsumer
 
-__all__ = ["Jobs", "Report", "Reporter", "read_report"]
+__all__ = ["Jobs", "Report", "Reporter", "crowded_flag", "read_report"]
 
 REPORT_S: Final = 0.25
 PROBE_EVERY_S: Final = 1.0
@@ -54,6 +54,15 @@ class Report(msgspec.Struct):
     limit: str = ""
     """The limit that the worker has reached. It takes no more jobs, and exits when the running ones have ended."""
 
+    @property
+    def is_busy(self) -> bool:
+        return any(jobs.running for jobs in self.groups.values())
+
+
+def crowded_flag(folder: Path) -> Path:
+    """Return the file that exists while so many workers are finishing their jobs that the others must stay."""
+    return folder / "crowded"
+
 
 def read_report(path: Path) -> Report | None:
     """Return a worker's last report, or None if it has not started to consume."""
@@ -71,7 +80,7 @@ class Reporter:
         self._path = path
         self._jobs_left = max_jobs or math.inf
         self._max_bytes = max_bytes or math.inf
-        self._has_worked = False
+        self._has_worked = self._has_lost_thread = False
         self._consumers: Sequence[PopConsumer | PushConsumer] = ()
 
     def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
@@ -101,8 +110,11 @@ class Reporter:
 
         return count
 
+    def thread_is_lost(self) -> None:
+        self._has_lost_thread = True
+
     def _reach(self, limit: str) -> None:
-        if not self.report.limit:
+        if not self.report.limit and not crowded_flag(self._path.parent).exists():
             self.report.limit = limit
             for consumer in self._consumers:
                 consumer.stop()
@@ -110,11 +122,14 @@ class Reporter:
     async def run(self, client: Client, topics: Sequence[str]) -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._probe, client, topics)
-            while not self.report.limit or any(jobs.running for jobs in self.report.groups.values()):
+            while not self.report.limit or self.report.is_busy:
                 self.write()
+                if self._has_lost_thread:
+                    self._reach("timeout")
                 if self._has_worked and self.report.resident > self._max_bytes:  # so that every worker makes progress
                     self._reach("memory")
                 await anyio.sleep(REPORT_S)
+            self.write()
             tasks.cancel_scope.cancel()
 
     def write(self) -> None:

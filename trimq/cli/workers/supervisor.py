@@ -11,19 +11,22 @@ import subprocess
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Final
 
 from trimq.cli.output import echo
 from trimq.cli.workers.pages import Status, WorkerStatus
-from trimq.cli.workers.report import Jobs, read_report
+from trimq.cli.workers.report import Jobs, crowded_flag, read_report
 
 __all__ = ["CANNOT_START", "Supervisor"]
 
 POLL_S: Final = 0.25
 RESTART_POLLS: Final = 4
 """The number of polls to wait before replacing a dead worker."""
+EXIT_S: Final = 30.0
+"""The time that a worker at its limit gets to exit after its last job. A thread may keep it from ever doing so."""
 CANNOT_START: Final = 3
 """A worker's exit status if it failed before it started consuming."""
 UNWATCHED: Final = {"__pycache__", "node_modules", "site-packages"}
@@ -34,6 +37,8 @@ class _Worker:
         self.report = report
         arguments = [*command, "--supervised", str(report), "--", target]
         self.process = subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (runs this same program)
+        self.is_replaced = False
+        """Whether it has reached a limit, and has a successor."""
         self._seen = 0, time.monotonic()  # noqa: TID251  (the supervisor has no event loop)
         """The report's modification time, and when that was first noticed. The wall clock may jump."""
 
@@ -44,16 +49,26 @@ class _Worker:
             self._seen = modified, now
         return now - self._seen[1]
 
+    def poll(self) -> int | None:
+        """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
+        report = read_report(self.report) if self.age_s() > EXIT_S else None
+        if report is not None and report.limit and not report.is_busy and self.process.poll() is None:
+            echo(f"trimq: worker {self.process.pid} has finished its jobs but does not exit, killing it", err=True)
+            self.process.kill()
+            self.process.wait()
+        return self.process.poll()
+
 
 class Supervisor:
     def __init__(self, command: Sequence[str], target: str, folder: Path) -> None:
         self._command = command
         self._target = target
+        self._crowded = crowded_flag(folder)
         self._reports = (folder / f"{number}.json" for number in count())
         self._workers: list[_Worker] = []
         self._signals = 0
         self._ended: dict[str, Jobs] = {}
-        self._restarts = dict.fromkeys(("exit", "jobs", "memory"), 0)
+        self._restarts = dict.fromkeys(("exit", "jobs", "memory", "timeout"), 0)
         self._lock = threading.Lock()
         """Keeps `status`, which other threads call, from counting a worker twice or not at all."""
 
@@ -81,11 +96,15 @@ class Supervisor:
                     self._stop(self._workers)
                     self._start(wanted)
                 for worker in list(self._workers):
-                    worker.age_s()
-                    if (code := worker.process.poll()) is None:
+                    code, report = worker.poll(), read_report(worker.report)
+                    if report is not None and report.limit and not code and not worker.is_replaced:
+                        self._replace(worker.process, report.limit)
+                        worker.is_replaced = has_replaced = True
+                    if code is None:
                         continue
-                    report = read_report(worker.report)
                     self._stop([worker])
+                    if worker.is_replaced:
+                        continue
                     cannot_start = code == CANNOT_START and report is None  # else a handler has called sys.exit
                     if cannot_start and reload:
                         if not self._workers:
@@ -93,11 +112,20 @@ class Supervisor:
                     elif cannot_start and not has_replaced:  # a later failure must not stop healthy workers
                         return 1
                     else:
-                        self._replace(worker.process, report.limit if report is not None and not code else "")
+                        self._replace(worker.process, "")
                         has_replaced = True
+                self._limit_overlap(wanted)
         finally:
             is_clean = self._stop(self._workers)
         return 0 if is_clean else 1
+
+    def _limit_overlap(self, most: int) -> None:
+        """Suspend the limits while `most` replaced workers have jobs. Those may wait for jobs that others must run."""
+        reports = [read_report(worker.report) for worker in self._workers if worker.is_replaced]
+        if sum(report is not None and report.is_busy for report in reports) >= most:
+            self._crowded.touch()
+        else:
+            self._crowded.unlink(missing_ok=True)
 
     def _replace(self, process: subprocess.Popen[bytes], limit: str) -> None:
         if self._pause(0 if limit else RESTART_POLLS):
@@ -128,7 +156,9 @@ class Supervisor:
             assert worker.process.stdin is not None
             worker.process.stdin.close()
         for worker in workers:
-            worker.process.wait()
+            while worker.poll() is None:
+                with suppress(subprocess.TimeoutExpired):
+                    worker.process.wait(POLL_S)
             with self._lock:
                 self._workers.remove(worker)
                 for name, jobs in report.groups.items() if (report := read_report(worker.report)) else ():

@@ -1,0 +1,179 @@
+"""What one job does must not reach the next, and its arguments must arrive as they were sent."""
+
+import asyncio  # noqa: TID251
+import threading
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Annotated, Any
+
+import anyio
+import pydantic
+import pytest
+
+from trimq import DeadLetter, RetryPolicy, Start, connect
+from trimq.app import App, JobFailed
+from trimq.errors import BadRequest
+
+ONCE = {"concurrency": 1, "retry": RetryPolicy(max_attempts=1)}
+both_loops = pytest.mark.parametrize("backend", ["asyncio", "trio"])
+
+
+def outcomes(app, task, *arguments, backend="asyncio"):
+    """Run one job after the other, and return their results or errors."""
+
+    async def main():
+        found = []
+        async with app.open():
+            for argument in arguments:
+                with anyio.fail_after(30):
+                    try:
+                        found.append(await (await task.send(argument)).result())
+                    except JobFailed as error:
+                        found.append(error.message.partition("failed: ")[2])
+        return found
+
+    return anyio.run(main, backend=backend)
+
+
+async def misbehave(how):
+    async def fail():
+        raise ValueError
+
+    if how == "group":
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+    elif how == "future":
+        (future := asyncio.get_running_loop().create_future()).cancel()
+        await future
+    elif how == "itself":
+        asyncio.current_task().cancel()
+    return how
+
+
+def test_a_stray_cancellation_ends_only_its_job(mq):
+    app = App(mq.namesrv)
+
+    @app.task(**ONCE)
+    async def stray(how: str) -> str:
+        return await misbehave(how)
+
+    cancelled = "the task raised CancelledError, but was not cancelled"
+    assert outcomes(app, stray, "group", "future", "itself", "") == ["group", cancelled, "itself", ""]
+
+
+@pytest.mark.trimq(raises=RuntimeError)
+def test_it_ends_no_consumer_either(mq):
+    async def main():
+        async def handle(message):
+            if await misbehave(message.text) == "last":
+                consumer.stop()
+                handled.append(message.text)
+
+        handled = []
+        async with connect(mq.namesrv) as client:
+            await client.admin.create_topic("t", queues=1)
+            for how in "group", "future", "last":
+                await client.send("t", how)
+            async with client.pop("t", group="g", start=Start.FIRST) as consumer:
+                with anyio.fail_after(30):
+                    await consumer.run(handle, concurrency=1)
+        return handled
+
+    assert anyio.run(main) == ["last"]
+
+
+@both_loops
+def test_context_variables_end_with_their_job(mq, backend):
+    app, user = App(mq.namesrv), ContextVar("user", default="nobody")
+
+    @app.task(**ONCE)
+    async def log_in(name: str) -> str:
+        before = user.get()
+        user.set(name)
+        return before
+
+    assert outcomes(app, log_in, "a", "b", backend=backend) == ["nobody", "nobody"]
+
+
+@both_loops
+def test_a_job_is_cancelled_at_its_timeout_and_under_asyncio_can_await_its_cleanup(mq, backend):
+    app, cleaned = App(mq.namesrv), []
+
+    @app.task(timeout=0.2, **ONCE)
+    async def slow(seconds: float) -> int:
+        try:
+            await anyio.sleep(seconds)
+        finally:
+            await anyio.sleep(0.01)
+            cleaned.append(seconds)
+        return 1
+
+    assert outcomes(app, slow, 60, 0, backend=backend) == ["in its handler for more than 0.2 s", 1]
+    assert cleaned == ([60, 0] if backend == "asyncio" else [0])
+
+
+@both_loops
+def test_a_thread_that_has_timed_out_leaves_its_place_to_the_next_job(mq, backend):
+    app, released = App(mq.namesrv), threading.Event()
+
+    @app.task(timeout=0.2, **ONCE)
+    def hang(seconds: float) -> bool:
+        return released.wait(seconds)
+
+    try:
+        assert outcomes(app, hang, 60, 0, backend=backend) == ["in its handler for more than 0.2 s", False]
+    finally:
+        released.set()
+
+
+@both_loops
+def test_the_only_error_of_a_task_group_is_the_jobs(mq, backend):
+    app = App(mq.namesrv)
+
+    async def refuse():
+        raise DeadLetter("no stock")
+
+    @app.task
+    async def order(_: int) -> int:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(refuse)
+        return 0
+
+    assert outcomes(app, order, 1, backend=backend) == ["no stock"]
+
+
+@pydantic.dataclasses.dataclass
+class Line:
+    count: pydantic.PositiveInt
+
+
+class Cat(pydantic.BaseModel):
+    lives: int
+
+
+class Dog(pydantic.BaseModel):
+    tricks: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "valid", "invalid"),
+    [
+        (pydantic.PositiveInt, 5, -5),
+        (list[Annotated[int, pydantic.Field(gt=0)]] | None, [5], [-5]),
+        (list[Line], [Line(1)], [{"count": -1}]),
+        (Cat | Dog, Dog(tricks=1), {}),
+        (str, "abc", b"abc"),
+        (Any, {"file": "abc"}, {"file": b"abc"}),
+        (bytes, b"abc", "abcd"),
+    ],
+)
+def test_an_argument_that_would_change_or_breaks_a_constraint_is_refused(kind, valid, invalid):
+    async def take(value):
+        pass
+
+    take.__annotations__ = {"value": kind}
+    task = App().task(take)
+    task.message(valid)
+    with pytest.raises(BadRequest, match="cannot send task take"):
+        task.message(invalid)

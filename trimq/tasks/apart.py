@@ -1,0 +1,87 @@
+"""Runs each job in a task of its own, so that its context variables and stray cancellations end with it."""
+
+from __future__ import annotations
+
+import asyncio  # noqa: TID251  (a job under asyncio expects asyncio's cancellation)
+from collections.abc import Awaitable, Callable
+
+import anyio
+import sniffio
+
+from trimq.client.handlers import CLOSE_GRACE_S
+
+__all__ = ["run_apart"]
+
+
+class _Attempt:
+    """Keeps the outcome of a call, because under asyncio a task's `SystemExit` would stop the event loop."""
+
+    def __init__(self, work: Callable[[], Awaitable[object]]) -> None:
+        self._work = work
+        self._result: object = None
+        self.error: BaseException | None = None
+        self._has_started = False
+
+    @property
+    def is_cancelled(self) -> bool:
+        return not self._has_started or isinstance(self.error, anyio.get_cancelled_exc_class())
+
+    async def run(self) -> None:
+        self._has_started = True
+        try:
+            self._result = await self._work()
+        except BaseException as error:
+            self.error = error
+
+    def outcome(self) -> object:
+        """Return the result, or raise the error. A group of one error, as task groups raise it, stands for that."""
+        error = self.error
+        while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        if error is not None:
+            raise error
+        return self._result
+
+
+async def run_apart(work: Callable[[], Awaitable[object]]) -> object:
+    """Await `work` in a new task. If that returns although it was cancelled, its result counts."""
+    attempt = _Attempt(work)
+    if sniffio.current_async_library() == "asyncio":
+        await _run_in_asyncio(attempt)
+    else:
+        await _run_in_trio(attempt)
+    return attempt.outcome()
+
+
+async def _run_in_trio(attempt: _Attempt) -> None:
+    import trio
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(attempt.run)
+    except* trio.Cancelled:
+        pass
+
+
+async def _run_in_asyncio(attempt: _Attempt) -> None:
+    """A cancellation reaches the job once, so that it can await its cleanup. Only later is every `await` cancelled."""
+    last_resort = anyio.CancelScope()
+
+    async def run() -> None:
+        with last_resort:
+            await attempt.run()
+
+    task = asyncio.create_task(run())
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        task.cancel()
+        with anyio.CancelScope(shield=True):
+            await asyncio.wait([task], timeout=CLOSE_GRACE_S)
+            last_resort.cancel()
+            await asyncio.wait([task])
+        if attempt.is_cancelled:
+            raise
+        return
+    if attempt.is_cancelled:
+        raise RuntimeError("the task raised CancelledError, but was not cancelled") from attempt.error
