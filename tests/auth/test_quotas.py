@@ -133,12 +133,14 @@ async def test_kept_offsets_count_for_the_limit_of_groups(cluster, root, shop):
 async def test_a_group_beyond_the_limit_is_refused_and_stops_no_other_consumer(cluster, root, shop):
     await shop.admin.update_group("old", max_retries=1)
     await shop.send("jobs", "x")
-    with patch("broker.log.metadata_ops.GROUPS_MAX", 1), trio.fail_after(60):
-        with pytest.raises(Denied, match="limit of 1 consumer groups"):
-            async with shop.subscribe("jobs", group="new"):
-                pass
-        async with shop.subscribe("jobs", group="old", start=Start.FIRST) as jobs:
+    with (
+        patch("broker.log.metadata_ops.GROUPS_MAX", 1),
+        patch("trimq.client.connection.log") as log,
+        trio.fail_after(60),
+    ):
+        async with shop.subscribe("jobs", group="new"), shop.subscribe("jobs", group="old", start=Start.FIRST) as jobs:
             assert (await anext(jobs)).text == "x"
+    assert "limit of 1 consumer groups" in log.warning.call_args.kwargs["extra"]["error"]
 
 
 @with_quotas(replica_groups=2, groups=1)

@@ -164,13 +164,12 @@ async def test_a_key_waits_for_a_group_whose_topics_a_restarted_name_server_does
 async def test_a_pattern_is_popped_from_the_logical_queues_that_are_up(sim):
     with simulated_tools():
         async with sim.client() as mq:
-            await mq.admin.create_topic("t", queues=1, groups=[A])
             await (await Placement.of(mq.admin.session, "t")).change({0: A, 1: B})
-            async with mq.pop("t*", group="g") as jobs:
+            async with mq.pop("t*", group="g") as jobs, mq.producer() as producer:
                 await trio.sleep(5)
                 await restart_with(sim, A)
                 await trio.sleep(15)
-                await mq.send("t", "x", queue=Queue("t", LOGICAL_GROUP, 0))
+                await producer.send(Message.of("t", "x"), queue=Queue("t", LOGICAL_GROUP, 0))
                 with trio.fail_after(30):
                     assert (await anext(jobs)).text == "x"
 

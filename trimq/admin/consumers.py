@@ -343,7 +343,7 @@ class GroupAdmin(AdminBase):
         """
         targets = await leaders(self.session, cluster, broker)
         with strict():
-            remains = await self.session.read_each(partial(_has_remains, self.session, name), targets)
+            remains = await self.session.read_each(partial(_has_remains, self.session, name, offsets=offsets), targets)
             knowing = [group for group in targets if remains[group]] or list(await self._copies(name, targets))
 
         tombstone = scope(broker, f"{self._instance.rng.getrandbits(64):x}")
@@ -603,9 +603,9 @@ async def _deleted_at(session: Session, address: str, group: str = "") -> list[s
     return [] if response is None else decode_body(response.body, list[str])
 
 
-async def _has_remains(session: Session, group: str, address: str) -> bool:
-    """Return whether a broker has a consumer group, its kept offsets, or the remains of an interrupted deletion."""
-    if await settings_at(session, group, address) or await _deleted_at(session, address, group):
+async def _has_remains(session: Session, group: str, address: str, *, offsets: bool) -> bool:
+    """Return whether a broker has a consumer group, its kept `offsets`, or the remains of an interrupted deletion."""
+    if await settings_at(session, group, address) or (offsets and await _deleted_at(session, address, group)):
         return True
     with suppress(Denied, BrokerError):  # the account may lack the rights, or the name may be invalid
         for topic in (retry_topic(group), dlq_topic(group)):
