@@ -313,8 +313,10 @@ class PopConsumer:
     async def _begin_at(self, topic: str, group: str, since_ms: int) -> None:
         """Commit the offsets at `since_ms` for queues that the group has never read. A pop cannot start at a time."""
         routes = self._instance.routes
-        for queue in (await routes.route(topic)).read_queues:
-            if routes.owner(queue) == group and (await self._broker.group_position(self.group, queue))[0] is None:
+        route = await routes.route(topic)
+        own = [queue for queue in route.read_queues if routes.owner(queue) == group and queue.id not in route.unowned]
+        for queue in own:
+            if (await self._broker.group_position(self.group, queue))[0] is None:
                 await self._broker.commit(self.group, queue, await self._broker.offset_at(queue, since_ms))
 
     def _forget_topics(self) -> None:

@@ -108,6 +108,8 @@ class Route:
     """Until when they do, on the event loop's clock."""
     unknown: tuple[str, ...] = ()
     """The replica groups that are down, and whose queues the name server does not know."""
+    unowned: frozenset[int] = frozenset()
+    """The logical queues that are moving or whose owner is down. For those, `owners` names a group that forwards."""
 
     def group(self, name: str) -> GroupRoute | None:
         return next((group for group in self.groups if group.name == name), None)
@@ -206,7 +208,9 @@ def read_route(topic: str, data: TopicRouteData, now: float = 0.0) -> Route:
         )
     owners, anyone = data.owners(), min(data.topicQueueMappingByBroker or ("",))
     if data.logical_queues:
-        return Route(topic, tuple(groups), tuple(owners.get(number, anyone) for number in range(data.logical_queues)))
+        numbers = range(data.logical_queues)
+        listed = tuple(owners.get(number, anyone) for number in numbers)
+        return Route(topic, tuple(groups), listed, unowned=frozenset(numbers).difference(owners))
     down = data.missingQueues or []
     missing = tuple(Queue(topic, group.brokerName, number) for group in down for number in range(group.writeQueueNums))
     until = now + max((group.waitMs for group in down), default=0) / 1000
