@@ -129,7 +129,12 @@ class GroupAdmin(Component):
         """List the configurations of the consumer groups that the account may see."""
         version = data_version(self._state, self._replicator)
         page, table, by_name = Page(request.ext), dict[str, SubscriptionGroupConfig](), attrgetter("name")
-        for count, info in enumerate(page.select(self._state.groups.starting_at(page.after or ""), by_name), 1):
+        groups = self._state.groups.starting_at(page.after or "")
+        if (
+            "groupName" in request.ext
+        ):  # trimq's tools ask this way, because RocketMQ's request for one group creates it
+            groups = filter(None, [self._state.groups.get(request.ext["groupName"])])
+        for count, info in enumerate(page.select(groups, by_name), 1):
             if self._access.sees(request, GROUP, info.name):
                 table[info.name] = config = group_config(info)
                 page.size += len(config.to_json())

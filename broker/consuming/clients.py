@@ -148,8 +148,12 @@ class ClientProcessor(Component):
                     topics = {each.topic for each in consumer.subscriptionDataSet}
                     self._subscriptions.check_quota(consumer.groupName, topics)
             except Refused as error:
-                refusals[consumer.groupName] = error
+                if self._has_topic_of(consumer):  # a client sends its heartbeats to all replica groups that it knows
+                    refusals[consumer.groupName] = error
         return known, refusals
+
+    def _has_topic_of(self, consumer: ConsumerData) -> bool:
+        return any(self._state.topics.get(each.topic.encode()) is not None for each in consumer.subscriptionDataSet)
 
     def _check_totals(self, link: ClientLink, data: HeartbeatData) -> None:
         """Raise `Refused` if this heartbeat, together with earlier ones, would put the connection over a limit."""

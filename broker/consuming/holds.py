@@ -18,6 +18,7 @@ from broker.auth.rights import HOLD
 from broker.consuming.cursor import Change
 from broker.consuming.hold_rules import Decision, QueueFacts, decide
 from broker.hooks import Component, on_term_end
+from broker.log.charging import OverQuota
 from broker.metadata.holds import HOLDS
 from broker.metadata.ops import LEVEL_7, OffsetsPut, Op, key_of, queue_of, tid_of
 from broker.replication.base import TooFewInSync
@@ -125,11 +126,12 @@ class QueueHolds(Component):
         if self._admission.view.tables.settings.feature_level < LEVEL_7:
             raise _unsupported(f"the replica group is below feature level {LEVEL_7}")
         try:
-            return await self._change(body, request.ext.get("origin") or request.reply.peer)
+            return await self._change(body, request)
         except TooFewInSync as error:
             raise _unsupported(str(error)) from None
 
-    async def _change(self, body: HoldRequest, peer: str) -> list[HoldResult]:
+    async def _change(self, body: HoldRequest, request: Request) -> list[HoldResult]:
+        peer = request.ext.get("origin") or request.reply.peer
         if not body.changes:
             await self._abandon_earlier(body)
             return []
@@ -147,7 +149,12 @@ class QueueHolds(Component):
                 continue
             if change.offset is not None:
                 place = body.consumerGroup, change.mq.topic, change.mq.queueId
-                self._commits.rewind_unknown(place, change.offset, peer)
+                try:
+                    self._commits.rewind_unknown(place, change.offset, peer)
+                    self._commits.subscribe(body.consumerGroup, change.mq.topic, request.reply)
+                except OverQuota:  # the group's other topics go on
+                    results.append(HoldResult(mq=change.mq, status="retry"))
+                    continue
             facts = self._facts(body, change, (gid, key), peer)
             decision = decide(body, change, facts)
             ops += self._ops(body, change, (gid, key), facts, decision)

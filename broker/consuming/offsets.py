@@ -125,7 +125,7 @@ class OffsetCommits(Component):
             forced=header.set_back,
             response=None if request.is_oneway else later(request, reply, success(request)),
         )
-        self._subscribe(header.consumer_group, header.topic, reply)
+        self.subscribe(header.consumer_group, header.topic, reply)
         return None
 
     def pulled_last(self, group: str, topic: str, queue: int, peer: str) -> bool:
@@ -148,7 +148,7 @@ class OffsetCommits(Component):
         if hold is not None and hold.progress != NO_PROGRESS:
             self._admission.put_ops([HOLDS.put((group.gid, key), replace(hold, progress=NO_PROGRESS))])
 
-    def _subscribe(self, group: str, topic: str, reply: ReplyTo) -> None:
+    def subscribe(self, group: str, topic: str, reply: ReplyTo) -> None:
         """Create the subscription on a group's first commit in a topic."""
         if not self._subscriptions.is_known(group, topic):
             with suppress(Overloaded):  # the group's offsets then imply a subscription
@@ -270,7 +270,7 @@ class OffsetCommits(Component):
         except (Refused, NotLeading, Overloaded):
             # This commit was not acknowledged, and the client's next one supersedes it.
             return
-        self._subscribe(header.consumer_group, header.topic, reply)
+        self.subscribe(header.consumer_group, header.topic, reply)
         self._counters.offsets_committed += not first_poll
 
 

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 import trio
+import trio.lowlevel
 
 from broker.admin.quotas import quota_metrics
 from broker.metadata.state import GroupState
@@ -133,14 +134,46 @@ async def test_kept_offsets_count_for_the_limit_of_groups(cluster, root, shop):
 async def test_a_group_beyond_the_limit_is_refused_and_stops_no_other_consumer(cluster, root, shop):
     await shop.admin.update_group("old", max_retries=1)
     await shop.send("jobs", "x")
-    with (
-        patch("broker.log.metadata_ops.GROUPS_MAX", 1),
-        patch("trimq.client.connection.log") as log,
-        trio.fail_after(60),
-    ):
-        async with shop.subscribe("jobs", group="new"), shop.subscribe("jobs", group="old", start=Start.FIRST) as jobs:
-            assert (await anext(jobs)).text == "x"
-    assert "limit of 1 consumer groups" in log.warning.call_args.kwargs["extra"]["error"]
+    async with shop.subscribe("jobs", group="deleted"):
+        with patch("broker.log.metadata_ops.GROUPS_MAX", 1), trio.fail_after(60):
+            await root.admin.delete_group("deleted")
+            with pytest.raises(Denied, match="limit of 1 consumer groups"):
+                async with shop.subscribe("jobs", group="new"):
+                    pass
+            async with shop.subscribe("jobs", group="old", start=Start.FIRST) as jobs:
+                assert (await anext(jobs)).text == "x"
+
+
+@pytest.mark.parametrize("mode", ["pop", "subscribe"])
+def test_a_full_quota_in_a_replica_group_stops_no_consumer_that_does_not_read_there(mode):
+    @with_quotas(replica_groups=2, groups=1)
+    async def scenario(cluster, root, shop):
+        for name in "ab":
+            await root.admin.create_topic(name, queues=1, groups=[f"broker-{name}"])
+            async with cluster.connect("shop") as own, getattr(own, mode)(name, group=name, start=Start.FIRST) as jobs:
+                await own.send(name, "x")
+                await (await anext(jobs)).ack()
+        for name in "ab":
+            await shop.send(name, "x")
+        for name in "ab":
+            async with getattr(shop, mode)(name, group=name, start=Start.FIRST) as jobs:
+                await (await anext(jobs)).ack()
+
+    scenario()
+
+
+@with_quotas(subscriptions=1)
+async def test_a_subscription_counts_again_when_a_running_member_brings_its_group_back(cluster, root, shop):
+    async with shop.subscribe("jobs", group="g", start=Start.FIRST) as jobs, trio.open_nursery() as nursery:
+        nursery.start_soon(jobs.run, lambda message: None)
+        for is_deleted in True, False:
+            await root.send("jobs", "x")
+            await trio.sleep(5)
+            if is_deleted:
+                await root.admin.delete_group("g")
+            await trio.sleep(60)
+        assert (await used(shop))["subscriptions"] == 1
+        jobs.stop()
 
 
 @with_quotas(replica_groups=2, groups=1)

@@ -753,15 +753,16 @@ class _Groups(Body, frozen=True, kw_only=True):
     subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # noqa: RUF012  (msgspec copies the default for each instance)
 
 
-async def group_table(session: Session, address: str) -> dict[str, dict[str, Any]]:  # Any: JSON values
-    """Return the configurations of all consumer groups at one broker."""
-    response = await session.request(address, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
+async def group_table(session: Session, address: str, only: str = "") -> dict[str, dict[str, Any]]:  # Any: JSON values
+    """Return the configurations of all consumer groups at one broker. Some brokers ignore `only`."""
+    ext = {"groupName": only} if only else {}
+    response = await session.request(address, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, ext)
     return decode_body(response.body, _Groups).subscriptionGroupTable
 
 
 async def settings_at(session: Session, group: str, address: str) -> Settings:
     """Return a consumer group's configuration at one broker, which is empty if the group does not exist there."""
-    return (await group_table(session, address)).get(group, {})
+    return (await group_table(session, address, group)).get(group, {})
 
 
 def _settings_of(policy: RetryPolicy) -> Settings:

@@ -437,11 +437,11 @@ class Instance:
         reports: list[ConflictReport] = []
         for addr, response in responses.items():
             refused = response.ext.get("refusedGroups")
-            if joining is None or refused is None or joining in refused.split(","):
-                if response.code == ResponseCode.NO_PERMISSION:
-                    raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
-                if refused is not None:  # that replica group is full, but may have none of the group's topics
-                    log.warning("a broker refused a consumer group", extra={"addr": addr, "error": response.remark})
+            is_denied = response.code == ResponseCode.NO_PERMISSION
+            if refused is not None:  # for a quota or a limit
+                is_denied = joining is None or joining in refused.split(",")
+            if is_denied:
+                raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
             conflicts = response.ext.get("conflicts")
             reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
         self._conflicts.note(reports)

@@ -8,7 +8,7 @@ cancels its long polls, so that other members get the messages. `pop_lease.py` t
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -56,6 +56,8 @@ REST_S = 0.1
 """The time without a waiting caller after which long polls are cancelled."""
 CANCEL_S = 1.0
 """The longest wait for the brokers to end them."""
+MOVE_WAIT_S = 5.0
+"""How long a pattern's first pop waits for logical queues that may be moving."""
 
 
 class PopConsumer:
@@ -314,10 +316,17 @@ class PopConsumer:
         """Commit the offsets at `since_ms` for queues that the group has never read. A pop cannot start at a time."""
         routes = self._instance.routes
         route = await routes.route(topic)
-        own = [queue for queue in route.read_queues if routes.owner(queue) == group and queue.id not in route.unowned]
-        for queue in own:
+
+        async def begin(queue: Queue) -> None:
             if (await self._broker.group_position(self.group, queue))[0] is None:
                 await self._broker.commit(self.group, queue, await self._broker.offset_at(queue, since_ms))
+
+        for queue in route.read_queues:
+            if routes.owner(queue) == group and queue.id not in route.unowned:
+                await begin(queue)
+        with anyio.move_on_after(MOVE_WAIT_S), suppress(TrimqError):  # their owner may be down instead
+            for number in sorted(route.unowned):
+                await begin(Queue(topic, LOGICAL_GROUP, number))
 
     def _forget_topics(self) -> None:
         """Undo `_discover`."""
