@@ -258,7 +258,15 @@ def cluster_info(
         if rivals and group.rivals:
             brokers[group.name] = structs.replace(brokers[group.name], rivalAddrs=sorted(group.rivals))
         clusters.setdefault(group.cluster, []).append(group.name)
-    gone = [BrokerData(brokerAddrs=dict(each.addrs), brokerName=each.name, cluster=each.cluster) for each in missing]
+    gone = [
+        BrokerData(
+            brokerAddrs=dict(each.addrs),
+            brokerName=each.name,
+            cluster=each.cluster,
+            rivalAddrs=sorted(each.refused) or UNSET,
+        )
+        for each in missing
+    ]
     return ClusterInfo(
         brokerAddrTable=brokers,
         clusterAddrTable=clusters,
@@ -430,6 +438,13 @@ class Processor:
         return command.ext.get(ACCESS_KEY) == known.user and is_signed(known.secret, command.ext, command.body)
 
     def _may_change(self, request: NamesrvRequest) -> bool:
+        is_forgetting = request.command.code == RequestCode.FORGET_GROUP  # a broker passes it on for an admin
+        if (
+            is_forgetting
+            and self.config.inner_client_authentication_credentials
+            and self._is_authenticated(request.command)
+        ):
+            return True
         allowed = self.config.admin_allow_from
         return is_local(request.peer, request.local, allowed.split(";") if allowed else ())
 

@@ -204,8 +204,8 @@ class MissingGroup:
     since: float
     wiped: bool = False
     lineages: tuple[int, ...] = ()
-    refused: frozenset[int] = frozenset()
-    """The lineages that were waiting for its name when it went down, and so cannot be this group after a wipe."""
+    refused: Mapping[str, int] = field(default_factory=dict)
+    """By address, the lineages that were waiting for its name when it went down, and so are not it after a wipe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,8 +251,8 @@ class RouteTable:
             if group.find(reg.addr) is None:
                 group.add_rival(reg.replica(conn_id, now))
             return Registered(False, refusal, group.is_unrelated(reg))
-        if (down := self._missing.get(reg.broker_name)) is not None and reg.lineage in down.refused:
-            advice = f"if that is gone for good, run trimq broker delete {down.name} --force"
+        if (down := self._missing.get(reg.broker_name)) is not None and reg.lineage in down.refused.values():
+            advice = f"if the other is gone for good, run trimq broker forget {down.name}"
             reason = f"{down.name} is down, and ran beside the unrelated log of {reg.addr}: {advice}"
             return Registered(False, reason, is_outranked=True)
         if (
@@ -477,7 +477,14 @@ class RouteTable:
         found = [group for _, group in sorted(self._missing.items())]
         if topic:
             return [group for group in found if topic in group.topics or not group.topics]
-        return [group for group in found if group.name not in self._groups]
+        return [group for group in found if not self._has_returned(group)]
+
+    def _has_returned(self, down: MissingGroup) -> bool:
+        """A broker with an empty store at another address is no sign of that."""
+        group = self._groups.get(down.name)
+        if group is None or not down.lineages:
+            return group is not None
+        return any(each.lineage or each.addr in down.addrs.values() for each in group.replicas.values())
 
     def group(self, broker_name: str) -> BrokerGroup | None:
         return self._groups.get(broker_name)
@@ -516,7 +523,10 @@ class RouteTable:
             addrs = {replica.broker_id: replica.addr}
             gone = MissingGroup(group.name, group.cluster, addrs, group.topics.queues, now, group.wiped)
             known = self._missing.get(group.name, gone)
-            refused = known.refused | {rival.lineage for rival in group.rivals.values()}.difference({0}, group.lineages)
+            rivals = {
+                addr: each.lineage for addr, each in group.rivals.items() if each.lineage not in (0, *group.lineages)
+            }
+            refused = dict([*{**known.refused, **rivals}.items()][-REPLICAS_MAX:])
             self._missing[group.name] = replace(known, lineages=group.lineages, refused=refused)
             self._limit_missing()
 

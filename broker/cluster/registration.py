@@ -46,6 +46,8 @@ from broker.metadata.ops import Op, TopicPut
 from broker.metadata.row_kinds import CATALOG_STATE, OTHER_GROUPS, CatalogState
 from broker.metadata.state import GroupState
 from broker.replication.base import Replicator, RoleEvent
+from broker.server.request import Request
+from broker.server.routes import Needs, route
 from broker.topics.keys import mark_old_topics
 from broker.topics.mapping_forms import any_mapped
 from trimq.errors import TrimqError
@@ -226,6 +228,7 @@ class Registration(Component):
         ha_address: str,
         look_up: Callable[[], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
+        self._has_left = False
         self._config = config
         self._state = state
         self._replicator = replicator
@@ -406,6 +409,8 @@ class Registration(Component):
 
     async def _register(self, address: str, server: _Server) -> bool:
         """Register once. Return True if the name server responded, even to report a newer leader."""
+        if self._has_left:
+            return True
         if self._replicator.node_id not in self._replicator.replicas:
             with trio.move_on_after(CALL_S):
                 await self._unregister(address)  # removed from the group, or not added yet
@@ -417,7 +422,7 @@ class Registration(Component):
         begun = self._tables, server.losses
 
         async def send(page: RoutePage, version: DataVersion, ext: dict[str, str]) -> None:
-            if begun != (self._tables, server.losses):
+            if self._has_left or begun != (self._tables, server.losses):
                 raise _Superseded
             with trio.fail_after(CALL_S):
                 response = await self._invoke(address, self._command(registration_body(page, version), ext))
@@ -625,8 +630,23 @@ class Registration(Component):
                 log.debug("name server does not respond", extra={"namesrv": address, "error": str(error)})
         return None
 
+    @route(RequestCode.FORGET_GROUP, needs=Needs.NOTHING, destructive=True)
+    async def forget_group(self, request: Request) -> bytes:
+        """Pass the request on to the name servers, which know no accounts. The caller checks the effect."""
+        ext = {"brokerName": request.ext.get("brokerName", "")}
+
+        async def pass_on(address: str) -> None:
+            with trio.move_on_after(CALL_S / 2), suppress(TrimqError):
+                await self._client.invoke(address, Command(code=RequestCode.FORGET_GROUP, ext=ext))
+
+        async with trio.open_nursery() as nursery:
+            for address in self._servers:
+                nursery.start_soon(pass_on, address)
+        return request.success()
+
     async def unregister(self) -> None:
         """Unregister from all name servers before the replica stops, waiting at most a second."""
+        self._has_left = True
         with trio.move_on_after(UNREGISTER_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 for address, server in self._servers.items():

@@ -71,7 +71,7 @@ REFUSALS: Mapping[int, str] = MappingProxyType(
         **dict.fromkeys((43, 45, 60), _FOLLOWER),
         61: "use `trimq message delayed` to list delayed messages",
         **dict.fromkeys((100, 101, 102, 103, 104, 106, 205, 206, 216, 217, 219, 224), _NAME_SERVER),
-        **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904, 9035, 9072), _NAME_SERVER),
+        **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904, 9072), _NAME_SERVER),
         905: "there is no acting master: each replica group elects or promotes its leader",
         54: "account secrets are never returned: `mqadmin listUser` and `listAcl` show everything else",
         353: "reading cannot be forbidden per topic yet: disable consumeEnable for the consumer group (updateSubGroup)",

@@ -12,6 +12,7 @@ from namesrv.server import serve_namesrv
 from tests.broker.machines import Cluster, Node, node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS
 from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
+from trimq.wire.signature import Credentials
 
 pytestmark = pytest.mark.trio
 SERVER = f"{node_ip(0)}:9876"
@@ -50,6 +51,49 @@ async def test_an_unrelated_broker_does_not_win_its_name_by_registering_first(mo
             assert "one" in await site.succeed("consume jobs --no-follow")
             assert f"the one at {stray.ip}:10911 is not a member" in " ".join((await site.run("doctor")).stdout.split())
         await stray.stop()
+
+
+KEY = Credentials("brokers", "a cluster key")
+
+
+@asynccontextmanager
+async def with_a_stray(monkeypatch, clock):
+    """Yield a cluster with two name servers that trust only its key. A stray has registered first with the second."""
+    world, servers = Processes(), (SERVER, f"{node_ip(1)}:9876")
+    run_commands_in(world, monkeypatch, clock)
+    settings = {"admin_allow": (OPERATOR,), "inner_account": KEY, **SLOW_TIMERS}
+    async with trio.open_nursery() as nursery:
+        for number in range(2):
+            config = NamesrvConfig(inner_client_authentication_credentials=KEY)
+            await nursery.start(partial(serve_namesrv, config, world.at(node_ip(number))))
+        alone = {"peers": (Peer("n3", node_ip(3), 40911),), "preferred_leader": "n3", "namesrv": servers[1:]}
+        stray = Node(Cluster(world, nursery, 1, settings | alone), 3)
+        await stray.start()
+        await trio.sleep(15)
+        async with open_cluster(world=world, namesrv=servers[:1], **settings) as cluster:
+            login = {"TRIMQ_USER": KEY.user, "TRIMQ_SECRET": KEY.secret}
+            site = Site(world, cluster, clock, trio.CancelScope(), {"NAMESRV_ADDR": SERVER, **login})
+            await trio.sleep(10)
+            await site.succeed("send jobs one")
+            await site.succeed(f"broker set clusterNamesrvAddr {servers[1]}")
+            await trio.sleep(5)
+            await stray.stop()
+            await trio.sleep(40)
+            yield site, servers
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("first", [0, 1])
+async def test_the_name_that_a_stopped_stray_holds_is_released_as_the_doctor_says(monkeypatch, autojump_clock, first):
+    async with with_a_stray(monkeypatch, autojump_clock) as (site, servers):
+        both = f"-n '{servers[first]};{servers[1 - first]}'"
+        assert "trimq broker forget broker-a" in " ".join((await site.run(f"doctor {both}")).stdout.split())
+        if first == 0:
+            assert "is running" in (await site.run(f"broker delete broker-a --force --yes {both}")).stderr
+        await site.succeed(f"broker forget broker-a {both}")
+        await trio.sleep(40)
+        assert "broker-a" not in (await site.run(f"doctor {both}")).stdout
+        assert "one" in await site.succeed(f"consume jobs --no-follow -n {servers[1]}")
 
 
 async def test_it_counts_as_down_until_it_is_deleted(monkeypatch, autojump_clock, tmp_path):

@@ -85,6 +85,14 @@ async def test_machines_are_added_after_an_interruption_and_removed(monkeypatch,
         assert ClusterDirectory(Path("trimq-cluster")).hosts == ["10.0.0.3", "10.0.0.4", "10.0.0.5"]
 
 
+async def test_an_outdated_copy_of_the_directory_is_refused(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        shutil.copytree("trimq-cluster", "copy")
+        await start_another(site)
+        await site.succeed("machine add 10.0.0.4")
+        assert "it lacks the machine 10.0.0.4" in await refusal(site, "machine add 10.0.0.5 --dir copy")
+
+
 async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await site.a.nodes[0].kill()

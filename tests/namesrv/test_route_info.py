@@ -357,6 +357,15 @@ def test_a_refused_log_does_not_get_the_name_during_an_outage() -> None:
     assert table.register(stray, conn_id=2, now=0).accepted
 
 
+def test_an_empty_broker_elsewhere_does_not_hide_an_outage() -> None:
+    table = reported(RouteTable(), replace(reg(term=2), lineage=1))
+    table.connection_closed(1, now=0)
+    assert table.register(reg("other:1", 1), conn_id=2, now=0).accepted
+    assert [group.name for group in table.missing()] == ["broker-a"]
+    assert table.register(replace(reg("h2:1", 2), lineage=1), conn_id=3, now=0).accepted
+    assert table.missing() == []
+
+
 def test_a_larger_replica_group_does_not_take_the_name() -> None:
     table = reported(RouteTable(), replace(reg(term=2), lineage=1))
     for broker_id in 2, 1, 0:

@@ -33,7 +33,7 @@ from trimq.admin.machine_checks import Machine, of_hosts, of_machines
 from trimq.admin.placement import reopened_topics, unclear_owners
 from trimq.admin.replica_groups import LAG_BYTES, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
-from trimq.admin.session import Session, all_groups, in_parallel, open_session
+from trimq.admin.session import Session, all_groups, in_parallel, leader_of, open_session
 from trimq.admin.topics import counted
 from trimq.env import Clock
 from trimq.errors import TrimqError, first_cause
@@ -41,7 +41,7 @@ from trimq.message.names import is_derived
 from trimq.plural import plural
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.heartbeat import MQ
-from trimq.wire.body.route import ClusterInfo
+from trimq.wire.body.route import BrokerData, ClusterInfo
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import TimeSpans
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -100,15 +100,7 @@ async def examine_with(session: Session, clock: Clock) -> list[Finding]:
 async def _examine(session: Session, clock: Clock) -> list[Finding]:
     info = await session.cluster()
     found = await _of_name_servers(session, info)
-    found += [
-        Finding(
-            f"{name} is down",
-            "none of its replicas is registered with the name server; last seen at "
-            f"{', '.join(broker.brokerAddrs.values())}",
-            f"start it; to remove it permanently, run trimq broker delete {name} --force",
-        )
-        for name, broker in info.missing.items()
-    ]
+    found += map(_down, info.missing.values())
     brokers = [broker for broker in all_groups(info) if broker.brokerName in info.brokerAddrTable]
     if not brokers:
         seen = "the name server lists no brokers"
@@ -136,29 +128,70 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     return found
 
 
-async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding]:
-    """Check that every name server responds and lists every replica group, since clients may pick any of them."""
+def _down(group: BrokerData) -> Finding:
+    name = group.brokerName
+    seen = (
+        f"none of its replicas is registered with the name server; last seen at {', '.join(group.brokerAddrs.values())}"
+    )
+    advice = f"start it; to remove it permanently, run trimq broker delete {name} --force"
+    if group.rivalAddrs:
+        advice = (
+            f"start it. The name servers refuse an unrelated log at {', '.join(group.rivalAddrs)}; if that is the "
+            f"right one, run trimq broker forget {name}"
+        )
+    return Finding(f"{name} is down", seen, advice)
 
-    async def registered(address: str) -> set[str] | TrimqError:
+
+async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding]:
+    """Check that every name server responds and agrees with the others, since clients may pick any of them."""
+
+    async def ask(address: str) -> ClusterInfo | TrimqError:
         try:
-            response = await session.request(address, RequestCode.GET_BROKER_CLUSTER_INFO)
-            return set(ClusterInfo.from_json(response.body).brokerAddrTable)
+            return await session.cluster_at(address)
         except TrimqError as error:
             return error
 
-    tables = dict(zip(session.namesrvs, await in_parallel(session.namesrvs, registered), strict=True))
-    known = set(first.brokerAddrTable).union(*(table for table in tables.values() if isinstance(table, set)))
-    found = []
-    for address, table in tables.items():
-        if isinstance(table, TrimqError):
-            advice = "start it, or remove it from the list of name servers; if it is lost, trimq machine replace"
-            silent = Finding(f"name server {address} is not responding", table.message, advice)
-            found.append(untrusted(address, table) or silent)
-        elif lacking := ", ".join(sorted(known - table)):
-            seen = "other name servers list it, so clients get inconsistent routes"
-            advice = "list every name server in the namesrvAddr of every broker"
-            found.append(Finding(f"name server {address} is missing {lacking}", seen, advice))
+    async def check() -> list[Finding]:
+        tables = dict(zip(session.namesrvs, await in_parallel(session.namesrvs, ask), strict=True))
+        return [finding for address in tables for finding in _of_name_server(address, tables, first)]
+
+    found = await check()
+    if any("has no leader for" in finding.what for finding in found):
+        await anyio.sleep(MOVE_S)  # a new leader registers with one after the other
+        return await check()
     return found
+
+
+def _of_name_server(
+    address: str, tables: Mapping[str, ClusterInfo | TrimqError], first: ClusterInfo
+) -> Iterator[Finding]:
+    table = tables[address]
+    if isinstance(table, TrimqError):
+        advice = (
+            "start it, or remove it from the list of name servers; if it is lost, trimq machine replace, or if its "
+            "machine has left, trimq machine remove"
+        )
+        yield untrusted(address, table) or Finding(f"name server {address} is not responding", table.message, advice)
+        return
+    others = [
+        each for other in tables.values() if isinstance(other, ClusterInfo) for each in other.brokerAddrTable.values()
+    ]
+    for name in sorted(table.missing.keys() - first.missing.keys()):
+        yield Finding(
+            f"name server {address} reports {name} as down",
+            "another name server does not, so clients get inconsistent routes",
+            f"if it is running or was removed, run trimq broker forget {name}",
+        )
+    seen = "other name servers list it, so clients get inconsistent routes"
+    advice = "list every name server in the namesrvAddr of every broker"
+    known = {*first.brokerAddrTable, *(each.brokerName for each in others)}
+    if lacking := ", ".join(sorted(known.difference(table.brokerAddrTable))):
+        yield Finding(f"name server {address} is missing {lacking}", seen, advice)
+    led = {each.brokerName for each in others if leader_of(each)}
+    if unled := ", ".join(
+        name for name, own in sorted(table.brokerAddrTable.items()) if name in led and not leader_of(own)
+    ):
+        yield Finding(f"name server {address} has no leader for {unled}", seen, advice)
 
 
 async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Mapping[str, str]) -> list[Finding]:

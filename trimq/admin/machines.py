@@ -127,7 +127,7 @@ class Machines:
         session, host = self._admin.session, address.rpartition(":")[0]
         declared, own = await own_status(session, address)
         node = declared.answeredBy
-        groups = sorted({*groups, *await self._waiting({node.lower()})})
+        groups = sorted({*groups, *await self._waiting(node, _host_of(own))})
         for name in sorted(groups, key=lambda name: name != declared.group):  # the first one brings the accounts
             (group,) = await self._admin.replica_groups(name)
             _require_leader(group)
@@ -151,8 +151,8 @@ class Machines:
         machine, places = await self.find(name), dict[str, str]()
         if machine is not None:
             places = {group.name: (group.replicas or {})[machine.node].addr for group in machine.groups}
-        names = {name.strip("[]").lower()} if machine is None else {machine.node.lower()}
-        if not (places := places | await self._waiting(names)):
+        names = [name.strip("[]")] if machine is None else [machine.node, machine.host]
+        if not (places := places | await self._waiting(*names)):
             raise NoRoute(
                 f"{name} is not a machine of this cluster",
                 advice="see trimq machine list; if its replacement was interrupted, start its node first",
@@ -162,13 +162,16 @@ class Machines:
         address = await self.wait_for_start(*sorted(addresses, key=lambda each: int(each.rpartition(":")[2])))
         await self.join(address, list(places))
 
-    async def _waiting(self, names: Collection[str]) -> dict[str, str]:
-        """Return the addresses of the empty replicas of a node or host that are not members, by replica group."""
+    async def _waiting(self, *names: str) -> dict[str, str]:
+        """Return the addresses of a machine's empty replicas that are not members, by replica group.
+
+        `names` are its node id, its host or both. Machines of different replica groups may have the same id.
+        """
         return {
             group.name: replica.addr
             for group in await self._admin.replica_groups()
             for node, replica in group.waiting.items()
-            if node.lower() in names or _host_of(replica) in names
+            if {name.lower() for name in names} <= {node.lower(), _host_of(replica), ""}
         }
 
     async def _hosts(self, address: str, group: str, node: str) -> bool:

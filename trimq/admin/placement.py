@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import anyio
@@ -21,7 +22,7 @@ from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
-from trimq.wire.body.route import ClusterInfo, MappingDetail, MappingItem
+from trimq.wire.body.route import BrokerData, MappingDetail, MappingItem
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
@@ -33,9 +34,17 @@ from trimq.wire.body.topic_config import (
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.group import RemoveGroupHeader
-from trimq.wire.headers.route import ClusterInfoHeader
 
-__all__ = ["Drain", "Placement", "even_shares", "not_drained", "remove_group", "reopened_topics", "unclear_owners"]
+__all__ = [
+    "Drain",
+    "Placement",
+    "even_shares",
+    "forget_group",
+    "not_drained",
+    "remove_group",
+    "reopened_topics",
+    "unclear_owners",
+]
 
 log = library_log(__name__)
 
@@ -410,17 +419,20 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     """
     info = await session.cluster()
     known = info.brokerAddrTable
-    if group in info.missing or (force and group not in known and await _is_remembered(session, group)):
+    if group in info.missing or (force and group not in known and await _reports_of(session, group)):
         if not force:
             raise group_is_down(group)
         if not preview:
-            await _forget(session, group)
+            await forget_group(session, group)
         lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
         if others := ", ".join(sorted(info.missing.keys() - {group})):
             lines.append(f"{others} is down too: if a name server restarts before it returns, repeat this command")
         return lines
     if group not in known:
         raise NoRoute(f"replica group {group} does not exist", advice=f"available: {', '.join(known)}")
+    if force and await _is_missing_anywhere(session, group):
+        advice = f"run trimq broker forget {group}, which leaves its brokers running"
+        raise BadRequest(f"{group} is running, although a name server reports it as down", advice=advice)
     addresses = [address for _, address in sorted(known[group].brokerAddrs.items(), reverse=True)]  # the leader last
     stays = []
     for address in addresses:
@@ -440,23 +452,44 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     with anyio.move_on_after(UNREGISTER_S):
         while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (polls another process)
             await anyio.sleep(POLL_S)
-        if group in (await session.cluster()).missing:
-            await _forget(session, group)
+        if await _is_missing_anywhere(session, group):
+            await forget_group(session, group)
         return stays
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
 
 
-async def _is_remembered(session: Session, group: str) -> bool:
-    """Return whether any name server reports a replica group as missing, because a removal did not reach it."""
-    ext = ClusterInfoHeader(missing=True).to_ext()
+async def _is_missing_anywhere(session: Session, group: str) -> bool:
     for address in session.namesrvs:
-        response = await session.request(address, RequestCode.GET_BROKER_CLUSTER_INFO, ext)
-        if group in ClusterInfo.from_json(response.body).missing:
-            return True
+        with suppress(Disconnected):
+            if group in (await session.cluster_at(address)).missing:
+                return True
     return False
 
 
-async def _forget(session: Session, group: str) -> None:
+async def _reports_of(session: Session, group: str) -> dict[str, BrokerData]:
+    """Return the name servers that report a replica group as down, each with what it knows. All must respond."""
+    found = {address: await session.cluster_at(address) for address in session.namesrvs}
+    return {address: info.missing[group] for address, info in found.items() if group in info.missing}
+
+
+async def forget_group(session: Session, group: str) -> list[str]:
+    """Make the name servers stop reporting a replica group as down. Return those that did report it."""
+    reports, ext = await _reports_of(session, group), {"brokerName": group}
     ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # such name servers keep no record of it
+    refusal: BrokerError | None = None
     for address in session.namesrvs:
-        await session.request(address, RequestCode.FORGET_GROUP, {"brokerName": group}, ok=ok)
+        try:
+            await session.request(address, RequestCode.FORGET_GROUP, ext, ok=ok)
+        except BrokerError as error:
+            refusal = error
+    if refusal is not None:  # a broker can vouch for an admin on another machine
+        brokers = [
+            addr for each in (await session.cluster()).brokerAddrTable.values() for addr in each.brokerAddrs.values()
+        ]
+        for address in [*brokers, *(addr for each in reports.values() for addr in each.rivalAddrs or ())]:
+            with suppress(Disconnected):
+                await session.request(address, RequestCode.FORGET_GROUP, ext, ok=ok)
+                break
+        if await _reports_of(session, group):
+            raise refusal
+    return list(reports)

@@ -11,7 +11,7 @@ import anyio
 from msgspec import structs
 
 from trimq.admin.base import AdminBase
-from trimq.admin.placement import Drain, remove_group
+from trimq.admin.placement import Drain, forget_group, remove_group
 from trimq.admin.session import (
     Changes,
     Outcome,
@@ -359,6 +359,13 @@ class BrokerAdmin(AdminBase):
         Returns a line per replica with the location of its remaining files.
         """
         return await remove_group(self.session, name, force=force, preview=preview)
+
+    async def forget_replica_group(self, name: str) -> list[str]:
+        """Make the name servers forget a replica group that is down, so that other brokers can take its name.
+
+        It stops no broker. Returns the name servers that had reported it as down.
+        """
+        return await forget_group(self.session, name)
 
     async def transfer_leader(self, broker: str, node: str = "") -> None:
         """Transfer a replica group's leadership to a node, by default to the most suitable one."""

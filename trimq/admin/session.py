@@ -154,6 +154,8 @@ class Session:
     def __init__(self, client: RemotingClient, namesrv: str) -> None:
         self._client = client
         self._namesrvs = name_servers(namesrv)
+        self._silent: set[str] = set()
+        """The name servers that have failed to respond. They are tried last."""
 
     async def request(
         self, addr: str, code: int, ext: Mapping[str, str] | None = None, body: bytes = b"", *, ok: Iterable[int] = (0,)
@@ -281,12 +283,18 @@ class Session:
     ) -> Command:
         """Send a request to the first name server that responds."""
         failures: list[str] = []
-        for addr in self.namesrvs:
+        for addr in sorted(self.namesrvs, key=self._silent.__contains__):
             try:
                 return await self.request(addr, code, ext, ok=ok)
             except Disconnected as error:
+                self._silent.add(addr)
                 failures.append(error.message)
         raise no_name_server(*failures)
+
+    async def cluster_at(self, address: str) -> ClusterInfo:
+        """Return the replica groups that one name server knows, including those that are down."""
+        ext = ClusterInfoHeader(missing=True).to_ext()
+        return ClusterInfo.from_json((await self.request(address, RequestCode.GET_BROKER_CLUSTER_INFO, ext)).body)
 
     async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
         """Return all replica groups and their addresses. Raises `NoRoute` if the named cluster does not exist.

@@ -744,6 +744,13 @@ class Admin:
         """
         return self._portal.call(partial(self._inner.remove_replica_group, name, force=force, preview=preview), timeout)
 
+    def forget_replica_group(self, name: str, *, timeout: float | None = None) -> list[str]:
+        """Make the name servers forget a replica group that is down, so that other brokers can take its name.
+
+        It stops no broker. Returns the name servers that had reported it as down.
+        """
+        return self._portal.call(partial(self._inner.forget_replica_group, name), timeout)
+
     def transfer_leader(self, broker: str, node: str = "", *, timeout: float | None = None) -> None:
         """Transfer a replica group's leadership to a node, by default to the most suitable one."""
         self._portal.call(partial(self._inner.transfer_leader, broker, node), timeout)

@@ -377,6 +377,22 @@ def delete(group: str, force: bool, directory: Path, dry_run: bool, yes: bool, n
 
 
 @command.command()
+@_name
+@common_options
+@with_admin
+async def forget(admin: Admin, group: str, as_json: bool) -> None:
+    """Release the name of a replica group that is down.
+
+    The name servers stop reporting it, and accept other brokers under its name. No running broker is affected.
+    """
+    servers = await admin.forget_replica_group(group)
+    if as_json:
+        print_json({"group": group, "name_servers": servers})
+    else:
+        echo(f"{', '.join(servers)} forgot {group}" if servers else f"no name server reports {group} as down")
+
+
+@command.command()
 @click.option("-c", "--cluster", help="Cluster name. Required if the name server has several clusters.")
 @common_options
 @with_admin

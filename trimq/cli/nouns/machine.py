@@ -63,6 +63,8 @@ class _Change:
         directory, found = self.directory(), await self.machines.find(name)
         node = directory.node_of(name) if found is None else found.node
         if host := next((each for each in directory.hosts if node and directory.node_of(each) == node), None):
+            if found is not None and (other := await self.machines.find(host)) and other.host != found.host:
+                return found  # of another replica group, with the same node id
             found = found or await self.machines.find(node)
             if found is not None and found.is_running and name == host and _are_other_addresses(host, found.host):
                 raise BadRequest(
@@ -84,7 +86,17 @@ class _Change:
             raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
         return machine
 
+    async def require_current_directory(self) -> None:
+        """Raise `BadRequest` if a machine was added with another copy, because this one would drop its name server."""
+        directory, leaders = self.directory(), (await self.admin.session.leaders()).values()
+        listed = (await self.admin.replica_config(next(iter(leaders)))).get("clusterNamesrvAddr", "")
+        for host in (each.rpartition(":")[0].strip("[]") for each in listed.split(";") if each):
+            if host not in directory.hosts and not directory.node_of(host):
+                advice = "use the copy with which it was added"
+                raise BadRequest(f"{self._path} is out of date: it lacks the machine {host}", advice=advice)
+
     async def add(self, hosts: Sequence[str], groups: Sequence[str]) -> None:
+        await self.require_current_directory()
         directory, members = self.directory(), await self.machines.all()
         for member in members:
             if member.node in hosts and member.host != member.node:
@@ -108,6 +120,7 @@ class _Change:
             await self._record(directory, list(dict.fromkeys([*directory.hosts, host])))
 
     async def remove(self, name: str) -> None:
+        await self.require_current_directory()
         directory = self.directory()
         if (machine := await self.find(name)) is not None:
             await self.machines.remove(machine)
