@@ -34,6 +34,7 @@ from broker.cluster.catalog.reconciling import LoginGuard, Reconciler
 from broker.cluster.catalog.requests import CatalogRequests
 from broker.cluster.catalog.sources import CatalogSources
 from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster.forgetting import ForgetRelay
 from broker.cluster.idempotency.keys import Keys
 from broker.cluster.idempotency.placement import Placements
 from broker.cluster.idempotency.sends import OnceProcessor
@@ -347,6 +348,7 @@ class Wiring:
         config, state, admission, replicator = self.config, self.state, self.admission, self.replicator
         access = self.access
         add, registration = self._add, self.registration
+        add(ForgetRelay(registration))
         kinds = TopicKinds(config, admission, registration)
         catalog = Catalog(config, state, admission, replicator, self.subscriptions, peers, kinds)
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "catalog")

@@ -520,6 +520,8 @@ class RouteTable:
             group.topics_version = None
         if not group.replicas:
             del self._groups[group.name]
+        has_data = any(each.lineage or each.broker_id == LEADER_ID for each in group.replicas.values())
+        if not group.replicas or (replica.lineage and not has_data):
             addrs = {replica.broker_id: replica.addr}
             gone = MissingGroup(group.name, group.cluster, addrs, group.topics.queues, now, group.wiped)
             known = self._missing.get(group.name, gone)

@@ -46,8 +46,6 @@ from broker.metadata.ops import Op, TopicPut
 from broker.metadata.row_kinds import CATALOG_STATE, OTHER_GROUPS, CatalogState
 from broker.metadata.state import GroupState
 from broker.replication.base import Replicator, RoleEvent
-from broker.server.request import Request
-from broker.server.routes import Needs, route
 from broker.topics.keys import mark_old_topics
 from broker.topics.mapping_forms import any_mapped
 from trimq.errors import TrimqError
@@ -630,19 +628,16 @@ class Registration(Component):
                 log.debug("name server does not respond", extra={"namesrv": address, "error": str(error)})
         return None
 
-    @route(RequestCode.FORGET_GROUP, needs=Needs.NOTHING, destructive=True)
-    async def forget_group(self, request: Request) -> bytes:
-        """Pass the request on to the name servers, which know no accounts. The caller checks the effect."""
-        ext = {"brokerName": request.ext.get("brokerName", "")}
+    async def send_to_all(self, command: Command) -> None:
+        """Send a request to every name server, and wait briefly for the responses, which are ignored."""
 
-        async def pass_on(address: str) -> None:
+        async def send(address: str) -> None:
             with trio.move_on_after(CALL_S / 2), suppress(TrimqError):
-                await self._client.invoke(address, Command(code=RequestCode.FORGET_GROUP, ext=ext))
+                await self._client.invoke(address, command)
 
         async with trio.open_nursery() as nursery:
             for address in self._servers:
-                nursery.start_soon(pass_on, address)
-        return request.success()
+                nursery.start_soon(send, address)
 
     async def unregister(self) -> None:
         """Unregister from all name servers before the replica stops, waiting at most a second."""

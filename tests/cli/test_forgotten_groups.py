@@ -1,5 +1,6 @@
 """A replica group that is down while the name server restarts."""
 
+import json
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -74,6 +75,9 @@ async def with_a_stray(monkeypatch, clock):
             login = {"TRIMQ_USER": KEY.user, "TRIMQ_SECRET": KEY.secret}
             site = Site(world, cluster, clock, trio.CancelScope(), {"NAMESRV_ADDR": SERVER, **login})
             await trio.sleep(10)
+            secret = json.loads(await site.succeed("account create root --admin --json"))["secret"]
+            login = {"TRIMQ_USER": "root", "TRIMQ_SECRET": secret}
+            site = Site(world, cluster, clock, trio.CancelScope(), {"NAMESRV_ADDR": SERVER, **login})
             await site.succeed("send jobs one")
             await site.succeed(f"broker set clusterNamesrvAddr {servers[1]}")
             await trio.sleep(5)

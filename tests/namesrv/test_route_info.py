@@ -357,8 +357,9 @@ def test_a_refused_log_does_not_get_the_name_during_an_outage() -> None:
     assert table.register(stray, conn_id=2, now=0).accepted
 
 
-def test_an_empty_broker_elsewhere_does_not_hide_an_outage() -> None:
-    table = reported(RouteTable(), replace(reg(term=2), lineage=1))
+@pytest.mark.parametrize("came_before", [False, True])
+def test_an_empty_broker_elsewhere_does_not_hide_an_outage(came_before: bool) -> None:
+    table = reported(RouteTable(), replace(reg(term=2), lineage=1), *[reg("other:1", 1)] * came_before)
     table.connection_closed(1, now=0)
     assert table.register(reg("other:1", 1), conn_id=2, now=0).accepted
     assert [group.name for group in table.missing()] == ["broker-a"]
