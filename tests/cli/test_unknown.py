@@ -57,6 +57,7 @@ NAME_SERVER_ONLY = {
     "admin getNamesrvConfig": "",
     "admin wipeWritePerm": "-b broker-b",
     "admin addWritePerm": "-b broker-b",
+    "broker forget": "unused",
 }
 """Commands served by name servers, which have no accounts: routes are public, and changes must come from their host."""
 
@@ -389,7 +390,7 @@ async def test_an_account_is_disabled_wherever_possible_but_gets_no_secret_that_
 
 WITHOUT_ARGUMENTS = (
     "list_topics topic_totals list_groups group_summaries all_lags producers transactions dead_letter_queues clean_up"
-    " accounts audit"
+    " accounts audit deleted_groups"
 )
 OF_A_TOPIC = (
     "topic_info topic_queues topic_readers topic_rate describe_topic browse put_topic update_topic purge_topic"
@@ -402,7 +403,7 @@ OF_A_GROUP = (
 OF_AN_ACCOUNT = "account quotas enable_account rotate_secret finish_rotation delete_account"
 OF_A_REPLICA = "replica_status replica_stats replica_config replica_terms replication remove_replica_group"
 OF_A_NODE = "transfer_leader promote_learner remove_replica promote_master trust_log"
-NAME_SERVER_CALLS = {"cluster", "route", "topics", "replicas", "namesrv_config", "set_writable"}
+NAME_SERVER_CALLS = {"cluster", "route", "topics", "replicas", "namesrv_config", "set_writable", "forget_replica_group"}
 ERRORS_IN_THE_RESULT = {"invoke", "diagnose", "replica_groups", "nodes"}
 
 

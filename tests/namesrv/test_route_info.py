@@ -331,6 +331,8 @@ def test_an_unrelated_log_gets_the_routes_only_after_the_replicas_of_the_present
         if conn_id == 2:
             assert table.register(reg("empty:1", 2), conn_id=4, now=0).accepted  # keeps the name registered
         table.connection_closed(conn_id, now=0)
+    assert "is down" in table.register(stray, conn_id=3, now=0).reason
+    table.forget("broker-a")
     assert table.register(stray, conn_id=3, now=0).accepted
     assert table.route("T") is None
     table.connection_closed(3, now=0)
