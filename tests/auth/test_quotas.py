@@ -97,11 +97,11 @@ async def test_kept_offsets_count_until_they_are_deleted(cluster, root, shop):
     with pytest.raises(Denied, match=r"quota of 1 groups.*--deleted"):
         await subscribe("second")
     await subscribe("first")
-    assert await shop.admin.deleted_groups() == []
+    assert await root.admin.deleted_groups() == []
     await root.admin.delete_group("first", offsets=False)
     assert await shop.admin.deleted_groups() == ["first"]
     await root.admin.delete_group("first")
-    assert await shop.admin.deleted_groups() == []
+    assert await root.admin.deleted_groups() == []
     assert [(await used(shop))[quota] for quota in ("groups", "subscriptions")] == [0, 0]
     await subscribe("second")
 

@@ -1,4 +1,4 @@
-"""A replica group that is down while the name server restarts."""
+"""Replica groups that name servers have forgotten or must forget, and what deleted consumer groups leave."""
 
 import json
 from contextlib import asynccontextmanager
@@ -52,6 +52,22 @@ async def test_an_unrelated_broker_does_not_win_its_name_by_registering_first(mo
             assert "one" in await site.succeed("consume jobs --no-follow")
             assert f"the one at {stray.ip}:10911 is not a member" in " ".join((await site.run("doctor")).stdout.split())
         await stray.stop()
+
+
+async def test_kept_offsets_are_listed_and_deleted(monkeypatch, autojump_clock):
+    world = Processes()
+    run_commands_in(world, monkeypatch, autojump_clock)
+    async with (
+        open_cluster(world=world, namesrv=(SERVER,), admin_allow=(OPERATOR,), **SLOW_TIMERS) as cluster,
+        name_server(world),
+    ):
+        site = Site(world, cluster, autojump_clock, trio.CancelScope(), {"NAMESRV_ADDR": SERVER})
+        await site.succeed("group create billing")
+        await site.succeed("group delete billing --keep-offsets --yes")
+        assert json.loads(await site.succeed("group list --deleted --json")) == [{"group": "billing"}]
+        assert "has kept its offsets" in (await site.run("group delete billing")).output
+        await site.succeed("group delete billing --yes")
+        assert json.loads(await site.succeed("group list --deleted --json")) == []
 
 
 KEY = Credentials("brokers", "a cluster key")

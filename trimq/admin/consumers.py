@@ -270,7 +270,7 @@ class GroupAdmin(AdminBase):
     async def deleted_groups(self) -> list[str]:
         """Return the deleted consumer groups that have kept their offsets. `delete_group` deletes those too."""
         found = await self.session.read_each(partial(_deleted_at, self.session))
-        return sorted({name for names in found.values() for name in names})
+        return await self._visible(sorted({name for names in found.values() for name in names}), "consumer group")
 
     async def group_info(self, name: str) -> GroupInfo:
         """Return a consumer group's main settings. Raises `NoRoute` if it does not exist."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -15,7 +16,7 @@ from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
 from trimq.cli.shared import offsets
 from trimq.cli.shared.members import list_members, show_status
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, Denied, NoRoute
 from trimq.message.names import is_derived
 from trimq.plural import plural
 
@@ -421,9 +422,13 @@ def delete(group: str, keep_offsets: bool, yes: bool, namesrv: str, as_json: boo
     """Delete a group, its offsets, retries and dead letters."""
 
     async def at_stake(admin: Admin) -> list[str]:
-        if group in await admin.deleted_groups() and all(each.name != group for each in await admin.list_groups()):
-            return [f"{group} is deleted, and has kept its offsets."]
-        await admin.group_info(group)
+        try:
+            await admin.group_info(group)
+        except NoRoute:
+            with suppress(Denied):
+                if group in await admin.deleted_groups():
+                    return [f"{group} is deleted, and has kept its offsets."]
+            raise
         lag, dead = await admin.lag(group), sum(each.total for each in await admin.dead_letter_queues(group))
         lines = [f"{group} has a lag of {plural(lag.messages, 'message')}, and {plural(dead, 'dead letter')}."]
         if connected := len({each.client_id for each in (await admin.group_members(group)).members}):
