@@ -98,6 +98,7 @@ CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
 Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
 _SetupStep: TypeAlias = Callable[[], Awaitable[bool]]
 """Returns False if it must be repeated, because a replica group is unavailable."""
+_InThread: TypeAlias = Callable[[Callable[[], object]], Awaitable[object]]
 
 F = TypeVar("F", bound=Callable[..., object])
 M = TypeVar("M", bound=Middleware)
@@ -561,9 +562,9 @@ class App:
         under_trio = sniffio.current_async_library() == "trio"
         is_task = any(handler.task for handler in group.handlers.values())
         has_threads = not all(inspect.iscoroutinefunction(handler.function) for handler in group.handlers.values())
-        in_thread: Callable[[Callable[[], object]], Awaitable[object]]
-        in_thread = partial(_call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
-        if is_task and group.options["process_s"]:
+        limit_s = group.options["process_s"] if is_task else None
+        in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
+        if limit_s:
             in_thread = self._call_timed_job
 
         async def call_handler(message: Received) -> object:
@@ -573,15 +574,15 @@ class App:
             if not inspect.iscoroutinefunction(function):
                 async with checking_calls(message):
                     with _letting_finish(_message_scope.get() or anyio.CancelScope()):
-                        return await in_thread(partial(function, *arguments, **named))
+                        return await _call_plain(partial(function, *arguments, **named), in_thread)
             result = await function(*arguments, **named)
             return await result if inspect.iscoroutine(result) else result
 
         chain: CallNext = call_handler
         for middleware in reversed(self._middleware):
             chain = partial(_call_middleware, middleware, chain)
-        if is_task and not has_threads:
-            chain = partial(_call_apart, chain)
+        if is_task:
+            chain = partial(_call_apart, chain, None if has_threads else min(limit_s or inf, CLOSE_GRACE_S))
 
         async def handle(message: Received) -> None:
             try:
@@ -619,7 +620,7 @@ class App:
         """Call a plain task. Once its message has been given up, its thread no longer counts for the concurrency."""
         await anyio.lowlevel.checkpoint_if_cancelled()
         with until_given_up():
-            return await _call_in_thread(job, anyio.CapacityLimiter(1), abandon=True)
+            return await call_in_thread(job, anyio.CapacityLimiter(1), abandon=True)
         if self._monitor is not None:
             self._monitor.thread_is_lost()
         raise TimeoutError("its thread is still running")
@@ -661,19 +662,17 @@ async def _call_middleware(middleware: Middleware, call_next: CallNext, message:
     return result
 
 
-async def _call_apart(call: CallNext, message: Received) -> object:
-    return await run_apart(partial(call, message))
+async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received) -> object:
+    return await run_apart(partial(call, message), cleanup_s)
 
 
-async def _call_in_thread(
-    handler: Callable[[], object], threads: anyio.CapacityLimiter, *, abandon: bool = False
-) -> object:
+async def _call_plain(handler: Callable[[], object], in_thread: _InThread) -> object:
     def call() -> object:
         _thread_calls.set(calls)  # in the thread's copy of the context
         return handler()
 
     calls: Calls = []
-    result = await call_in_thread(call, threads, abandon=abandon)
+    result = await in_thread(call)
     if inspect.isawaitable(result):
         result = await result
     await require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")

@@ -4,15 +4,19 @@ import asyncio  # noqa: TID251
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import wraps
 from typing import Annotated, Any
 
 import anyio
+import msgspec
 import pydantic
 import pytest
 
 from trimq import DeadLetter, RetryPolicy, Start, connect
 from trimq.app import App, JobFailed
+from trimq.client.bodies import encode_value
 from trimq.errors import BadRequest
+from trimq.tasks.arguments import Codec
 
 ONCE = {"concurrency": 1, "retry": RetryPolicy(max_attempts=1)}
 both_loops = pytest.mark.parametrize("backend", ["asyncio", "trio"])
@@ -97,6 +101,40 @@ def test_context_variables_end_with_their_job(mq, backend):
 
 
 @both_loops
+def test_so_do_those_of_middleware_around_a_plain_task(mq, backend):
+    app, user = App(mq.namesrv), ContextVar("user", default="nobody")
+
+    @app.middleware
+    async def log_in(message, call_next):
+        if "first" in message.text:
+            user.set("somebody")
+        return await call_next(message)
+
+    @app.task(**ONCE)
+    def whoami(_: str) -> str:
+        return user.get()
+
+    assert outcomes(app, whoami, "first", "second", backend=backend) == ["somebody", "nobody"]
+
+
+@both_loops
+def test_an_async_task_under_a_plain_decorator_is_cancelled_too(mq, backend):
+    app, ended = App(mq.namesrv), []
+
+    async def sleep(seconds: float) -> int:
+        try:
+            await anyio.sleep(seconds)
+        except anyio.get_cancelled_exc_class():
+            ended.append("cancelled")
+            raise
+        return 1
+
+    task = app.task(timeout=1, **ONCE)(wraps(sleep)(lambda seconds: sleep(seconds)))
+    assert outcomes(app, task, 1.5, backend=backend) == ["in its handler for more than 1 s"]
+    assert ended == ["cancelled"]
+
+
+@both_loops
 def test_a_job_is_cancelled_at_its_timeout_and_under_asyncio_can_await_its_cleanup(mq, backend):
     app, cleaned = App(mq.namesrv), []
 
@@ -148,12 +186,18 @@ class Line:
     count: pydantic.PositiveInt
 
 
-class Cat(pydantic.BaseModel):
-    lives: int
+@pydantic.dataclasses.dataclass
+class Scan:
+    image: bytes
 
 
-class Dog(pydantic.BaseModel):
-    tricks: int
+class Card(pydantic.BaseModel):
+    cents: int = pydantic.Field(0, serialization_alias="amountCents")
+    note: str | None = pydantic.Field(None, exclude=True)
+
+
+class Point(msgspec.Struct):
+    x: int
 
 
 @pytest.mark.parametrize(
@@ -161,8 +205,14 @@ class Dog(pydantic.BaseModel):
     [
         (pydantic.PositiveInt, 5, -5),
         (list[Annotated[int, pydantic.Field(gt=0)]] | None, [5], [-5]),
-        (list[Line], [Line(1)], [{"count": -1}]),
-        (Cat | Dog, Dog(tricks=1), {}),
+        (Line, Line(1), {"count": -1}),
+        (Annotated[bytes, pydantic.Field(max_length=5)], b"hello", b"goodbye"),
+        (Annotated[list[Card], pydantic.Field(min_length=1)], [Card(cents=5)], []),
+        (Annotated[list[Point], pydantic.Field(min_length=1)], [Point(1)], []),
+        (Scan, Scan(b""), Scan(b"hello")),
+        (Card, Card(cents=5), Card(cents=5, note="not sent")),
+        (list[bytes], [b"abc"], ["abcd"]),
+        (tuple[bytes, Any], (b"abc", "abc"), (b"abc", b"abc")),
         (str, "abc", b"abc"),
         (Any, {"file": "abc"}, {"file": b"abc"}),
         (bytes, b"abc", "abcd"),
@@ -174,6 +224,7 @@ def test_an_argument_that_would_change_or_breaks_a_constraint_is_refused(kind, v
 
     take.__annotations__ = {"value": kind}
     task = App().task(take)
+    assert Codec(kind).decode(encode_value(valid)) == valid
     task.message(valid)
     with pytest.raises(BadRequest, match="cannot send task take"):
         task.message(invalid)

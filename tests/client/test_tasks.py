@@ -72,6 +72,18 @@ async def test_jobs_sent_before_the_first_worker_run_and_return_typed_results(cl
     assert {each.retention.until_done for each in (await mq.admin.topic_info("bill")).brokers.values()} == {True}
 
 
+@in_cluster(auto_create_topic=False)
+async def test_a_worker_creates_the_results_topic_again(cluster, mq):
+    app, bill, billed = shop(cluster.connect, concurrency=1)
+    async with app.open():
+        await result_of(await bill.send(0))
+        await mq.admin.delete_topic("bill-results")
+        for number in 1, 2:
+            await bill.send(number)
+        await trio.sleep(60)
+    assert sorted(billed) == [0, 1, 2]
+
+
 @patch("broker.store.age_clock.DOUBT_MS", 30_000)  # after an outage, a broker doubts its clock for a day
 @in_cluster(groups=1, retention_s=72 * 3600)
 async def test_jobs_wait_a_month_for_their_first_worker_on_a_nearly_full_disk(cluster, mq):

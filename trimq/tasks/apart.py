@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable
 import anyio
 import sniffio
 
-from trimq.client.handlers import CLOSE_GRACE_S
-
 __all__ = ["run_apart"]
 
 
@@ -43,27 +41,29 @@ class _Attempt:
         return self._result
 
 
-async def run_apart(work: Callable[[], Awaitable[object]]) -> object:
-    """Await `work` in a new task. If that returns although it was cancelled, its result counts."""
+async def run_apart(work: Callable[[], Awaitable[object]], cleanup_s: float | None) -> object:
+    """Await `work` in a new task. If that returns although it was cancelled, its result counts.
+
+    With `cleanup_s`, asyncio cancels it in its own way. Work that waits for a thread needs AnyIO's shields instead.
+    """
     attempt = _Attempt(work)
-    if sniffio.current_async_library() == "asyncio":
-        await _run_in_asyncio(attempt)
+    if cleanup_s is not None and sniffio.current_async_library() == "asyncio":
+        await _run_in_asyncio(attempt, cleanup_s)
     else:
-        await _run_in_trio(attempt)
+        await _run_in_task_group(attempt)
     return attempt.outcome()
 
 
-async def _run_in_trio(attempt: _Attempt) -> None:
-    import trio
-
+async def _run_in_task_group(attempt: _Attempt) -> None:
     try:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(attempt.run)
-    except* trio.Cancelled:
-        pass
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(attempt.run)
+    except anyio.get_cancelled_exc_class():
+        if attempt.is_cancelled:
+            raise
 
 
-async def _run_in_asyncio(attempt: _Attempt) -> None:
+async def _run_in_asyncio(attempt: _Attempt, cleanup_s: float) -> None:
     """A cancellation reaches the job once, so that it can await its cleanup. Only later is every `await` cancelled."""
     last_resort = anyio.CancelScope()
 
@@ -77,7 +77,7 @@ async def _run_in_asyncio(attempt: _Attempt) -> None:
     except asyncio.CancelledError:
         task.cancel()
         with anyio.CancelScope(shield=True):
-            await asyncio.wait([task], timeout=CLOSE_GRACE_S)
+            await asyncio.wait([task], timeout=cleanup_s)
             last_resort.cancel()
             await asyncio.wait([task])
         if attempt.is_cancelled:

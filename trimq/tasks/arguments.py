@@ -5,10 +5,11 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import is_dataclass
+from contextlib import contextmanager
+from dataclasses import fields, is_dataclass
+from decimal import Decimal
 from importlib import import_module
-from types import UnionType
-from typing import Any, Union, cast, get_args, get_origin
+from typing import Any, get_args
 
 import msgspec
 
@@ -17,12 +18,13 @@ from trimq.client.model import InvalidBody, Received, Retry
 from trimq.errors import BadRequest
 from trimq.tasks.resources import Resources, annotations_of, injected
 
-__all__ = ["Arguments", "refuse_lossy", "refuse_recoded", "validating_decoder"]
+__all__ = ["Arguments", "Codec"]
 
+_BYTES = bytes | bytearray | memoryview
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def refuse_lossy(value: object, encoded: bytes) -> None:
+def _refuse_lossy(value: object, encoded: bytes) -> None:
     """Raise `TypeError` if a value has a part that its JSON replaces by another valid value."""
     is_masked = b'"**********"' in encoded
     for part in _all_parts(value) if is_masked or b"null" in encoded else ():
@@ -32,16 +34,28 @@ def refuse_lossy(value: object, encoded: bytes) -> None:
             raise TypeError(f"a {type(part).__name__} would be sent as asterisks")
 
 
-def refuse_recoded(value: object, decoded: object) -> None:
-    """Raise `TypeError` if bytes have become text, or the reverse. JSON holds bytes as Base64, and does not say so."""
+def _refuse_changed(value: object, decoded: object) -> None:
+    """Raise `TypeError` if a part of a value has not survived JSON. A conversion to its annotated type is no change."""
+    pending = [(value, decoded)]
+    while pending:
+        sent, arrived = pending.pop()
+        if isinstance(sent, _BYTES) != isinstance(arrived, _BYTES):
+            raise TypeError("bytes and text would be confused, because JSON holds bytes as Base64: annotate the type")
+        is_comparable = type(sent) is type(arrived) and isinstance(sent, bytes | str | int | float | Decimal)
+        if (is_comparable or arrived is None) and sent is not arrived and (arrived is None or sent != arrived):
+            raise TypeError(f"a value of type {type(sent).__name__} would not arrive as it was sent")
+        pending += _pairs_of(sent, arrived)
 
-    def has_bytes(whole: object) -> bool:
-        return any(isinstance(part, bytes | bytearray | memoryview) for part in _all_parts(whole))
 
-    if has_bytes(value) and not has_bytes(decoded):
-        raise TypeError("bytes would arrive as Base64 text: annotate them as bytes")
-    if isinstance(value, str) and isinstance(decoded, bytes | bytearray):
-        raise TypeError("expected bytes, got text")
+def _pairs_of(sent: Any, arrived: Any) -> Iterable[tuple[object, object]]:
+    """Return the corresponding parts of a value and its copy, as far as they can be told."""
+    if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple):
+        return zip(sent, arrived, strict=False)
+    if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
+        return [(part, arrived[key]) for key, part in sent.items() if key in arrived]
+    if isinstance(arrived, Mapping):
+        return [(getattr(sent, name), arrived[name]) for name in _fields_of(sent) if name in arrived]
+    return [(getattr(sent, name), getattr(arrived, name)) for name in _fields_of(arrived) if hasattr(sent, name)]
 
 
 def _all_parts(value: object) -> Iterator[object]:
@@ -53,37 +67,53 @@ def _all_parts(value: object) -> Iterator[object]:
             pending += _parts_of(part)
 
 
-def validating_decoder(kind: Any) -> Callable[[bytes], Any]:
-    """Return the decoder of an argument or result. Raises `BadRequest` or `TypeError` if JSON cannot hold the type."""
-    if not _needs_pydantic(kind):
-        check_decodable(kind)
-        return decoder(kind)
-    try:
-        return cast(Callable[[bytes], Any], import_module("pydantic").TypeAdapter(kind).validate_json)
-    except ImportError:
-        raise BadRequest("its constraints need pydantic", advice="install that, or use msgspec.Meta") from None
-
-
-def _needs_pydantic(kind: Any) -> bool:
-    """Return whether a generic type has parts that msgspec would refuse, or would not validate."""
-    parts, metadata = get_args(kind), getattr(kind, "__metadata__", ())
-    if any(type(each).__module__.startswith(("pydantic", "annotated_types")) for each in metadata):
-        return True
-    models = [each for each in parts if hasattr(each, "__pydantic_validator__")]
-    if any(map(is_dataclass, models)) or (len(models) > 1 and get_origin(kind) in (Union, UnionType)):
-        return True
-    return any(map(_needs_pydantic, parts))
-
-
 def _parts_of(value: Any) -> Iterable[object]:
     if isinstance(value, Mapping):
         return value.values()
     if isinstance(value, list | tuple | set | frozenset):
         return value
-    fields = ("__dataclass_fields__", "__struct_fields__", "model_fields")
-    names = next((getattr(type(value), name) for name in fields if hasattr(type(value), name)), ())
-    names = names or [each.name for each in getattr(type(value), "__attrs_attrs__", ())]
-    return [getattr(value, name, None) for name in names]
+    return [getattr(value, name, None) for name in _fields_of(value)]
+
+
+def _fields_of(value: object) -> Iterable[str]:
+    kind: Any = type(value)
+    if is_dataclass(kind):
+        return [each.name for each in fields(kind)]
+    names = getattr(kind, "__struct_fields__", None) or getattr(kind, "model_fields", None)
+    return names or [each.name for each in getattr(kind, "__attrs_attrs__", ())]
+
+
+class Codec:
+    """Reads an argument or a result. Raises `BadRequest` or `TypeError` if JSON cannot hold its type."""
+
+    def __init__(self, kind: Any) -> None:
+        check_decodable(kind)
+        self._decode = decoder(kind)
+        self._constrain: Callable[[object], Any] = lambda value: value
+        if _has_constraints(kind):  # msgspec ignores pydantic's
+            try:
+                pydantic = import_module("pydantic")
+            except ImportError:
+                raise BadRequest("its constraints need pydantic", advice="install that, or use msgspec.Meta") from None
+            validate = pydantic.TypeAdapter(tuple[kind], config={"arbitrary_types_allowed": True}).validate_python
+            self._constrain = lambda value: validate((value,))[0]
+
+    def decode(self, encoded: bytes) -> Any:
+        """Raises `ValueError` for an invalid value."""
+        return self._constrain(self._decode(encoded))
+
+    def check(self, value: object, encoded: bytes) -> None:
+        """Raise `ValueError` or `TypeError` unless the value would arrive, and be the same."""
+        _refuse_lossy(value, encoded)
+        _refuse_changed(value, decoded := self._decode(encoded))
+        self._constrain(decoded)
+
+
+def _has_constraints(kind: Any) -> bool:
+    metadata = getattr(kind, "__metadata__", ())
+    if any(type(each).__module__.startswith(("pydantic", "annotated_types")) for each in metadata):
+        return True
+    return any(map(_has_constraints, get_args(kind)))
 
 
 class Arguments:
@@ -96,20 +126,20 @@ class Arguments:
         self.returns: Any = hints.get("return", type(None))
         self.supplied: dict[str, Any] = {}
         """The types of the parameters that the worker supplies: resources, and the message."""
-        self._decoders: dict[str, Callable[[bytes], object]] = {}
+        self._codecs: dict[str, Codec] = {}
         for parameter in self._signature.parameters.values():
             kind = hints.get(parameter.name, Any)
             if kind is Received or parameter.default is injected or resources.provides(kind):
                 self.supplied[parameter.name] = kind
             else:
-                self._decoders[parameter.name] = self._decoder(parameter.name, kind)
-        sent = [each for each in self._signature.parameters.values() if each.name in self._decoders]
+                self._codecs[parameter.name] = self._codec(parameter.name, kind)
+        sent = [each for each in self._signature.parameters.values() if each.name in self._codecs]
         self._sent = self._signature.replace(parameters=sent)
         self.required = [each.name for each in sent if each.default is each.empty]
 
-    def _decoder(self, name: str, kind: Any) -> Callable[[bytes], object]:
+    def _codec(self, name: str, kind: Any) -> Codec:
         try:
-            return validating_decoder(kind)
+            return Codec(kind)
         except (BadRequest, TypeError) as error:
             advice = "use a type that JSON can hold, or declare it with @app.resource"
             reason = error.message if isinstance(error, BadRequest) else error
@@ -119,9 +149,9 @@ class Arguments:
         """Return the body of a job, if a worker would accept it. Raises `BadRequest`."""
         try:
             body, _ = encode(given := dict(self._sent.bind(*positional, **named).arguments))
-            refuse_lossy(given, body)
-            for name, decoded in self._validated(_decode_object(body)).items():
-                refuse_recoded(given[name], decoded)
+            for name, raw in _decode_object(body).items():
+                with _naming(name):
+                    self._codecs[name].check(given[name], bytes(raw))
         except (TypeError, InvalidBody) as error:
             raise BadRequest(f"cannot send task {self._name}: {error}", advice="") from None
         return body
@@ -129,7 +159,7 @@ class Arguments:
     def decode(self, message: Received, supply: Callable[[Any], object]) -> inspect.BoundArguments:
         """Return the arguments for a job. `supply` returns the resource of a type. Raises `InvalidBody` or `Retry`."""
         given = message.json(dict[str, msgspec.Raw])
-        if unknown := sorted(given.keys() - self._decoders.keys()):
+        if unknown := sorted(given.keys() - self._codecs.keys()):
             raise Retry(f"this worker's version of {self._name} has no parameter {unknown[0][:80]}")
         if missing := [name for name in self.required if name not in given]:
             raise InvalidBody(f"argument {missing[0]} is missing")
@@ -143,8 +173,14 @@ class Arguments:
     def _validated(self, given: Mapping[str, msgspec.Raw]) -> dict[str, object]:
         values = {}
         for name, raw in given.items():
-            try:
-                values[name] = self._decoders[name](bytes(raw))
-            except (ValueError, RecursionError) as error:
-                raise InvalidBody(f"argument {name}: {explain(error)}") from error
+            with _naming(name):
+                values[name] = self._codecs[name].decode(bytes(raw))
         return values
+
+
+@contextmanager
+def _naming(argument: str) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, RecursionError) as error:
+        raise InvalidBody(f"argument {argument}: {explain(error)}") from error

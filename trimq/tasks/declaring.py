@@ -18,7 +18,6 @@ from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
-from trimq.tasks.arguments import refuse_lossy, refuse_recoded
 from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 from trimq.wire.codes import RequestCode
@@ -105,7 +104,7 @@ class TaskWorker:
     def __init__(self, task: Definition, client: Client) -> None:
         self._task = task
         self._client = client
-        self._results = ResultWriter(client, task.settings.results_topic)
+        self._results = ResultWriter(client, task.results_topic_in(client))
 
     @staticmethod
     def needed_rights(task: Definition) -> Iterator[tuple[str, str]]:
@@ -154,8 +153,7 @@ class TaskWorker:
         owner_of(job).lift_time_limit()
         try:
             value = encode_value(result)
-            refuse_lossy(result, value)
-            refuse_recoded(result, self._task.decode_result(value))
+            self._task.result_codec.check(result, value)
             outcome = Outcome(value=msgspec.Raw(value))
         except Exception as error:  # a validator may raise anything, and the job must not run again
             reason = error.message if isinstance(error, BadRequest) else explain(error) or type(error).__name__

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -12,6 +13,7 @@ from trimq.client.model import Message
 from trimq.client.timing import Backoff
 from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.logs import library_log
+from trimq.tasks.topics import DeclaredTopic
 from trimq.wire.reasons import Reason
 
 __all__ = ["Failed", "JobFailed", "Outcome", "ResultWriter", "result_message"]
@@ -54,9 +56,10 @@ def result_message(topic: str, job: str, outcome: Outcome) -> Message:
 class ResultWriter:
     """Stores the results of one task, in one worker."""
 
-    def __init__(self, client: Client, topic: str) -> None:
+    def __init__(self, client: Client, topic: DeclaredTopic) -> None:
         self._client = client
-        self._topic = topic
+        self._declared = topic
+        self._topic = topic.name
         self._is_full = False
 
     async def store(self, job: str, outcome: Outcome) -> None:
@@ -84,4 +87,6 @@ class ResultWriter:
                     return
                 else:
                     log.warning("cannot store the result of a job, will retry", extra=facts)
+                    with suppress(TrimqError):
+                        await self._declared.declare()  # it may have been deleted
             await anyio.sleep(backoff.next_s())

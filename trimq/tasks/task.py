@@ -17,7 +17,7 @@ from trimq.client.model import Message, MessageFields, Receipt
 from trimq.client.unawaited import noted
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
-from trimq.tasks.arguments import Arguments, validating_decoder
+from trimq.tasks.arguments import Arguments, Codec
 from trimq.tasks.resources import Resources
 from trimq.tasks.results import JobFailed, Outcome, result_message
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
@@ -100,13 +100,13 @@ class Definition:
         returns, chosen = self.arguments.returns, self.settings.results
         if (returns is type(None) and chosen is None) or chosen is False:
             return False
-        validating_decoder(returns)
+        Codec(returns)
         return True
 
     @cached_property
-    def decode_result(self) -> Callable[[bytes], Any]:
+    def result_codec(self) -> Codec:
         is_annotated = inspect.signature(self.function).return_annotation is not inspect.Signature.empty
-        return validating_decoder(self.arguments.returns if is_annotated else Any)
+        return Codec(self.arguments.returns if is_annotated else Any)
 
     def topic_in(self, client: Client) -> DeclaredTopic:
         topics, settings = client.instance.feature(_ClientState).topics, self.settings
@@ -154,7 +154,7 @@ class Definition:
         if (error := outcome.error) is not None:
             raise JobFailed(f"job {job} of {self.name} failed: {error.reason}", id=job, error_type=error.type)
         try:
-            return self.decode_result(bytes(outcome.value))
+            return self.result_codec.decode(bytes(outcome.value))
         except Exception as invalid:  # a validator may raise anything
             raise BadRequest(f"the result of job {job} has another type: {explain(invalid)}") from invalid
 

@@ -40,6 +40,7 @@ class DeclaredTopic:
     def __init__(self, client: Client, spec: TopicSpec) -> None:
         self._client = client
         self._spec = spec
+        self.name = spec.name
         self._exists = False
         self._lock = anyio.Lock()
         self._checked: dict[str, float] = {}
@@ -56,8 +57,9 @@ class DeclaredTopic:
         """Create or update the topic. Return False if a replica group was unavailable. Raises `TrimqError`."""
         spec, instance = self._spec, self._client.instance
         with self._explained():
-            route = await instance.routes.refresh(spec.name) or await instance.routes.confirm_missing(spec.name)
-            if route is None:
+            if await instance.namesrv.route(spec.name) is None:  # the cached route outlives a deletion
+                await instance.routes.confirm_missing(spec.name)
+            if (route := await instance.namesrv.route(spec.name)) is None:
                 options = {"priority": spec.has_priorities, "until_done": spec.kept_for is not None}
                 await self._client.admin.create_topic(spec.name, queues=spec.queues, groups=None, **options)
                 route = await instance.routes.route(spec.name)
