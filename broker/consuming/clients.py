@@ -9,7 +9,8 @@ heartbeat, the leader also creates the group and its retry topic, which the clie
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import datetime
 
 import trio
@@ -94,6 +95,8 @@ class ClientProcessor(Component):
         self._members = members
         self._notices = notices
         self._name_servers = name_servers
+        self._departures: dict[ClientLink, list[list[str]]] = {}
+        """For each heartbeat that is waiting, the consumer groups that its connection has left meanwhile."""
         self._state.on_accounts.append(self._evict_unauthorised)
 
     @route(RequestCode.HEART_BEAT, pool="client", needs=Needs.NOTHING, right=HEARTBEAT)
@@ -107,7 +110,9 @@ class ClientProcessor(Component):
         self._check_totals(request.reply, data)
         for each in data.consumerDataSet:
             self._check(each)
-        known, refusals = await self._within_quotas(data)
+        with self._noting_departures(request.reply) as left:
+            known, refusals = await self._within_quotas(data)
+        known = [each for each in known if each.groupName not in left]
         if request.reply.closed:
             return request.success()  # the connection has closed, so nothing would ever unregister the client
         self._check_totals(request.reply, data)  # other heartbeats may have been recorded in the meantime
@@ -135,6 +140,16 @@ class ClientProcessor(Component):
             ext = {**response.to_ext(), **first.ext, "refusedGroups": ",".join(refusals)}
             raise Refused(first.code, first.remark, ext)
         return request.success(response.to_ext())
+
+    @contextmanager
+    def _noting_departures(self, link: ClientLink) -> Iterator[list[str]]:
+        left: list[str] = []
+        self._departures.setdefault(link, []).append(left)
+        try:
+            yield left
+        finally:
+            if others := [each for each in self._departures.pop(link) if each is not left]:
+                self._departures[link] = others
 
     async def _within_quotas(self, data: HeartbeatData) -> tuple[list[ConsumerData], dict[str, Refused]]:
         """Return the consumers to register, and the groups over a quota or limit. These do not affect the others."""
@@ -271,6 +286,8 @@ class ClientProcessor(Component):
             request.reply, consumer_group=header.consumer_group, producer_group=header.producer_group
         )
         if header.consumer_group:
+            for left in self._departures.get(request.reply, ()):
+                left.append(header.consumer_group)
             # Replicas forward departures as oneway requests, whereas clients expect a response.
             self._members.left(
                 header.consumer_group,

@@ -162,6 +162,15 @@ def test_a_full_quota_in_a_replica_group_stops_no_consumer_that_does_not_read_th
     scenario()
 
 
+@with_quotas(subscriptions=0)
+async def test_a_refused_consumer_is_no_member(cluster, root, shop):
+    with pytest.raises(Denied, match="quota of 0 subscriptions"):
+        async with shop.subscribe("jobs", group="g"):
+            pass
+    await trio.sleep(2)
+    assert (await root.admin.group_members("g")).members == []
+
+
 @with_quotas(subscriptions=1)
 async def test_a_subscription_counts_again_when_a_running_member_brings_its_group_back(cluster, root, shop):
     async with shop.subscribe("jobs", group="g", start=Start.FIRST) as jobs, trio.open_nursery() as nursery:
