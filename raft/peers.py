@@ -75,6 +75,9 @@ class PeerDirectory:
         self._settings = settings
         self._transport = transport
         self._ids: dict[Address, NodeId] = {}
+        self._configured = {Address.parse(peer.address): peer.id for peer in settings.peers if peer.address}
+        self._moved: dict[Address, NodeId] = {}
+        """The members that have answered at their configured address, where the log lists another."""
         self._links: dict[NodeId, PeerLink] = {}
         self._invited: dict[NodeId, Member] = {}
 
@@ -124,6 +127,7 @@ class PeerDirectory:
         for member in (*self._settings.peers, *self._invited.values(), *self.all, *later):
             if member.address:
                 addresses[Address.parse(member.address)] = member.id
+        addresses |= {address: node for address, node in self._moved.items() if self.member(node) is not None}
         self._ids = addresses
         own = self._settings.node_id
         links = {node: self._transport.link(address) for address, node in addresses.items() if node != own}
@@ -133,7 +137,8 @@ class PeerDirectory:
             if addresses.get(link.address) == node and self.connected(node)
         }
         # Exclude this replica by id, because the log may list an old address of it that another node now uses.
-        self._transport.set_peers(self._settings.group, [at for at, node in addresses.items() if node != own])
+        others = {at: None for at, node in (*addresses.items(), *self._configured.items()) if node != own}
+        self._transport.set_peers(self._settings.group, list(others))
 
     def reintroduce(self) -> None:
         """Resend this replica's hello on every link, because it has changed."""
@@ -205,11 +210,12 @@ class PeerDirectory:
         expected = self._ids.get(address)
         if expected is None:
             return Mismatch("peer address", f"{address} is not a member of the group")
+        has_moved = expected != peer.node_id == self._configured.get(address) and self.member(peer.node_id) is not None
         mismatch = check_identity(
             cluster=self._settings.cluster,
             group=self._settings.group,
             me=me,
-            expected=expected,
+            expected=peer.node_id if has_moved else expected,
             membership=self._newest,
             peer_cluster=cluster,
             peer_group=group,
@@ -217,6 +223,9 @@ class PeerDirectory:
         )
         if mismatch is not None:
             return mismatch
+        if has_moved:
+            self._moved[address] = peer.node_id
+            self._look_up()
         self.introductions[peer.node_id] = peer
         if self._links[peer.node_id].address != address and not self.connected(peer.node_id):
             self._links[peer.node_id] = self._transport.link(address)

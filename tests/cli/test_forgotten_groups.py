@@ -110,7 +110,7 @@ async def test_the_name_that_a_stopped_stray_holds_is_released_as_the_doctor_say
         assert "trimq broker forget broker-a" in " ".join((await site.run(f"doctor {both}")).stdout.split())
         if first == 0:
             assert "is running" in (await site.run(f"broker delete broker-a --force --yes {both}")).stderr
-        await site.succeed(f"broker forget broker-a {both}")
+        await site.succeed(f"broker forget broker-a --yes {both}")
         await trio.sleep(40)
         assert "broker-a" not in (await site.run(f"doctor {both}")).stdout
         assert "one" in await site.succeed(f"consume jobs --no-follow -n {servers[1]}")
@@ -131,6 +131,7 @@ async def test_it_counts_as_down_until_it_is_deleted(monkeypatch, autojump_clock
             await node.start()
         async with name_server(world):
             assert "broker-b is down" in (await site.run("doctor")).stdout
+            assert "no other broker is waiting" in (await site.run("broker forget broker-b --yes")).stderr
             await site.succeed("send jobs one")
             for partial_result in ("topic delete jobs --yes", "topic purge jobs --yes", f"backup {tmp_path}/b -t jobs"):
                 refused = await site.run(partial_result)

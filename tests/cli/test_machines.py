@@ -85,12 +85,16 @@ async def test_machines_are_added_after_an_interruption_and_removed(monkeypatch,
         assert ClusterDirectory(Path("trimq-cluster")).hosts == ["10.0.0.3", "10.0.0.4", "10.0.0.5"]
 
 
-async def test_an_outdated_copy_of_the_directory_is_refused(monkeypatch, autojump_clock, tmp_path):
+async def test_an_outdated_copy_of_the_directory_drops_no_name_server(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         shutil.copytree("trimq-cluster", "copy")
         await start_another(site)
         await site.succeed("machine add 10.0.0.4")
-        assert "it lacks the machine 10.0.0.4" in await refusal(site, "machine add 10.0.0.5 --dir copy")
+        await start_another(site)
+        await site.succeed("machine add 10.0.0.5 --dir copy")
+        await site.succeed("machine remove 10.0.0.2 --yes")
+        servers = ";".join(f"10.0.0.{number}:9876" for number in (1, 3, 4, 5))
+        assert servers in await site.succeed("broker config -k clusterNamesrvAddr --json")
 
 
 async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path):
@@ -98,7 +102,8 @@ async def test_a_dead_machine_is_replaced(monkeypatch, autojump_clock, tmp_path)
         await site.a.nodes[0].kill()
         await trio.sleep(10)
         await start_another(site)
-        await site.succeed("machine replace n0 --with 10.0.0.4")
+        steps = await site.succeed("machine replace n0 --with 10.0.0.4")
+        assert steps.index("broker-a: removed n0") < steps.index("broker-a: n3 is a voter"), "never three of four"
         assert await voters(site) == ["n1", "n2", "n3"]
 
 

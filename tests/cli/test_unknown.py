@@ -57,7 +57,7 @@ NAME_SERVER_ONLY = {
     "admin getNamesrvConfig": "",
     "admin wipeWritePerm": "-b broker-b",
     "admin addWritePerm": "-b broker-b",
-    "broker forget": "unused",
+    "broker forget": "unused --yes",
 }
 """Commands served by name servers, which have no accounts: routes are public, and changes must come from their host."""
 

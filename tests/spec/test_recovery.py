@@ -119,6 +119,22 @@ async def test_a_group_moves_to_new_addresses_with_all_its_members(sim):
 
 
 @in_cluster
+async def test_two_members_swap_their_addresses(sim):
+    async with sim.client() as mq:
+        await mq.send("jobs", "before")
+        await kill_all(sim)
+        _, one, other = sim.nodes
+        one.ip, other.ip = other.ip, one.ip
+        peers, config = tuple(Peer(node.name, node.ip, PEER_PORT) for node in sim.nodes), SimNode.config
+        with patch.object(SimNode, "config", lambda node, group: replace(config(node, group), peers=peers)):
+            await sim.heal()
+            await mq.send("jobs", "after")
+            await sim.nodes[0].kill()
+            await mq.send("jobs", "without one")
+            assert sorted(await stored(mq)) == ["after", "before", "without one"]
+
+
+@in_cluster
 async def test_a_dry_run_names_the_running_members_and_changes_nothing(sim):
     node, running, _ = sim.nodes
     await node.kill(power=True)

@@ -176,7 +176,8 @@ def _of_name_server(
     others = [
         each for other in tables.values() if isinstance(other, ClusterInfo) for each in other.brokerAddrTable.values()
     ]
-    for name in sorted(table.missing.keys() - first.missing.keys()):
+    leaderless = {name for name, group in first.brokerAddrTable.items() if not leader_of(group)}
+    for name in sorted(table.missing.keys() - first.missing.keys() - leaderless):
         yield Finding(
             f"name server {address} reports {name} as down",
             "another name server does not, so clients get inconsistent routes",

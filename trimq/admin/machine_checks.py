@@ -104,8 +104,9 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
             seen = f"it was set {'ahead' if moved > 0 else 'back'} by {abs(moved) / 1000:,.0f} s in the last 15 minutes"
-            is_right = abs(machine.ahead_ms - usual) <= CLOCK_MS and abs(machine.ahead_ms) <= CLOCK_MS
-            advice = "it is right now: if you have corrected it, this finding ends by itself" if is_right else set_clock
+            advice = (
+                "check it with chronyc tracking, and synchronize it with NTP; if that jump was the correction, wait"
+            )
             yield Finding(f"the clock of {machine.name} jumped", seen, advice)
         elif abs(machine.ahead_ms - usual) > CLOCK_MS:
             apart = machine.ahead_ms - usual

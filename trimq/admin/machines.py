@@ -13,10 +13,9 @@ from typing import Final
 import anyio
 
 from trimq.admin.replica_groups import LAG_BYTES, BrokerAdmin, GroupReport, own_status
-from trimq.admin.session import ChangeFailed, in_parallel
+from trimq.admin.session import ChangeFailed, in_parallel, leader_of
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.wire.body.group import ReplicaStatus
-from trimq.wire.body.route import ClusterInfo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
 
@@ -41,6 +40,9 @@ class Machine:
     @property
     def is_running(self) -> bool:
         return any((group.replicas or {})[self.node].pid for group in self.groups)
+
+    def is_in(self, group: str) -> bool:
+        return any(each.name == group for each in self.groups)
 
     def __str__(self) -> str:
         return f"{self.node} at {self.host}" if self.host else self.node
@@ -74,14 +76,17 @@ class Machines:
 
     async def wait_for_routes(self) -> None:
         """Wait until the name server in use lists every replica group that another does. It may have just started."""
-        session, known = self._admin.session, set[str]()
+        session, known, led = self._admin.session, set[str](), dict[str, int]()
 
         async def ask(address: str) -> None:
+            led[address] = -1
             with suppress(TrimqError):
-                response = await session.request(address, RequestCode.GET_BROKER_CLUSTER_INFO)
-                known.update(ClusterInfo.from_json(response.body).brokerAddrTable)
+                groups = (await session.cluster_at(address)).brokerAddrTable
+                known.update(groups)
+                led[address] = sum(leader_of(group) is not None for group in groups.values())
 
         await in_parallel(session.namesrvs, ask)
+        session.avoid(address for address, count in led.items() if count < max(led.values()))  # it may be cut off
         deadline = anyio.current_time() + SETTLE_S
         while lacking := ", ".join(sorted(known.difference((await session.cluster()).brokerAddrTable))):
             if anyio.current_time() >= deadline:
@@ -119,10 +124,11 @@ class Machines:
             return error
         return None
 
-    async def join(self, address: str, groups: Sequence[str]) -> None:
+    async def join(self, address: str, groups: Sequence[str], instead_of: Machine | None = None) -> None:
         """Make the process at a client address a voter of these replica groups, with new replicas where it has none.
 
         It also joins those for which its empty replica is waiting. A member whose store is empty is added again.
+        If `instead_of` is down, it leaves before the new voter counts, which would otherwise raise the majority.
         """
         session, host = self._admin.session, address.rpartition(":")[0]
         declared, own = await own_status(session, address)
@@ -141,7 +147,7 @@ class Machines:
                 listing = ";".join(f"{each}-{peer}" for each, peer in sorted((peers | {node: own.peer}).items()))
                 header = CreateGroupHeader(group=name, node=node, peers=listing)
                 at = (await session.request(address, RequestCode.CREATE_GROUP, header.to_ext())).ext["addr"]
-            await self._join_one(name, node, at, listed)
+            await self._join_one(name, node, at, listed, instead_of)
 
     async def refill(self, name: str) -> None:
         """Wait for a machine that has lost stores to start, and make it a voter of its replica groups again.
@@ -181,7 +187,9 @@ class Machines:
             return False
         return (declared.group, declared.answeredBy) == (group, node)
 
-    async def _join_one(self, group: str, node: str, address: str, listed: ReplicaStatus | None) -> None:
+    async def _join_one(
+        self, group: str, node: str, address: str, listed: ReplicaStatus | None, instead_of: Machine | None
+    ) -> None:
         if listed is not None and (await own_status(self._admin.session, address))[1].is_empty:
             await self._admin.remove_replica(group, node, maintenance=True)
             self._report(f"{group}: removed the lost store of {node}")
@@ -189,6 +197,8 @@ class Machines:
         if listed is None:
             await self._admin.add_replica(group, address)
             self._report(f"{group}: {node} is copying the log")
+        if instead_of is not None and (listed is None or listed.learner):
+            await self._remove_if_down(group, instead_of)
         while listed is None or listed.learner:
             try:
                 await self._admin.promote_learner(group, node, wait=PROGRESS_S)
@@ -200,6 +210,15 @@ class Machines:
                 self._report(f"{group}: {_shortcoming(now, node) or error.remark}")
         await self._wait(group, lambda now: _shortcoming(now, node))
         self._report(f"{group}: {node} is a voter")
+
+    async def _remove_if_down(self, name: str, machine: Machine) -> None:
+        (group,) = await self._admin.replica_groups(name)
+        replica = (group.replicas or {}).get(machine.node)
+        if machine.is_in(name) and replica is not None and not replica.pid and not replica.connected:
+            if group.maintenance == machine.node:
+                await self._set("maintenanceNode", "", name)
+            await self._admin.remove_replica(name, machine.node, maintenance=True)
+            self._report(f"{name}: removed {machine.node}")
 
     # --- leaving
 
@@ -231,9 +250,14 @@ class Machines:
             await self._admin.remove_replica(group.name, machine.node)
             self._report(f"{group.name}: removed {machine.node}")
 
-    async def register_with(self, name_servers: Sequence[str]) -> None:
-        """Make all brokers register with these name servers, beside those in their files."""
-        await self._set("clusterNamesrvAddr", ";".join(name_servers))
+    async def register_with(self, added: Sequence[str], removed: Collection[str] = ()) -> None:
+        """Change the name servers with which all brokers register, beside those in their files."""
+        servers: list[str] = []
+        for group in await self._admin.replica_groups():
+            config = await self._admin.replica_config(group.name)
+            servers += filter(None, config.get("clusterNamesrvAddr", "").split(";"))
+        kept = [each for each in dict.fromkeys([*servers, *added]) if each not in removed]
+        await self._set("clusterNamesrvAddr", ";".join(kept))
 
     async def _set(self, key: str, value: str, group: str | None = None) -> None:
         """Change a setting. Retry for a while, because the step before may have changed the leader."""

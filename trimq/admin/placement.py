@@ -39,8 +39,8 @@ __all__ = [
     "Drain",
     "Placement",
     "even_shares",
-    "forget_group",
     "not_drained",
+    "release_name",
     "remove_group",
     "reopened_topics",
     "unclear_owners",
@@ -470,6 +470,17 @@ async def _reports_of(session: Session, group: str) -> dict[str, BrokerData]:
     """Return the name servers that report a replica group as down, each with what it knows. All must respond."""
     found = {address: await session.cluster_at(address) for address in session.namesrvs}
     return {address: info.missing[group] for address, info in found.items() if group in info.missing}
+
+
+async def release_name(session: Session, group: str) -> list[str]:
+    """Call `forget_group`, unless that would hide an outage. Raises `BadRequest`."""
+    reports = await _reports_of(session, group)
+    infos = [await session.cluster_at(address) for address in session.namesrvs if address not in reports]
+    is_settled = any(group not in info.brokerAddrTable or leader_of(info.brokerAddrTable[group]) for info in infos)
+    if not (is_settled or any(each.rivalAddrs for each in reports.values())):
+        advice = f"start it, or if it is permanently gone, run trimq broker delete {group} --force"
+        raise BadRequest(f"{group} is down, and no other broker is waiting for its name", advice=advice)
+    return await forget_group(session, group)
 
 
 async def forget_group(session: Session, group: str) -> list[str]:

@@ -11,7 +11,7 @@ import anyio
 from msgspec import structs
 
 from trimq.admin.base import AdminBase
-from trimq.admin.placement import Drain, forget_group, remove_group
+from trimq.admin.placement import Drain, release_name, remove_group
 from trimq.admin.session import (
     Changes,
     Outcome,
@@ -361,11 +361,11 @@ class BrokerAdmin(AdminBase):
         return await remove_group(self.session, name, force=force, preview=preview)
 
     async def forget_replica_group(self, name: str) -> list[str]:
-        """Make the name servers forget a replica group that is down, so that other brokers can take its name.
+        """Make the name servers forget a replica group that is down, so that a waiting broker can take its name.
 
-        It stops no broker. Returns the name servers that had reported it as down.
+        It stops no broker, and refuses to hide an outage. Returns the name servers that had reported it as down.
         """
-        return await forget_group(self.session, name)
+        return await release_name(self.session, name)
 
     async def transfer_leader(self, broker: str, node: str = "") -> None:
         """Transfer a replica group's leadership to a node, by default to the most suitable one."""

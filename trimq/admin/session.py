@@ -154,8 +154,7 @@ class Session:
     def __init__(self, client: RemotingClient, namesrv: str) -> None:
         self._client = client
         self._namesrvs = name_servers(namesrv)
-        self._silent: set[str] = set()
-        """The name servers that have failed to respond. They are tried last."""
+        self._avoided: set[str] = set()
 
     async def request(
         self, addr: str, code: int, ext: Mapping[str, str] | None = None, body: bytes = b"", *, ok: Iterable[int] = (0,)
@@ -283,13 +282,17 @@ class Session:
     ) -> Command:
         """Send a request to the first name server that responds."""
         failures: list[str] = []
-        for addr in sorted(self.namesrvs, key=self._silent.__contains__):
+        for addr in sorted(self.namesrvs, key=self._avoided.__contains__):
             try:
                 return await self.request(addr, code, ext, ok=ok)
             except Disconnected as error:
-                self._silent.add(addr)
+                self.avoid([addr])
                 failures.append(error.message)
         raise no_name_server(*failures)
+
+    def avoid(self, name_servers: Iterable[str]) -> None:
+        """Try these name servers last."""
+        self._avoided.update(name_servers)
 
     async def cluster_at(self, address: str) -> ClusterInfo:
         """Return the replica groups that one name server knows, including those that are down."""

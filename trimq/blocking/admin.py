@@ -745,9 +745,9 @@ class Admin:
         return self._portal.call(partial(self._inner.remove_replica_group, name, force=force, preview=preview), timeout)
 
     def forget_replica_group(self, name: str, *, timeout: float | None = None) -> list[str]:
-        """Make the name servers forget a replica group that is down, so that other brokers can take its name.
+        """Make the name servers forget a replica group that is down, so that a waiting broker can take its name.
 
-        It stops no broker. Returns the name servers that had reported it as down.
+        It stops no broker, and refuses to hide an outage. Returns the name servers that had reported it as down.
         """
         return self._portal.call(partial(self._inner.forget_replica_group, name), timeout)
 

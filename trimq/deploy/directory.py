@@ -44,6 +44,10 @@ class ClusterDirectory:
         """Return a machine's node id, or "" if it has no directory."""
         return self._setting(host, "dLegerSelfId") if (self.path / host / "broker.conf").is_file() else ""
 
+    def group_of(self, host: str) -> str:
+        """Return the first replica group of a machine that has a directory."""
+        return self._setting(host, "brokerName")
+
     def client_address(self, host: str) -> str:
         return address_of(host, int(self._setting(host, "listenPort") or BROKER_PORT))
 

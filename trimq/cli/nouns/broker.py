@@ -378,14 +378,17 @@ def delete(group: str, force: bool, directory: Path, dry_run: bool, yes: bool, n
 
 @command.command()
 @_name
+@yes_option
 @common_options
-@with_admin
-async def forget(admin: Admin, group: str, as_json: bool) -> None:
+def forget(group: str, yes: bool, namesrv: str, as_json: bool) -> None:
     """Release the name of a replica group that is down.
 
-    The name servers stop reporting it, and accept other brokers under its name. No running broker is affected.
+    Run it when trimq doctor says so: if the name servers refuse other brokers under that name, or disagree on whether
+    it is down. It stops no broker.
     """
-    servers = await admin.forget_replica_group(group)
+    if not yes:
+        confirm_on_cluster(f"Forget the replicas of {group} that are down", "Other brokers may then take its name.")
+    servers = call(namesrv, lambda admin: admin.forget_replica_group(group))
     if as_json:
         print_json({"group": group, "name_servers": servers})
     else:

@@ -62,16 +62,18 @@ class _Change:
         """Return a member. The directory says where it is, because the log's address may be old or missing."""
         directory, found = self.directory(), await self.machines.find(name)
         node = directory.node_of(name) if found is None else found.node
-        if host := next((each for each in directory.hosts if node and directory.node_of(each) == node), None):
-            if found is not None and (other := await self.machines.find(host)) and other.host != found.host:
-                return found  # of another replica group, with the same node id
-            found = found or await self.machines.find(node)
-            if found is not None and found.is_running and name == host and _are_other_addresses(host, found.host):
-                raise BadRequest(
-                    f"{node} has moved from {host} to {found.host}", advice=f"if you mean it, write {node}"
-                )
-            return found and dataclasses.replace(found, host=host)
-        return found
+        host = next((each for each in directory.hosts if node and directory.node_of(each) == node), None)
+        if host is None:
+            return found
+        # Machines of different replica groups may have the same node id.
+        candidates = [found] if found is not None else await self.machines.all()
+        group = directory.group_of(host)
+        own = next((each for each in candidates if each.node == node and each.is_in(group)), None)
+        if own is None:
+            return found
+        if own.is_running and name == host and _are_other_addresses(host, own.host):
+            raise BadRequest(f"{node} has moved from {host} to {own.host}", advice=f"if you mean it, write {node}")
+        return dataclasses.replace(own, host=host)
 
     async def shared_groups(self, but: Sequence[str]) -> list[str]:
         """Return the replica groups that are on all machines, except perhaps these hosts."""
@@ -86,17 +88,7 @@ class _Change:
             raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
         return machine
 
-    async def require_current_directory(self) -> None:
-        """Raise `BadRequest` if a machine was added with another copy, because this one would drop its name server."""
-        directory, leaders = self.directory(), (await self.admin.session.leaders()).values()
-        listed = (await self.admin.replica_config(next(iter(leaders)))).get("clusterNamesrvAddr", "")
-        for host in (each.rpartition(":")[0].strip("[]") for each in listed.split(";") if each):
-            if host not in directory.hosts and not directory.node_of(host):
-                advice = "use the copy with which it was added"
-                raise BadRequest(f"{self._path} is out of date: it lacks the machine {host}", advice=advice)
-
-    async def add(self, hosts: Sequence[str], groups: Sequence[str]) -> None:
-        await self.require_current_directory()
+    async def add(self, hosts: Sequence[str], groups: Sequence[str], instead_of: Machine | None = None) -> None:
         directory, members = self.directory(), await self.machines.all()
         for member in members:
             if member.node in hosts and member.host != member.node:
@@ -116,16 +108,15 @@ class _Change:
                 raise BadRequest(
                     f"{host} runs as {node}, not {directory.node_of(host)}: start it from {self._path / host}"
                 )
-            await self.machines.join(address, groups)
+            await self.machines.join(address, groups, instead_of)
             await self._record(directory, list(dict.fromkeys([*directory.hosts, host])))
 
     async def remove(self, name: str) -> None:
-        await self.require_current_directory()
         directory = self.directory()
         if (machine := await self.find(name)) is not None:
             await self.machines.remove(machine)
         host = machine.host if machine is not None else self.listed(name)
-        await self._record(directory, [each for each in directory.hosts if each != host])
+        await self._record(directory, [each for each in directory.hosts if each != host], [host])
         echo(f"removed {name}: stop its node")
 
     def listed(self, name: str) -> str:
@@ -136,9 +127,11 @@ class _Change:
             return host
         raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
 
-    async def _record(self, directory: ClusterDirectory, hosts: Sequence[str]) -> None:
+    async def _record(self, directory: ClusterDirectory, hosts: Sequence[str], removed: Sequence[str] = ()) -> None:
         self.has_new_servers |= list(hosts) != directory.hosts
-        await self.machines.register_with(directory.name_servers_of(hosts))
+        nodes = {machine.node for machine in await self.machines.all()}  # this copy of the directory may be old
+        added = [host for host in hosts if directory.node_of(host) in nodes or not directory.node_of(host)]
+        await self.machines.register_with(directory.name_servers_of(added), directory.name_servers_of(removed))
         await update_targets(self.admin, self._path)
         directory.set_hosts(hosts)
 
@@ -253,7 +246,7 @@ def replace(machine: str, host: str | None, directory: Path, wait_s: float | Non
             if (member := await change.find(new)) is not None:  # also when an interrupted run is repeated
                 echo(f"{member} is a member already, so it adds no machine")
             change.machines.check_removal(old, replaced=True)
-            await change.add([new], [group.name for group in old.groups])
+            await change.add([new], [group.name for group in old.groups], old)
         else:  # an earlier run has removed it, or a recovery
             if change.listed(machine) == new:
                 raise BadRequest(f"{new} is that machine, and no member: use trimq machine add")
