@@ -59,6 +59,12 @@ class AddedGroup:
     number: int
     """A sequence number that names the store directory, so that no client-supplied name becomes a path."""
 
+    def moved(self, base: BrokerConfig) -> AddedGroup:
+        """Return this with the addresses that the process's file has for the same nodes now."""
+        known = {peer.id: peer for peer in base.peers}
+        peers = [known.get(peer.id, peer) for peer in _peers.parse("dLegerPeers", self.peers)]
+        return replace(self, peers=";".join(f"{peer.id}-{peer.address}" for peer in peers))
+
     def config(self, base: BrokerConfig) -> BrokerConfig:
         """Return the replica's configuration. Raises `ConfigError`."""
         config = replace(
@@ -121,7 +127,7 @@ class DynamicGroups:
         for each in [each for each in added if each.peers]:
             self._ports.add(each.port)
             try:
-                await self._open(each.config(self._base))
+                await self._open(each.moved(self._base).config(self._base))
             except (ConfigError, StartError) as error:
                 log.error(
                     "cannot open a replica group added at run time", extra={"group": each.group, "error": str(error)}

@@ -36,7 +36,7 @@ RESOLVE_S = 30.0
 async def with_added(configs: Sequence[BrokerConfig], env: Env) -> list[BrokerConfig]:
     """Return a process's configurations, followed by those of the replica groups that were added to it."""
     async with env.open_fs(configs[0].store_dir) as fs:
-        return [*configs, *(each.config(configs[0]) for each in await load_added(fs) if each.peers)]
+        return [*configs, *(each.moved(configs[0]).config(configs[0]) for each in await load_added(fs) if each.peers)]
 
 
 @asynccontextmanager

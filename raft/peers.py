@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from raft.core.rules import RAFT_RULES, Rules
@@ -200,6 +200,21 @@ class PeerDirectory:
             return reported.client_address
         listed = self.member(node)
         return listed.client_address if listed is not None else ""
+
+    def as_found(self, membership: Membership) -> Membership:
+        """Return a membership with the present addresses of the members that have been seen to move."""
+
+        def found(member: Member) -> Member:
+            client, link = self.client_address(member.id), self.link(member.id)
+            address = str(link.address) if link is not None and self.connected(member.id) else ""
+            if member.id == self._settings.node_id:
+                address = next((peer.address for peer in self._settings.peers if peer.id == member.id), "")
+            has_moved = address and client and member.client_address not in ("", client)
+            return replace(member, address=address, client_address=client) if has_moved else member
+
+        return replace(
+            membership, voters=tuple(map(found, membership.voters)), learners=tuple(map(found, membership.learners))
+        )
 
     def meet(self, address: Address, hello: dict[str, Any], me: Introduction) -> Mismatch | Introduction:
         """Validate and record a peer's hello. Return its introduction or the mismatch.

@@ -188,3 +188,9 @@ async def test_running_brokers_take_a_new_group_and_have_it_again_after_a_restar
             assert (await take(node)).code == ResponseCode.SUCCESS
             assert node.replica(1).config.store_dir.endswith(".group-2"), "a new group, in a new folder"
         await cluster.ready(1)
+
+
+async def test_a_created_group_follows_the_addresses_in_the_file() -> None:
+    added = AddedGroup(group="b", node="n0", peers="n0-10.9.9.9:1;n7-10.9.9.7:1", preferred="", port=1, number=1)
+    config = added.moved(base := raft_config(0)).config(base)
+    assert [peer.address for peer in config.peers] == [base.peers[0].address, "10.9.9.7:1"]

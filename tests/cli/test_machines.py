@@ -21,9 +21,11 @@ from namesrv.server import serve_namesrv
 from tests.broker.machines import Node, node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS
 from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
+from trimq.admin.replica_groups import BrokerAdmin
 from trimq.admin.session import Session
 from trimq.deploy.directory import ClusterDirectory
 from trimq.deploy.files import metrics_address
+from trimq.errors import NoRoute
 
 pytestmark = [pytest.mark.trio, pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")]
 SERVERS = tuple(f"{node_ip(number)}:9876" for number in range(3))
@@ -83,6 +85,17 @@ async def test_machines_are_added_after_an_interruption_and_removed(monkeypatch,
         await site.succeed("machine remove n1 10.0.0.1 --yes")
         assert await voters(site) == ["n2", "n3", "n4"]
         assert ClusterDirectory(Path("trimq-cluster")).hosts == ["10.0.0.3", "10.0.0.4", "10.0.0.5"]
+
+
+async def test_a_replacement_is_repeated_after_it_has_removed_the_dead_voter(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.a.nodes[0].kill()
+        await trio.sleep(10)
+        await start_another(site)
+        with patch.object(BrokerAdmin, "promote_learner", side_effect=NoRoute("interrupted")):
+            assert "broker-a: removed n0" in await refusal(site, "machine replace n0 --with 10.0.0.4")
+        await site.succeed("machine replace n0 --with 10.0.0.4")
+        assert await voters(site) == ["n1", "n2", "n3"]
 
 
 async def test_an_outdated_copy_of_the_directory_drops_no_name_server(monkeypatch, autojump_clock, tmp_path):

@@ -176,13 +176,13 @@ def _of_name_server(
     others = [
         each for other in tables.values() if isinstance(other, ClusterInfo) for each in other.brokerAddrTable.values()
     ]
-    leaderless = {name for name, group in first.brokerAddrTable.items() if not leader_of(group)}
-    for name in sorted(table.missing.keys() - first.missing.keys() - leaderless):
-        yield Finding(
-            f"name server {address} reports {name} as down",
-            "another name server does not, so clients get inconsistent routes",
-            f"if it is running or was removed, run trimq broker forget {name}",
-        )
+    for name in sorted(table.missing.keys() - first.missing.keys()):
+        if name not in first.brokerAddrTable:
+            yield _down(table.missing[name])
+        elif leader_of(first.brokerAddrTable[name]):
+            seen = "another name server does not, so clients get inconsistent routes"
+            advice = f"if it is running, run trimq broker forget {name}"
+            yield Finding(f"name server {address} reports {name} as down", seen, advice)
     seen = "other name servers list it, so clients get inconsistent routes"
     advice = "list every name server in the namesrvAddr of every broker"
     known = {*first.brokerAddrTable, *(each.brokerName for each in others)}

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from shlex import quote
-from statistics import median
+from statistics import median_high, median_low
 
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.inner_account import REMEDY, stranded_groups
@@ -79,7 +79,8 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         "synchronize its clock with NTP (check chronyc tracking); delays, retention and consumer start times depend "
         "on it"
     )
-    usual = median(machine.ahead_ms for machine in machines) if machines else 0
+    offsets = [machine.ahead_ms for machine in machines] or [0]
+    usual = min(median_low(offsets), median_high(offsets), key=abs)
     if abs(usual) > LOCAL_CLOCK_MS:
         seen = f"they are {abs(usual) / 1000:,.0f} s {'ahead of' if usual > 0 else 'behind'} it"
         yield Finding("the brokers' clocks differ from this machine's", seen, "synchronize the wrong ones with NTP")

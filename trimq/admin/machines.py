@@ -127,17 +127,21 @@ class Machines:
     async def join(self, address: str, groups: Sequence[str], instead_of: Machine | None = None) -> None:
         """Make the process at a client address a voter of these replica groups, with new replicas where it has none.
 
-        It also joins those for which its empty replica is waiting. A member whose store is empty is added again.
+        It also joins those in which it is waiting or a learner. A member whose store is empty is added again.
         If `instead_of` is down, it leaves before the new voter counts, which would otherwise raise the majority.
         """
         session, host = self._admin.session, address.rpartition(":")[0]
         declared, own = await own_status(session, address)
         node = declared.answeredBy
-        groups = sorted({*groups, *await self._waiting(node, _host_of(own))})
+        begun = [each.name for each in await self._admin.replica_groups() if _is_learner(each, node, _host_of(own))]
+        groups = sorted({*groups, *begun, *await self._waiting(node, _host_of(own))})
         for name in sorted(groups, key=lambda name: name != declared.group):  # the first one brings the accounts
             (group,) = await self._admin.replica_groups(name)
             _require_leader(group)
             listed = (group.replicas or {}).get(node)
+            if listed is not None and listed.pid and own.is_empty and _host_of(listed) not in ("", _host_of(own)):
+                advice = "give the new machine another dLegerSelfId, or use the latest copy of the directory"
+                raise BadRequest(f"{node} of {name} is running at {_host_of(listed)}, not at {host}", advice=advice)
             at = (
                 listed.addr if listed is not None and listed.addr else f"{host}:{group.addresses[0].rpartition(':')[2]}"
             )
@@ -352,6 +356,10 @@ def _host_of(replica: ReplicaStatus) -> str:
 def _is_member(group: GroupReport, node: str, host: str) -> bool:
     replica = (group.replicas or {}).get(node)
     return replica is not None and _host_of(replica) in ("", host)
+
+
+def _is_learner(group: GroupReport, node: str, host: str) -> bool:
+    return _is_member(group, node, host) and node not in group.voters
 
 
 def _shortcoming(group: GroupReport, node: str) -> str:

@@ -476,8 +476,8 @@ async def release_name(session: Session, group: str) -> list[str]:
     """Call `forget_group`, unless that would hide an outage. Raises `BadRequest`."""
     reports = await _reports_of(session, group)
     infos = [await session.cluster_at(address) for address in session.namesrvs if address not in reports]
-    is_settled = any(group not in info.brokerAddrTable or leader_of(info.brokerAddrTable[group]) for info in infos)
-    if not (is_settled or any(each.rivalAddrs for each in reports.values())):
+    has_leader = any(group in info.brokerAddrTable and leader_of(info.brokerAddrTable[group]) for info in infos)
+    if reports and not (has_leader or any(each.rivalAddrs for each in reports.values())):
         advice = f"start it, or if it is permanently gone, run trimq broker delete {group} --force"
         raise BadRequest(f"{group} is down, and no other broker is waiting for its name", advice=advice)
     return await forget_group(session, group)

@@ -71,6 +71,8 @@ class _Change:
         own = next((each for each in candidates if each.node == node and each.is_in(group)), None)
         if own is None:
             return found
+        if any(each.host == host and each.node != node for each in await self.machines.all()):
+            return own  # the directory is from before a move
         if own.is_running and name == host and _are_other_addresses(host, own.host):
             raise BadRequest(f"{node} has moved from {host} to {own.host}", advice=f"if you mean it, write {node}")
         return dataclasses.replace(own, host=host)
