@@ -145,6 +145,9 @@ class _Monitor(Protocol):
     def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
         """Receive the consumers, before any handler runs."""
 
+    def exiting(self) -> None:
+        """Note that a handler has called `sys.exit`."""
+
     def thread_is_lost(self) -> None:
         """Note that a job has timed out, and that its thread may never end."""
 
@@ -517,6 +520,8 @@ class App:
 
         def on_exit(exiting: SystemExit) -> None:
             exits.append(exiting)
+            if monitor is not None:
+                monitor.exiting()
             stop.set()
             for consumer in self._current_run().consumers:
                 consumer.stop()
@@ -563,6 +568,7 @@ class App:
         is_task = any(handler.task for handler in group.handlers.values())
         has_threads = not all(inspect.iscoroutinefunction(handler.function) for handler in group.handlers.values())
         limit_s = group.options["process_s"] if is_task else None
+        cleanup_s = min(limit_s or inf, CLOSE_GRACE_S) if is_task else None
         in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
         if limit_s:
             in_thread = self._call_timed_job
@@ -574,15 +580,15 @@ class App:
             if not inspect.iscoroutinefunction(function):
                 async with checking_calls(message):
                     with _letting_finish(_message_scope.get() or anyio.CancelScope()):
-                        return await _call_plain(partial(function, *arguments, **named), in_thread)
+                        return await _call_plain(partial(function, *arguments, **named), in_thread, cleanup_s)
             result = await function(*arguments, **named)
             return await result if inspect.iscoroutine(result) else result
 
         chain: CallNext = call_handler
         for middleware in reversed(self._middleware):
             chain = partial(_call_middleware, middleware, chain)
-        if is_task:
-            chain = partial(_call_apart, chain, None if has_threads else min(limit_s or inf, CLOSE_GRACE_S))
+        if is_task and not has_threads:
+            chain = partial(_call_apart, chain, cleanup_s)
 
         async def handle(message: Received) -> None:
             try:
@@ -614,7 +620,9 @@ class App:
                 _message_scope.set(scope)
                 await handle(message)
 
-        return handle_in_scope if has_threads else handle
+        if not has_threads:
+            return handle
+        return partial(_call_apart, handle_in_scope, None) if is_task else handle_in_scope
 
     async def _call_timed_job(self, job: Callable[[], object]) -> object:
         """Call a plain task. Once its message has been given up, its thread no longer counts for the concurrency."""
@@ -666,15 +674,17 @@ async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received
     return await run_apart(partial(call, message), cleanup_s)
 
 
-async def _call_plain(handler: Callable[[], object], in_thread: _InThread) -> object:
+async def _call_plain(handler: Callable[[], object], in_thread: _InThread, cleanup_s: float | None) -> object:
+    """Call a handler that is no `async def`. A task has `cleanup_s`, in case it only wraps one."""
+
     def call() -> object:
         _thread_calls.set(calls)  # in the thread's copy of the context
         return handler()
 
     calls: Calls = []
     result = await in_thread(call)
-    if inspect.isawaitable(result):
-        result = await result
+    if inspect.isawaitable(pending := result):
+        result = await (pending if cleanup_s is None else run_apart(lambda: pending, cleanup_s))
     await require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
     return result
 

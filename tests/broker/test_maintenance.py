@@ -16,10 +16,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.dynamic_groups import AddedGroup
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.broker.helpers.maintenance import GROUP, replace
-from tests.broker.machines import NAMESRV, Cluster, Node, node_ip, open_cluster, until
+from tests.broker.machines import NAMESRV, Cluster, Node, node_ip, open_cluster, raft_config, until
 from tests.broker.support import LoopClock, World, messages, open_user
 from trimq import Message, Producer
 from trimq.admin.replica_groups import GroupReport, query_group
@@ -191,6 +192,6 @@ async def test_running_brokers_take_a_new_group_and_have_it_again_after_a_restar
 
 
 async def test_a_created_group_follows_the_addresses_in_the_file() -> None:
-    added = AddedGroup(group="b", node="n0", peers="n0-10.9.9.9:1;n7-10.9.9.7:1", preferred="", port=1, number=1)
+    added = AddedGroup(group="b", node="n0", peers="n0-10.9.9.9:1;n7-10.9.9.7:1", preferred="", port=10931, number=1)
     config = added.moved(base := raft_config(0)).config(base)
     assert [peer.address for peer in config.peers] == [base.peers[0].address, "10.9.9.7:1"]

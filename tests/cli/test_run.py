@@ -163,6 +163,17 @@ def test_a_worker_with_a_thread_that_has_timed_out_is_replaced(mq, project: Path
         assert tasks.sleep.blocking.send(0).result(timeout=60) != first
 
 
+def test_a_worker_that_is_slow_to_exit_is_not_ready_and_gets_a_successor(tmp_path: Path, monkeypatch) -> None:
+    report = Report({"g": Jobs(running=1)}, limit="exit")
+    status = Status([WorkerStatus(1, report, 31)], {}, {}, is_stopping=False)
+    assert (PAGES["/livez"](status)[0], PAGES["/readyz"](status)[0]) == (200, 503)
+    worker = supervisor._Worker([sys.executable, "-c", "import sys; sys.stdin.read()"], "app", tmp_path / "report.json")
+    with worker.process:
+        assert not worker.needs_successor(report)
+        monkeypatch.setattr(supervisor, "LINGER_S", -1)
+        assert worker.needs_successor(report)
+
+
 def test_a_finished_worker_that_does_not_exit_is_killed(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(supervisor, "EXIT_S", -1)
     worker = supervisor._Worker([sys.executable, "-c", "input()"], "app", tmp_path / "report.json")

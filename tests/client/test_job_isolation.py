@@ -125,6 +125,8 @@ def test_an_async_task_under_a_plain_decorator_is_cancelled_too(mq, backend):
         try:
             await anyio.sleep(seconds)
         except anyio.get_cancelled_exc_class():
+            if backend == "asyncio":
+                await anyio.sleep(0.01)
             ended.append("cancelled")
             raise
         return 1
@@ -149,6 +151,35 @@ def test_a_job_is_cancelled_at_its_timeout_and_under_asyncio_can_await_its_clean
 
     assert outcomes(app, slow, 60, 0, backend=backend) == ["in its handler for more than 0.2 s", 1]
     assert cleaned == ([60, 0] if backend == "asyncio" else [0])
+
+
+@both_loops
+def test_a_late_thread_counts_also_behind_middleware(mq, backend):
+    app = App(mq.namesrv)
+
+    @app.middleware
+    async def flush(message, call_next):
+        result = await call_next(message)
+        await anyio.sleep(0.01)
+        return result
+
+    @app.task(timeout=1, **ONCE)
+    def late(seconds: float) -> bool:
+        return not threading.Event().wait(seconds)
+
+    assert outcomes(app, late, 1.1, backend=backend) == [True]
+
+
+@both_loops
+def test_a_cancellation_in_a_threads_own_loop_fails_only_its_job(mq, backend):
+    app = App(mq.namesrv)
+
+    @app.task(**ONCE)
+    def nested(how: str) -> str:
+        return asyncio.run(misbehave(how))
+
+    failure, success = outcomes(app, nested, "future", "", backend=backend)
+    assert ("CancelledError" in failure, success) == (True, "")
 
 
 @both_loops
@@ -194,6 +225,11 @@ class Scan:
 class Card(pydantic.BaseModel):
     cents: int = pydantic.Field(0, serialization_alias="amountCents")
     note: str | None = pydantic.Field(None, exclude=True)
+    codes: list[str] = pydantic.Field([], exclude=True)
+
+
+class Twin(pydantic.BaseModel):
+    cents: int = 0
 
 
 class Point(msgspec.Struct):
@@ -206,6 +242,11 @@ class Point(msgspec.Struct):
         (pydantic.PositiveInt, 5, -5),
         (list[Annotated[int, pydantic.Field(gt=0)]] | None, [5], [-5]),
         (Line, Line(1), {"count": -1}),
+        (list[Line], [Line(1)], [{"count": -1}]),
+        (Card | Twin, Card(), Twin()),
+        (Card, Card(), Card(codes=["HALF"])),
+        (dict, {"a": "abc"}, {1: b"abc"}),
+        (set, {"abc"}, {b"abc"}),
         (Annotated[bytes, pydantic.Field(max_length=5)], b"hello", b"goodbye"),
         (Annotated[list[Card], pydantic.Field(min_length=1)], [Card(cents=5)], []),
         (Annotated[list[Point], pydantic.Field(min_length=1)], [Point(1)], []),

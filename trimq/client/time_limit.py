@@ -83,7 +83,7 @@ class _Timer:
     """
 
     def __init__(self, limit_s: float) -> None:
-        self._limit_s = limit_s
+        self.limit_s = limit_s
         self._now = EventLoop().now
         self.scope = anyio.CancelScope()
         self.message: Received | None = None
@@ -97,7 +97,7 @@ class _Timer:
         return self
 
     def __enter__(self) -> None:
-        self.due = self._now() + self._limit_s
+        self.due = self._now() + self.limit_s
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -113,7 +113,7 @@ class _Timer:
         if message is not None and message._returned:  # it has its outcome already
             return stopped or isinstance(error, Exception)
         if stopped and error is not None:
-            raise _exceeded(self._limit_s) from error
+            raise _exceeded(self.limit_s) from error
         return False
 
 
@@ -128,8 +128,10 @@ def stop_timer() -> None:
 
 def until_given_up() -> anyio.CancelScope:
     """Return a scope for the calling handler that only the end of its grace period cancels."""
-    _timer.get().waiting = scope = anyio.CancelScope(shield=True)
-    return scope
+    timer = _timer.get()
+    # The deadline is for a shutdown, which ends the enforcement.
+    timer.waiting = anyio.CancelScope(shield=True, deadline=timer.due + 2 * grace_s(timer.limit_s))
+    return timer.waiting
 
 
 class TimeLimit:

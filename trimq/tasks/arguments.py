@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
-from decimal import Decimal
+from enum import Enum
 from importlib import import_module
-from typing import Any, get_args
+from types import UnionType
+from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
@@ -21,6 +22,7 @@ from trimq.tasks.resources import Resources, annotations_of, injected
 __all__ = ["Arguments", "Codec"]
 
 _BYTES = bytes | bytearray | memoryview
+_COLLECTIONS = (list, tuple, Set, Mapping)
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -41,18 +43,34 @@ def _refuse_changed(value: object, decoded: object) -> None:
         sent, arrived = pending.pop()
         if isinstance(sent, _BYTES) != isinstance(arrived, _BYTES):
             raise TypeError("bytes and text would be confused, because JSON holds bytes as Base64: annotate the type")
-        is_comparable = type(sent) is type(arrived) and isinstance(sent, bytes | str | int | float | Decimal)
-        if (is_comparable or arrived is None) and sent is not arrived and (arrived is None or sent != arrived):
+        pairs = _pairs_of(sent, arrived)
+        if _differs(sent, arrived, has_parts=bool(pairs)):
             raise TypeError(f"a value of type {type(sent).__name__} would not arrive as it was sent")
-        pending += _pairs_of(sent, arrived)
+        pending += pairs
 
 
-def _pairs_of(sent: Any, arrived: Any) -> Iterable[tuple[object, object]]:
+def _differs(sent: Any, arrived: Any, *, has_parts: bool) -> bool:
+    """Return whether a value and its copy differ in more than their parts."""
+    if sent is None or arrived is None:
+        return sent is not arrived
+    if isinstance(sent, _COLLECTIONS) and isinstance(arrived, _COLLECTIONS):
+        if isinstance(sent, Set) and any(isinstance(part, _BYTES) for part in (*sent, *arrived)):
+            return bool(sent != set(arrived))
+        return len(sent) != len(arrived) and not isinstance(arrived, Set)
+    if _fields_of(sent) and _fields_of(arrived) and not isinstance(sent, type(arrived)):
+        return True  # another member of a union
+    is_comparable = isinstance(sent, Enum) or any("__eq__" in vars(each) for each in type(sent).__mro__[:-1])
+    return type(sent) is type(arrived) and is_comparable and not has_parts and bool(sent != arrived)
+
+
+def _pairs_of(sent: Any, arrived: Any) -> list[tuple[object, object]]:
     """Return the corresponding parts of a value and its copy, as far as they can be told."""
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple):
-        return zip(sent, arrived, strict=False)
+        return list(zip(sent, arrived, strict=False))
     if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
-        return [(part, arrived[key]) for key, part in sent.items() if key in arrived]
+        if sent.keys() == arrived.keys():
+            return [(part, arrived[key]) for key, part in sent.items()]
+        return list(zip(sent.values(), arrived.values(), strict=False))  # the keys have been converted
     if isinstance(arrived, Mapping):
         return [(getattr(sent, name), arrived[name]) for name in _fields_of(sent) if name in arrived]
     return [(getattr(sent, name), getattr(arrived, name)) for name in _fields_of(arrived) if hasattr(sent, name)]
@@ -87,15 +105,14 @@ class Codec:
     """Reads an argument or a result. Raises `BadRequest` or `TypeError` if JSON cannot hold its type."""
 
     def __init__(self, kind: Any) -> None:
+        self._constrain: Callable[[object], Any] = lambda value: value
+        if _has_nested_models(kind):
+            self._decode = _adapter(kind).validate_json
+            return
         check_decodable(kind)
         self._decode = decoder(kind)
-        self._constrain: Callable[[object], Any] = lambda value: value
         if _has_constraints(kind):  # msgspec ignores pydantic's
-            try:
-                pydantic = import_module("pydantic")
-            except ImportError:
-                raise BadRequest("its constraints need pydantic", advice="install that, or use msgspec.Meta") from None
-            validate = pydantic.TypeAdapter(tuple[kind], config={"arbitrary_types_allowed": True}).validate_python
+            validate = _adapter(tuple[kind], config={"arbitrary_types_allowed": True}).validate_python
             self._constrain = lambda value: validate((value,))[0]
 
     def decode(self, encoded: bytes) -> Any:
@@ -107,6 +124,26 @@ class Codec:
         _refuse_lossy(value, encoded)
         _refuse_changed(value, decoded := self._decode(encoded))
         self._constrain(decoded)
+
+
+def _adapter(kind: Any, **options: object) -> Any:  # Any: pydantic is optional
+    try:
+        pydantic = import_module("pydantic")
+    except ImportError:
+        raise BadRequest("its constraints need pydantic", advice="install that, or use msgspec.Meta") from None
+    try:
+        return pydantic.TypeAdapter(kind, **options)
+    except pydantic.PydanticUserError as error:
+        raise BadRequest(str(error).partition("\n")[0]) from None
+
+
+def _has_nested_models(kind: Any) -> bool:
+    """Return whether a generic type has pydantic dataclasses or a union of models, which only pydantic can read."""
+    parts = get_args(kind)
+    models = [each for each in parts if hasattr(each, "__pydantic_validator__")]
+    if any(map(is_dataclass, models)) or (len(models) > 1 and get_origin(kind) in (Union, UnionType)):
+        return True
+    return any(map(_has_nested_models, parts))
 
 
 def _has_constraints(kind: Any) -> bool:

@@ -172,6 +172,6 @@ class TaskWorker:
         if WANTS_RESULT in letter.properties:
             found = letter.all_properties
             failed = Failed(found.get(properties.DLQ_REASON, ""), found.get(properties.DLQ_ERROR_TYPE, ""))
-            await self._client._sender.send(
+            await self._task.results_topic_in(self._client).send(
                 result_message(self._task.settings.results_topic, letter.id, Outcome(error=failed))
             )

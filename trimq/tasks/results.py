@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -71,7 +70,7 @@ class ResultWriter:
         while True:
             try:
                 with anyio.move_on_after(BRIEF_S if self._is_full else ATTEMPT_S, shield=True):
-                    await self._client._sender.send(message)
+                    await self._declared.send(message)
                     self._is_full = False
                     return
             except TrimqError as error:
@@ -87,6 +86,4 @@ class ResultWriter:
                     return
                 else:
                     log.warning("cannot store the result of a job, will retry", extra=facts)
-                    with suppress(TrimqError):
-                        await self._declared.declare()  # it may have been deleted
             await anyio.sleep(backoff.next_s())

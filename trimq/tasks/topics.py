@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
 import anyio
 
 from trimq.client.client import Client
-from trimq.client.model import Receipt
+from trimq.client.model import Message, Receipt
 from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, TopicConfig
@@ -71,6 +71,15 @@ class DeclaredTopic:
         return not is_special or not (
             len(led) < len(route.groups) or (await instance.namesrv.cluster(spec.name)).missing
         )
+
+    async def send(self, message: Message) -> None:
+        """Send a message. If that fails, declare the topic for the next attempt, since it may have been deleted."""
+        try:
+            await self._client._sender.send(message)
+        except TrimqError:
+            with suppress(TrimqError):
+                await self.declare()
+            raise
 
     async def protect(self, stored: Receipt) -> None:
         """Make sure that a stored job is kept. Its replica group may have been down, or have recreated the topic."""

@@ -29,7 +29,9 @@ class WorkerStatus:
 
     @property
     def is_stalled(self) -> bool:
-        is_done = self.report is not None and self.report.limit and not self.report.is_busy
+        is_done = (
+            self.report is not None and self.report.limit and (self.report.limit == "exit" or not self.report.is_busy)
+        )
         return self.report is not None and self.age_s > STALLED_S and not is_done
 
     @property
@@ -39,6 +41,8 @@ class WorkerStatus:
             return ["it is starting"]
         if self.is_stalled:
             return [f"its event loop has been blocked for {self.age_s:.0f} s"]
+        if self.report.limit == "exit":
+            return ["it is exiting"]
         if self.report.limit:
             return [f"it has reached its limit on {self.report.limit}"]
         return [f"cannot read {topic}: {problem}" for topic, problem in self.report.problems.items()]

@@ -110,6 +110,10 @@ class Reporter:
 
         return count
 
+    def exiting(self) -> None:
+        self.report.limit = self.report.limit or "exit"
+        self.write()
+
     def thread_is_lost(self) -> None:
         self._has_lost_thread = True
 

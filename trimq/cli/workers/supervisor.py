@@ -18,13 +18,14 @@ from typing import Final
 
 from trimq.cli.output import echo
 from trimq.cli.workers.pages import Status, WorkerStatus
-from trimq.cli.workers.report import Jobs, crowded_flag, read_report
+from trimq.cli.workers.report import Jobs, Report, crowded_flag, read_report
 
 __all__ = ["CANNOT_START", "Supervisor"]
 
 POLL_S: Final = 0.25
 RESTART_POLLS: Final = 4
 """The number of polls to wait before replacing a dead worker."""
+LINGER_S: Final = 10.0
 EXIT_S: Final = 30.0
 """The time that a worker at its limit gets to exit after its last job. A thread may keep it from ever doing so."""
 CANNOT_START: Final = 3
@@ -48,6 +49,11 @@ class _Worker:
         if self.report.exists() and (modified := self.report.stat().st_mtime_ns) != self._seen[0]:
             self._seen = modified, now
         return now - self._seen[1]
+
+    def needs_successor(self, report: Report) -> bool:
+        """One that is exiting needs it early only if it lingers, because a thread has yet to end."""
+        lingers = self.process.returncode is None and self.age_s() > LINGER_S
+        return bool(report.limit) and not self.is_replaced and (report.limit != "exit" or lingers)
 
     def poll(self) -> int | None:
         """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
@@ -97,7 +103,7 @@ class Supervisor:
                     self._start(wanted)
                 for worker in list(self._workers):
                     code, report = worker.poll(), read_report(worker.report)
-                    if report is not None and report.limit and not code and not worker.is_replaced:
+                    if report is not None and not code and worker.needs_successor(report):
                         self._replace(worker.process, report.limit)
                         worker.is_replaced = has_replaced = True
                     if code is None:
@@ -130,6 +136,7 @@ class Supervisor:
     def _replace(self, process: subprocess.Popen[bytes], limit: str) -> None:
         if self._pause(0 if limit else RESTART_POLLS):
             event = f"has reached its limit on {limit}" if limit else f"exited with status {process.returncode}"
+            event = "is slow to exit" if limit == "exit" else event
             echo(f"trimq: worker {process.pid} {event}, restarting", err=True)
             self._restarts[limit or "exit"] += 1
             self._start(1)
