@@ -8,8 +8,6 @@ change in flight, one voter at a time, and that a learner has caught up. This mo
 - *Liveness.* After a removal, a majority of the voters must be responsive. Two or fewer voters are allowed only for
   maintenance, at the operator's explicit request, because such a group is unavailable if one of them fails.
 
-Each change also records the new addresses of members that have moved.
-
 A change takes effect on each replica when its entry is appended, and the call returns when it is committed. A leader
 that removes itself keeps leading until then, without counting itself, and then transfers to the best successor.
 
@@ -54,7 +52,6 @@ from raft.core.types import NotLeader as CoreNotLeader
 from raft.core.types import Role as CoreRole
 from raft.group import RaftGroup
 from raft.link import Address
-from raft.peers import PeerDirectory
 
 if TYPE_CHECKING:
     from broker.replication.base import EntrySource
@@ -101,7 +98,7 @@ class MemberChanges:
 
         def propose(core: RaftCore, now_ms: int) -> None:
             try:
-                entry = core.entry_id(self._propose(core, change, group.members))
+                entry = core.entry_id(self._propose(core, change))
                 assert entry is not None, "it was just appended, or is the latest membership"
                 results.append(entry)
             except CoreNotLeader:
@@ -137,21 +134,21 @@ class MemberChanges:
             raise NotLeading(hint)
         await self._moved.wait()
 
-    def _propose(self, core: RaftCore, change: MembershipChange, peers: PeerDirectory) -> int:
+    def _propose(self, core: RaftCore, change: MembershipChange) -> int:
         """Append the change, within a turn, and return its index. Raises RaftRefused or MemberChangeRefused."""
         if not self._leading.ready:
             raise MemberChangeRefused("this leader is not ready yet", later=True)
         old, alive = core.membership, _alive(core)
         assert old is not None, "a leader has a membership"
-        if _is_duplicate(core.memberships, change, alive, peers):
+        if _is_duplicate(core.memberships, change, alive):
             return core.memberships.index
-        return self._place(core, changed(peers.as_found(old), change, alive=alive), allow_two=change.maintenance)
+        return self._place(core, changed(old, change, alive=alive), allow_two=change.maintenance)
 
 
-def _is_duplicate(known: Memberships, change: MembershipChange, alive: Collection[str], peers: PeerDirectory) -> bool:
+def _is_duplicate(known: Memberships, change: MembershipChange, alive: Collection[str]) -> bool:
     """Return whether this change produced the latest membership, so the request is a retry after a lost response."""
     try:
-        return known.before is not None and changed(peers.as_found(known.before), change, alive=alive) == known.current
+        return known.before is not None and changed(known.before, change, alive=alive) == known.current
     except MemberChangeRefused:
         return False
 

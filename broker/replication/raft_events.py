@@ -252,6 +252,8 @@ class GroupTurns:
         self._sweep_master(now)
         if self.leading.ready and self.plain and not self.proposals.draining and self._nursery is not None:
             self.hand_over.rebalance(self._nursery, self._running, now, self.role_state.hint)
+            if self.core is not None and self._with_moves(self.core) is not None:
+                self._running.call(self._record_moves)
         self.proposals.settle(self.core, self.role_state.hint)
         self._forwarder.tick(now)
         if self.leading.admitting:
@@ -265,6 +267,19 @@ class GroupTurns:
             return
         if self.master.sweep(group, core, now):
             core.recount(int(now * 1000))
+
+    def _with_moves(self, core: RaftCore) -> Membership | None:
+        """Return the membership with the new addresses of the members that have moved, or None if none has."""
+        old = core.membership
+        if old is None or len(old.voters) < 2:  # see `_introduced`
+            return None
+        new = self._running.members.as_found(old)
+        return None if new == old else new
+
+    def _record_moves(self, core: RaftCore, now_ms: int) -> None:
+        if self.leading.ready and (membership := self._with_moves(core)) is not None:
+            with suppress(RaftRefused):  # another change or a transfer is under way, so the next sweep tries again
+                self.place(core, membership)
 
     def place(self, core: RaftCore, membership: Membership, *, allow_two: bool = True) -> int:
         """Append a membership entry and return its index. On RaftRefused, the membership is unchanged.

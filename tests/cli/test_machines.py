@@ -98,6 +98,13 @@ async def test_a_replacement_is_repeated_after_it_has_removed_the_dead_voter(mon
         assert await voters(site) == ["n1", "n2", "n3"]
 
 
+async def test_a_new_machine_joins_a_group_that_lacks_voters(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("broker remove-replica broker-b n2 --maintenance --yes")
+        await start_another(site)
+        assert "broker-b: n3 is a voter" in await site.succeed("machine add 10.0.0.4")
+
+
 async def test_an_outdated_copy_of_the_directory_drops_no_name_server(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         shutil.copytree("trimq-cluster", "copy")

@@ -130,11 +130,10 @@ async def test_two_members_swap_their_addresses(sim):
             await sim.heal()
             await mq.send("jobs", "after")
             await trio.sleep(3)
-            await mq.admin.remove_replica(GROUP, sim.nodes[0].name, maintenance=True)
             await sim.nodes[0].kill()
             await trio.sleep(3)
             listed = sim.leader(GROUP).replicas()[0].replicator._group.core.membership.voters
-            assert [member.address for member in listed] == [f"{node.ip}:{PEER_PORT}" for node in (one, other)]
+            assert [member.address for member in listed] == [f"{node.ip}:{PEER_PORT}" for node in sim.nodes]
             await mq.send("jobs", "without one")
             assert sorted(await stored(mq)) == ["after", "before", "without one"]
 

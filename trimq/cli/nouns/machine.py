@@ -78,12 +78,16 @@ class _Change:
         return dataclasses.replace(own, host=host)
 
     async def shared_groups(self, but: Sequence[str]) -> list[str]:
-        """Return the replica groups that are on all machines, except perhaps these hosts."""
+        """Return the replica groups that are on all machines, except perhaps these hosts, or that lack voters."""
+        from trimq.admin.machines import VOTERS_MIN
+
         machines = await self.machines.all()
         others = [machine for machine in machines if machine.host not in but] or machines
         if not (shared := set.intersection(*({group.name for group in machine.groups} for machine in others))):
             raise BadRequest("no replica group is on all machines: use trimq broker add-replica for each one")
-        return sorted(shared)
+        # A recovery leaves a group with one voter, and the others may have grown again since.
+        groups = [group for machine in others for group in machine.groups]
+        return sorted(shared | {each.name for each in groups if len(each.voters) < VOTERS_MIN <= each.configured})
 
     async def existing(self, name: str) -> Machine:
         if (machine := await self.machines.find(name)) is None:
