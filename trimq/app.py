@@ -568,7 +568,6 @@ class App:
         is_task = any(handler.task for handler in group.handlers.values())
         has_threads = not all(inspect.iscoroutinefunction(handler.function) for handler in group.handlers.values())
         limit_s = group.options["process_s"] if is_task else None
-        cleanup_s = min(limit_s or inf, CLOSE_GRACE_S) if is_task else None
         in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
         if limit_s:
             in_thread = self._call_timed_job
@@ -580,7 +579,7 @@ class App:
             if not inspect.iscoroutinefunction(function):
                 async with checking_calls(message):
                     with _letting_finish(_message_scope.get() or anyio.CancelScope()):
-                        return await _call_plain(partial(function, *arguments, **named), in_thread, cleanup_s)
+                        return await _call_plain(partial(function, *arguments, **named), in_thread)
             result = await function(*arguments, **named)
             return await result if inspect.iscoroutine(result) else result
 
@@ -588,7 +587,7 @@ class App:
         for middleware in reversed(self._middleware):
             chain = partial(_call_middleware, middleware, chain)
         if is_task and not has_threads:
-            chain = partial(_call_apart, chain, cleanup_s)
+            chain = partial(_call_apart, chain, min(limit_s or inf, CLOSE_GRACE_S))
 
         async def handle(message: Received) -> None:
             try:
@@ -674,17 +673,15 @@ async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received
     return await run_apart(partial(call, message), cleanup_s)
 
 
-async def _call_plain(handler: Callable[[], object], in_thread: _InThread, cleanup_s: float | None) -> object:
-    """Call a handler that is no `async def`. A task has `cleanup_s`, in case it only wraps one."""
-
+async def _call_plain(handler: Callable[[], object], in_thread: _InThread) -> object:
     def call() -> object:
         _thread_calls.set(calls)  # in the thread's copy of the context
         return handler()
 
     calls: Calls = []
     result = await in_thread(call)
-    if inspect.isawaitable(pending := result):
-        result = await (pending if cleanup_s is None else run_apart(lambda: pending, cleanup_s))
+    if inspect.isawaitable(result):
+        result = await result
     await require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
     return result
 

@@ -165,8 +165,9 @@ def test_a_worker_with_a_thread_that_has_timed_out_is_replaced(mq, project: Path
 
 def test_a_worker_that_is_slow_to_exit_is_not_ready_and_gets_a_successor(tmp_path: Path, monkeypatch) -> None:
     report = Report({"g": Jobs(running=1)}, limit="exit")
-    status = Status([WorkerStatus(1, report, 31)], {}, {}, is_stopping=False)
-    assert (PAGES["/livez"](status)[0], PAGES["/readyz"](status)[0]) == (200, 503)
+    for age_s, expected in (1, (200, 503)), (31, (503, 503)):
+        status = Status([WorkerStatus(1, report, age_s)], {}, {}, is_stopping=False)
+        assert (PAGES["/livez"](status)[0], PAGES["/readyz"](status)[0]) == expected
     worker = supervisor._Worker([sys.executable, "-c", "import sys; sys.stdin.read()"], "app", tmp_path / "report.json")
     with worker.process:
         assert not worker.needs_successor(report)

@@ -4,6 +4,7 @@ import asyncio  # noqa: TID251
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
+from datetime import datetime, timedelta, tzinfo
 from functools import wraps
 from typing import Annotated, Any
 
@@ -125,8 +126,6 @@ def test_an_async_task_under_a_plain_decorator_is_cancelled_too(mq, backend):
         try:
             await anyio.sleep(seconds)
         except anyio.get_cancelled_exc_class():
-            if backend == "asyncio":
-                await anyio.sleep(0.01)
             ended.append("cancelled")
             raise
         return 1
@@ -269,3 +268,22 @@ def test_an_argument_that_would_change_or_breaks_a_constraint_is_refused(kind, v
     task.message(valid)
     with pytest.raises(BadRequest, match="cannot send task take"):
         task.message(invalid)
+
+
+def test_a_time_in_the_hour_of_a_clock_change_is_unchanged():
+    class Ambiguous(tzinfo):
+        def utcoffset(self, when):
+            return timedelta(hours=2 - when.fold)
+
+        def dst(self, when):
+            return None
+
+    when = datetime(2026, 10, 25, 2, 30, tzinfo=Ambiguous())
+    assert (arrived := Codec(datetime).decode(encode_value(when))) != when
+    assert arrived.timestamp() == when.timestamp()
+    Codec(datetime).check(when, encode_value(when))
+
+
+def test_constraints_that_nothing_would_check_are_refused():
+    with pytest.raises(BadRequest, match=r"msgspec\.Meta"):
+        Codec(Annotated[list[Line], msgspec.Meta(max_length=1)])

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
+from datetime import datetime
 from enum import Enum
 from importlib import import_module
 from types import UnionType
@@ -57,7 +58,10 @@ def _differs(sent: Any, arrived: Any, *, has_parts: bool) -> bool:
         if isinstance(sent, Set) and any(isinstance(part, _BYTES) for part in (*sent, *arrived)):
             return bool(sent != set(arrived))
         return len(sent) != len(arrived) and not isinstance(arrived, Set)
-    if _fields_of(sent) and _fields_of(arrived) and not isinstance(sent, type(arrived)):
+    if isinstance(sent, datetime) and isinstance(arrived, datetime):  # `==` fails in the hour of a clock change
+        return sent.isoformat() != arrived.isoformat() and sent != arrived
+    is_related = isinstance(sent, type(arrived)) or isinstance(arrived, type(sent))
+    if _fields_of(sent) and _fields_of(arrived) and not is_related:
         return True  # another member of a union
     is_comparable = isinstance(sent, Enum) or any("__eq__" in vars(each) for each in type(sent).__mro__[:-1])
     return type(sent) is type(arrived) and is_comparable and not has_parts and bool(sent != arrived)
@@ -107,11 +111,13 @@ class Codec:
     def __init__(self, kind: Any) -> None:
         self._constrain: Callable[[object], Any] = lambda value: value
         if _has_nested_models(kind):
+            if _has_constraints(kind, "msgspec"):
+                raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
             self._decode = _adapter(kind).validate_json
             return
         check_decodable(kind)
         self._decode = decoder(kind)
-        if _has_constraints(kind):  # msgspec ignores pydantic's
+        if _has_constraints(kind, "pydantic", "annotated_types"):  # msgspec ignores pydantic's
             validate = _adapter(tuple[kind], config={"arbitrary_types_allowed": True}).validate_python
             self._constrain = lambda value: validate((value,))[0]
 
@@ -146,11 +152,11 @@ def _has_nested_models(kind: Any) -> bool:
     return any(map(_has_nested_models, parts))
 
 
-def _has_constraints(kind: Any) -> bool:
+def _has_constraints(kind: Any, *libraries: str) -> bool:
     metadata = getattr(kind, "__metadata__", ())
-    if any(type(each).__module__.startswith(("pydantic", "annotated_types")) for each in metadata):
+    if any(type(each).__module__.startswith(libraries) for each in metadata):
         return True
-    return any(map(_has_constraints, get_args(kind)))
+    return any(_has_constraints(part, *libraries) for part in get_args(kind))
 
 
 class Arguments:

@@ -15,6 +15,7 @@ from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, TopicConfig
 from trimq.wire.codes import RequestCode
+from trimq.wire.reasons import Reason
 
 __all__ = ["DeclaredTopic", "TopicSpec"]
 
@@ -76,9 +77,10 @@ class DeclaredTopic:
         """Send a message. If that fails, declare the topic for the next attempt, since it may have been deleted."""
         try:
             await self._client._sender.send(message)
-        except TrimqError:
-            with suppress(TrimqError):
-                await self.declare()
+        except TrimqError as error:
+            if error.reason != Reason.DISK_FULL and not isinstance(error, BadRequest | Denied):
+                with suppress(TrimqError):
+                    await self.declare()
             raise
 
     async def protect(self, stored: Receipt) -> None:

@@ -212,7 +212,7 @@ def add(hosts: tuple[str, ...], directory: Path, wait_s: float | None, namesrv: 
     """Add machines to the cluster.
 
     It writes each one's directory, and waits until you have started its node. Each then joins the replica groups that
-    all other machines have. Five machines tolerate two failures, but four only one.
+    all other machines have, and those that lack voters. Five machines tolerate two failures, but four only one.
     """
 
     async def work(change: _Change) -> None:

@@ -29,9 +29,7 @@ class WorkerStatus:
 
     @property
     def is_stalled(self) -> bool:
-        is_done = (
-            self.report is not None and self.report.limit and (self.report.limit == "exit" or not self.report.is_busy)
-        )
+        is_done = self.report is not None and self.report.limit and not self.report.is_busy
         return self.report is not None and self.age_s > STALLED_S and not is_done
 
     @property

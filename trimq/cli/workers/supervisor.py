@@ -128,7 +128,7 @@ class Supervisor:
     def _limit_overlap(self, most: int) -> None:
         """Suspend the limits while `most` replaced workers have jobs. Those may wait for jobs that others must run."""
         reports = [read_report(worker.report) for worker in self._workers if worker.is_replaced]
-        if sum(report is not None and report.is_busy for report in reports) >= most:
+        if sum(report is not None and report.is_busy and report.limit != "exit" for report in reports) >= most:
             self._crowded.touch()
         else:
             self._crowded.unlink(missing_ok=True)
