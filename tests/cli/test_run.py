@@ -161,6 +161,8 @@ def test_a_worker_with_a_thread_that_has_timed_out_is_replaced(mq, project: Path
         with pytest.raises(JobFailed, match=r"more than 0\.2 s"):
             job.result(timeout=60)
         assert tasks.sleep.blocking.send(0).result(timeout=60) != first
+        process.kill()
+        process.stderr.read()  # it ends only when both workers have
 
 
 def test_a_worker_that_is_slow_to_exit_is_not_ready_and_gets_a_successor(tmp_path: Path, monkeypatch) -> None:

@@ -141,6 +141,10 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
     finally:
         if reporter is not None and started.is_set():
             reporter.write()
+    if reporter is not None and reporter.has_lost_thread:  # Python would wait for it, also without a supervisor
+        logging.shutdown()
+        sys.stdout.flush()
+        os._exit(0)
 
 
 def _configure(app: App, options: _WorkerOptions) -> None:

@@ -80,7 +80,7 @@ class Reporter:
         self._path = path
         self._jobs_left = max_jobs or math.inf
         self._max_bytes = max_bytes or math.inf
-        self._has_worked = self._has_lost_thread = False
+        self._has_worked = self.has_lost_thread = False
         self._consumers: Sequence[PopConsumer | PushConsumer] = ()
 
     def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
@@ -115,7 +115,7 @@ class Reporter:
         self.write()
 
     def thread_is_lost(self) -> None:
-        self._has_lost_thread = True
+        self.has_lost_thread = True
 
     def _reach(self, limit: str) -> None:
         if not self.report.limit and not crowded_flag(self._path.parent).exists():
@@ -128,7 +128,7 @@ class Reporter:
             tasks.start_soon(self._probe, client, topics)
             while not self.report.limit or self.report.is_busy:
                 self.write()
-                if self._has_lost_thread:
+                if self.has_lost_thread:
                     self._reach("timeout")
                 if self._has_worked and self.report.resident > self._max_bytes:  # so that every worker makes progress
                     self._reach("memory")
