@@ -42,6 +42,8 @@ def _refuse_changed(value: object, decoded: object) -> None:
     pending = [(value, decoded)]
     while pending:
         sent, arrived = pending.pop()
+        if type(sent) is type(arrived) and type(sent) in (str, int, float, bool) and sent == arrived:
+            continue
         if isinstance(sent, _BYTES) != isinstance(arrived, _BYTES):
             raise TypeError("bytes and text would be confused, because JSON holds bytes as Base64: annotate the type")
         pairs = _pairs_of(sent, arrived)

@@ -29,8 +29,7 @@ class WorkerStatus:
 
     @property
     def is_stalled(self) -> bool:
-        is_done = self.report is not None and self.report.limit and not self.report.is_busy
-        return self.report is not None and self.age_s > STALLED_S and not is_done
+        return self.report is not None and self.age_s > STALLED_S and not self.report.is_done
 
     @property
     def problems(self) -> list[str]:

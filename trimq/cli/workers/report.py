@@ -58,6 +58,11 @@ class Report(msgspec.Struct):
     def is_busy(self) -> bool:
         return any(jobs.running for jobs in self.groups.values())
 
+    @property
+    def is_done(self) -> bool:
+        """Whether it has reached a limit, and its jobs have ended."""
+        return bool(self.limit) and not self.is_busy
+
 
 def crowded_flag(folder: Path) -> Path:
     """Return the file that exists while so many workers are finishing their jobs that the others must stay."""
@@ -126,7 +131,7 @@ class Reporter:
     async def run(self, client: Client, topics: Sequence[str]) -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._probe, client, topics)
-            while not self.report.limit or self.report.is_busy:
+            while not self.report.is_done:
                 self.write()
                 if self.has_lost_thread:
                     self._reach("timeout")

@@ -26,6 +26,7 @@ POLL_S: Final = 0.25
 RESTART_POLLS: Final = 4
 """The number of polls to wait before replacing a dead worker."""
 LINGER_S: Final = 10.0
+"""How long a worker may take to exit after `sys.exit`, before its successor starts."""
 EXIT_S: Final = 30.0
 """The time that a worker at its limit gets to exit after its last job. A thread may keep it from ever doing so."""
 CANNOT_START: Final = 3
@@ -58,7 +59,7 @@ class _Worker:
     def poll(self) -> int | None:
         """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
         report = read_report(self.report) if self.age_s() > EXIT_S else None
-        if report is not None and report.limit and not report.is_busy and self.process.poll() is None:
+        if report is not None and report.is_done and self.process.poll() is None:
             echo(f"trimq: worker {self.process.pid} has finished its jobs but does not exit, killing it", err=True)
             self.process.kill()
             self.process.wait()
