@@ -124,6 +124,9 @@ from trimq import RetryPolicy
 from trimq.app import App
 
 app = App()
+if __name__ == "shop":  # in a worker
+    from trimq.cli.workers import supervisor
+    supervisor.EXIT_S = 1
 
 @app.task
 async def child(number: int) -> int:

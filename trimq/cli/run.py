@@ -116,8 +116,8 @@ def command(
 
 def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
     """Run one worker. It has a `report` file if it is supervised."""
+    from trimq.cli.workers import supervisor
     from trimq.cli.workers.report import Reporter
-    from trimq.cli.workers.supervisor import CANNOT_START
 
     stop, started, reporter = threading.Event(), threading.Event(), None
     if report is not None:
@@ -137,14 +137,14 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
             raise
         if isinstance(error, Exception):
             sys.excepthook(type(error), error, error.__traceback__)
-        sys.exit(CANNOT_START)
+        sys.exit(supervisor.CANNOT_START)
     finally:
         if reporter is not None and started.is_set():
             reporter.write()
-    if reporter is not None and reporter.has_lost_thread:  # Python would wait for it, also without a supervisor
-        logging.shutdown()
-        sys.stdout.flush()
-        os._exit(0)
+            if reporter.has_lost_thread:  # Python waits for it, and the supervisor may not be there to end that
+                timer = threading.Timer(supervisor.EXIT_S, os._exit, [1])
+                timer.daemon = True
+                timer.start()
 
 
 def _configure(app: App, options: _WorkerOptions) -> None:
