@@ -67,6 +67,8 @@ class PeerDirectory:
         """Whether the latest known membership, from the log or from a peer, excludes this store."""
         self.recovered = 0
         """The term of the last forced recovery, according to the log."""
+        self.recovered_at = 0
+        """The index of its entry."""
         self._was_listed = False
         self._hint: tuple[int, Membership] | None = None
         """A later membership than the log has. It determines only which replicas to connect to."""
@@ -91,7 +93,8 @@ class PeerDirectory:
         """Set the membership, and keep links to its members and to configured peers that may still join."""
         self._newest = membership
         self.index = index
-        self.recovered = max(self.recovered, membership.recovered)
+        if membership.recovered > self.recovered:
+            self.recovered, self.recovered_at = membership.recovered, membership.recovered_at
         if self._hint is not None and self._hint[0] <= index:
             self._hint = None
         if index and self._hint is None:
@@ -238,12 +241,13 @@ class PeerDirectory:
         )
         if mismatch is not None:
             return mismatch
+        if self.connected(peer.node_id) and (used := self._links[peer.node_id].address) != address:
+            return Mismatch("node id", f"{peer.node_id} is connected at {used} too: stop one of the two")
         if has_moved:
             self._moved[address] = peer.node_id
             self._look_up()
         self.introductions[peer.node_id] = peer
-        if self._links[peer.node_id].address != address and not self.connected(peer.node_id):
-            self._links[peer.node_id] = self._transport.link(address)
+        self._links[peer.node_id] = self._transport.link(address)
         return peer
 
     def lost(self, address: Address) -> NodeId | None:

@@ -1,8 +1,8 @@
 """Makes a stopped store the only member of its replica group, after the others are lost (docs/decisions/0031).
 
 It appends a membership entry that lists only this store, in a term far beyond any that the old members can reach. That
-term stays in every later membership. A store with data and a lower term was left behind, and fences itself when a
-member or a name server tells it the term (`raft.introduction`, `fence.py`).
+term stays in every later membership. A store that was left behind fences itself when a member or a name server tells it
+the term (`raft.standing`, `fence.py`).
 
 The steps are ordered so that a crash leaves a store that is not recovered yet, and the command can be repeated.
 """
@@ -13,7 +13,6 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import Final
 
 import trio
 
@@ -31,14 +30,10 @@ from broker.store.identity import LogTrust, record_incarnation
 from broker.store.message_store import StoreConfig, prepare_files
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
+from raft.standing import BRANCH_TERMS, recovery_term
 from trimq.env import Clock
 
 __all__ = ["Survivor", "open_survivor"]
-
-TERM_STEP: Final = 1 << 24
-"""The old members would need this many elections to reach the term of a recovery."""
-MEMBER_STEP: Final = 1 << 20
-"""Separates the terms of two members that are both recovered by mistake, so that one of them is fenced."""
 
 
 @dataclass(slots=True)
@@ -73,11 +68,10 @@ class Survivor:
         """Make this store the group's only member, at its configured address. Raises `OSError`."""
         config, state, last = self.config, self._hard.state, self.log.last
         own = next(member for member in config.members() if member.id == config.node_id)
-        place = sum(member.id < own.id for member in self.others) % (TERM_STEP // MEMBER_STEP)
-        term = (max(state.term, last.term, self.fenced_from or 0) // TERM_STEP + 2) * TERM_STEP + place * MEMBER_STEP
+        term = self._term()
         uuid = state.store_uuid or f"{rng.getrandbits(128):032x}"
         detail = replace(detail_of(self.membership), strategy=RAFT, master="", required=0, flush_sync=True)
-        alone = Membership((replace(own, uuid=uuid),), detail=detail, recovered=term)
+        alone = Membership((replace(own, uuid=uuid),), detail=detail, recovered=term, recovered_at=last.index + 1)
         state = StoredState(term, SPENT_VOTE, state.starts + 1, True, uuid, config.cluster, config.group)
 
         self._hard.peers = {}
@@ -88,6 +82,15 @@ class Survivor:
         await record_incarnation(self._fs, config.boot_id, LogTrust.WHOLE)
         await self._hard.save(replace(state, suspect=False))
         await lift_fence(self._fs)
+
+    def _term(self) -> int:
+        """Return the term of the recovery. A repeat before the next start keeps it, so it does not outrank a rival."""
+        term, last, recovered = self._hard.state.term, self.log.last.term, self.membership.recovered
+        is_alone = bool(recovered) and not self.others
+        place = recovered // BRANCH_TERMS if is_alone else sum(each.id < self.config.node_id for each in self.others)
+        if self.fenced_from is None and (term == recovery_term(last, place) or (is_alone and term == recovered)):
+            return term
+        return recovery_term(max(term, last, self.fenced_from or 0), place)
 
 
 @asynccontextmanager

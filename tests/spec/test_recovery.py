@@ -13,7 +13,7 @@ from broker.config import Peer
 from broker.stopped_stores import listening, open_stopped, read_only
 from broker.store.fs_memory import MemoryDisk
 from broker.supervisor import StartError
-from raft.introduction import Introduction
+from raft.standing import Standing
 from tests.spec import lost_moves
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.spec.recovery import GROUP, SETTINGS, add_again, env_of, explore, is_fenced, recover, stored
@@ -48,7 +48,7 @@ def test_the_disasters_notice_consumers_that_are_not_sent_back():
 
 
 def test_the_disasters_notice_a_member_that_is_not_fenced():
-    with patch.object(Introduction, "predates", return_value=False):
+    with patch.object(Standing, "loses_to", return_value=False):
         assert "not fenced" in explore(0, Counter())
 
 
@@ -68,6 +68,38 @@ async def test_of_two_recovered_stores_one_is_fenced_and_can_be_recovered_again(
     await second.start()
     await trio.sleep(5)
     assert (is_fenced(first), is_fenced(second), sim.leader(GROUP)) == (False, True, first)
+
+
+@pytest.mark.parametrize(("used", "unused"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize("meeting", ["peers", "name server", "name server, after the unused one"])
+@in_cluster
+async def test_a_recovered_store_that_has_served_prevails_over_an_unused_one(sim, used, unused, meeting):
+    used, unused = sim.nodes[used], sim.nodes[unused]
+    await kill_all(sim)
+    for node in unused, used, unused:
+        await recover(node)
+    await used.start()
+    async with sim.client() as mq:
+        await mq.send("jobs", "first")
+        await trio.sleep(1)
+        for _ in range(3):
+            await mq.send("jobs", "more")
+        if meeting != "peers":
+            await trio.sleep(31)
+            sim.net.partition(used.ip, unused.ip)
+            sim.net.partition(unused.ip, used.ip)
+        if "after" in meeting:
+            await used.kill()
+            await sim.restart_name_server()
+            await unused.start()
+            await trio.sleep(40)
+            await used.start()
+        else:
+            await unused.start()
+        await trio.sleep(35)
+        assert (is_fenced(used), is_fenced(unused)) == (False, True)
+        await mq.send("jobs", "last")
+        assert sorted(await stored(mq)) == ["first", "last", "more", "more", "more"]
 
 
 @simulate(seeds=1, settings=SimSettings(**SETTINGS, retention_s=1))
@@ -136,6 +168,32 @@ async def test_two_members_swap_their_addresses(sim):
             assert [member.address for member in listed] == [f"{node.ip}:{PEER_PORT}" for node in sim.nodes]
             await mq.send("jobs", "without one")
             assert sorted(await stored(mq)) == ["after", "before", "without one"]
+
+
+@in_cluster
+async def test_a_moved_member_takes_over_from_its_old_node_when_that_stops(sim):
+    first, second, old = sim.nodes
+    await kill_all(sim)
+    moved = SimNode(sim, 2)
+    moved.ip = "10.0.0.13"
+    for path in old.disks[GROUP].paths():
+        moved.disks[GROUP].replace(path, old.disks[GROUP].content(path))
+    peers, config = tuple(Peer(node.name, node.ip, PEER_PORT) for node in (first, second, moved)), SimNode.config
+
+    def configured(node, group):
+        return config(node, group) if node is old else replace(config(node, group), peers=peers)
+
+    with patch.object(SimNode, "config", configured):
+        await sim.heal()
+        await trio.sleep(5)
+        await moved.start()
+        await trio.sleep(5)
+        await old.kill()
+        await trio.sleep(5)
+        await (second if sim.leader(GROUP) is first else first).kill()
+        async with sim.client() as mq:
+            await mq.send("jobs", "needs the moved member")
+        await moved.kill()
 
 
 @in_cluster

@@ -169,7 +169,7 @@ class Machines:
             )
         self._report(f"waiting for {machine or name}")
         addresses = [*filter(None, places.values())]
-        address = await self.wait_for_start(*sorted(addresses, key=lambda each: int(each.rpartition(":")[2])))
+        address = await self.wait_for_start(*sorted(addresses, key=_port_of))
         await self.join(address, list(places))
 
     async def _waiting(self, *names: str) -> dict[str, str]:
@@ -327,7 +327,8 @@ class Machines:
                 raise BadRequest(f"{machine} has lost its store", advice=advice)
             return _shortcoming(now, machine.node)
 
-        for group in machine.groups:
+        # With a new disk, only the replicas that its files list start at all, and those have the lowest ports.
+        for group in sorted(machine.groups, key=lambda each: _port_of((each.replicas or {})[machine.node].addr)):
             now = await self._wait(group.name, missing)
             if now.maintenance == machine.node:
                 await self._set("maintenanceNode", "", group.name)
@@ -351,6 +352,10 @@ class Machines:
 
 def _host_of(replica: ReplicaStatus) -> str:
     return replica.addr.rpartition(":")[0].strip("[]").lower()
+
+
+def _port_of(address: str) -> int:
+    return int(address.rpartition(":")[2] or 0)
 
 
 def _is_member(group: GroupReport, node: str, host: str) -> bool:

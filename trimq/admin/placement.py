@@ -22,7 +22,7 @@ from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
-from trimq.wire.body.route import BrokerData, MappingDetail, MappingItem
+from trimq.wire.body.route import BrokerData, ClusterInfo, MappingDetail, MappingItem
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
@@ -419,7 +419,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     """
     info = await session.cluster()
     known = info.brokerAddrTable
-    if group in info.missing or (force and group not in known and await _reports_of(session, group)):
+    if group in info.missing or (force and group not in known and _reports(await _tables(session), group)):
         if not force:
             raise group_is_down(group)
         if not preview:
@@ -430,7 +430,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         return lines
     if group not in known:
         raise NoRoute(f"replica group {group} does not exist", advice=f"available: {', '.join(known)}")
-    if force and await _is_missing_anywhere(session, group):
+    if force and _reports(await _tables(session, of_all=False), group):
         advice = f"run trimq broker forget {group}, which leaves its brokers running"
         raise BadRequest(f"{group} is running, although a name server reports it as down", advice=advice)
     addresses = [address for _, address in sorted(known[group].brokerAddrs.items(), reverse=True)]  # the leader last
@@ -452,30 +452,35 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     with anyio.move_on_after(UNREGISTER_S):
         while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (polls another process)
             await anyio.sleep(POLL_S)
-        if await _is_missing_anywhere(session, group):
+        if _reports(await _tables(session, of_all=False), group):
             await forget_group(session, group)
         return stays
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
 
 
-async def _is_missing_anywhere(session: Session, group: str) -> bool:
+async def _tables(session: Session, *, of_all: bool = True) -> dict[str, ClusterInfo]:
+    """Return each name server's view of the cluster. Unless `of_all` is false, every one must respond."""
+    tables = {}
     for address in session.namesrvs:
-        with suppress(Disconnected):
-            if group in (await session.cluster_at(address)).missing:
-                return True
-    return False
+        try:
+            tables[address] = await session.cluster_at(address)
+        except Disconnected as error:
+            if of_all:
+                advice = "start it, or leave it out of NAMESRV_ADDR if its process is not running"
+                raise NoRoute(f"name server {address} must take part: {error.message}", advice=advice) from error
+    return tables
 
 
-async def _reports_of(session: Session, group: str) -> dict[str, BrokerData]:
-    """Return the name servers that report a replica group as down, each with what it knows. All must respond."""
-    found = {address: await session.cluster_at(address) for address in session.namesrvs}
-    return {address: info.missing[group] for address, info in found.items() if group in info.missing}
+def _reports(tables: Mapping[str, ClusterInfo], group: str) -> dict[str, BrokerData]:
+    """Return the name servers that report a replica group as down, each with what it knows."""
+    return {address: info.missing[group] for address, info in tables.items() if group in info.missing}
 
 
 async def release_name(session: Session, group: str) -> list[str]:
     """Call `forget_group`, unless that would hide an outage. Raises `BadRequest`."""
-    reports = await _reports_of(session, group)
-    infos = [await session.cluster_at(address) for address in session.namesrvs if address not in reports]
+    tables = await _tables(session)
+    reports = _reports(tables, group)
+    infos = [info for address, info in tables.items() if address not in reports]
     has_leader = any(group in info.brokerAddrTable and leader_of(info.brokerAddrTable[group]) for info in infos)
     if reports and not (has_leader or any(each.rivalAddrs for each in reports.values())):
         advice = f"start it, or if it is permanently gone, run trimq broker delete {group} --force"
@@ -485,7 +490,7 @@ async def release_name(session: Session, group: str) -> list[str]:
 
 async def forget_group(session: Session, group: str) -> list[str]:
     """Make the name servers stop reporting a replica group as down. Return those that did report it."""
-    reports, ext = await _reports_of(session, group), {"brokerName": group}
+    reports, ext = _reports(await _tables(session), group), {"brokerName": group}
     ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # such name servers keep no record of it
     refusal: BrokerError | None = None
     for address in session.namesrvs:
@@ -501,6 +506,6 @@ async def forget_group(session: Session, group: str) -> list[str]:
             with suppress(Disconnected):
                 await session.request(address, RequestCode.FORGET_GROUP, ext, ok=ok)
                 break
-        if await _reports_of(session, group):
+        if _reports(await _tables(session), group):
             raise refusal
     return list(reports)
