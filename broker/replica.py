@@ -35,6 +35,8 @@ from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
 from broker.replication.base import ReplicatorError
+from broker.replication.fence import store_fence
+from broker.replication.recovery import is_unused_recovery
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore, open_message_store
 from broker.wiring import Wired, Wiring
@@ -201,8 +203,10 @@ async def open_replica(
                 ).build(grpc)
                 await nursery.start(admission.run)
                 replicator.may_found &= not looks_before_founding(config)
-                await nursery.start(replicator.run)
                 joining = Joining(config, replicator, client, address, lambda: registration.name_servers)
+                if await is_unused_recovery(store.log) and (term := await joining.recovered_term()):
+                    await store_fence(fs, term)  # two stores were recovered, and the other one is serving
+                await nursery.start(replicator.run)
                 if config.master_slave:
                     await nursery.start(joining.run)
                 elif config.peers and not replicator.formed:

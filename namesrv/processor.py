@@ -467,11 +467,9 @@ class Processor:
         registration = read_registration(header, command, whole=whole)
         others = _other_groups(command)
         before, own = self.table.group(header.broker_name), Recovery.from_ext(command.ext)
-        if self._recoveries.is_left_behind(header.broker_name, own):
+        if self._recoveries.predates(header.broker_name, own):
             remark = f"{header.broker_name} was recovered without the store of {header.broker_addr}"
             return response_to(command, ResponseCode.SYSTEM_ERROR, ext=self._news_for(command), remark=remark)
-        if before is not None and self._recoveries.displaces_rival(header.broker_name, own):
-            before.forget_leader()
         addrs_before = before.addrs() if before else {}
         result = self.table.register(registration, conn_id=request.conn_id, now=request.now)
         who = {"broker": header.broker_name, "id": header.broker_id, "addr": header.broker_addr}
@@ -541,10 +539,9 @@ class Processor:
         header = QueryDataVersionHeader.from_ext(request.command.ext)
         reported = read_data_version(request.command.body)
         held = self.table.refresh(header.broker_name, header.broker_addr, conn_id=request.conn_id, now=request.now)
-        if held is not None:
-            self._recoveries.note(header.broker_name, Recovery.from_ext(request.command.ext))
-        ext = QueryDataVersionResponse(changed=held is None or held != reported).to_ext()
-        ext |= self._news_for(request.command)
+        ext = QueryDataVersionResponse(changed=held is None or held != reported).to_ext() | self._news_for(
+            request.command
+        )
         if "pages" in request.command.ext:
             ext["pages"] = "true"
         body = held.to_json() if held is not None else b""

@@ -180,10 +180,6 @@ class BrokerGroup:
         if (leader := self.replicas.get(LEADER_ID)) is not None:
             leader.version = NO_VERSION
 
-    def forget_leader(self) -> None:
-        """Accept the next leader and its topic table, regardless of their versions."""
-        self.leader_version, self.topics_version = 0, None
-
     def is_unrelated(self, reg: BrokerRegistration) -> bool:
         return bool(self.lineage and reg.lineage) and self.lineage != reg.lineage
 
@@ -286,7 +282,7 @@ class RouteTable:
         self._place(group, reg, conn_id, now)
         if reg.broker_id == LEADER_ID:
             if group.is_unrelated(reg):
-                group.forget_leader()
+                group.leader_version, group.topics_version = 0, None
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
             group.lineage = reg.lineage
             group.topics = self._loading.pop(conn_id, group.topics)

@@ -126,7 +126,6 @@ class Bootstrap:
             starts=state.starts,
             incarnation=self._incarnation,
             recovered=self._members.recovered,
-            progress=max(0, self._storage.last.index - self._members.recovered_at) if self._members.recovered else 0,
         )
 
     @property

@@ -6,8 +6,8 @@ store uuid. Its store may have been replaced by an entry that this replica has n
 that delivers that entry. Client address, term, feature level and start count are reported but not compared. A mismatch
 is reported with the name of the field, once per peer.
 
-A store that a forced recovery has left behind (`raft.standing`) may have other entries at the same indexes. It is
-refused, and fences itself.
+After a forced recovery, every member's term is at least the term of that recovery. A store of the same lineage with a
+lower term is from before it, and may have other entries at the same indexes. It is refused, and fences itself.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from typing import Any
 from raft.codec import CodecError
 from raft.core.types import Member, Membership, NodeId
 from raft.endpoint import Mismatch
-from raft.standing import Standing
 
 __all__ = ["Fenced", "Introduction", "check_identity", "hello_fields", "read_hello"]
 
@@ -50,16 +49,14 @@ class Introduction:
     """The version of the application frames that the replica supports, or 0 if it was not sent."""
     recovered: int = 0
     """The term of the last forced recovery that the replica knows of, or 0."""
-    progress: int = 0
-    """The number of log entries since then."""
 
     @property
     def formed(self) -> bool:
         return self.lineage != 0
 
-    @property
-    def standing(self) -> Standing:
-        return Standing(self.lineage, self.term, self.recovered, self.progress)
+    def predates(self, lineage: int, recovered: int) -> bool:
+        """Return whether this store was left behind when the group of that lineage was recovered in that term."""
+        return self.formed and self.lineage == lineage and self.term < recovered
 
 
 class Fenced(Exception):
@@ -86,7 +83,6 @@ def hello_fields(cluster: str, group: str, me: Introduction, known: Mapping[str,
         "life": me.incarnation,
         "app": me.app,
         "recovered": me.recovered,
-        "progress": me.progress,
         "known": known,
     }
 
@@ -95,16 +91,20 @@ def read_hello(fields: dict[str, Any]) -> tuple[str, str, Introduction]:
     """Decode a hello into cluster, group and the peer's introduction. Raises CodecError."""
     texts = [fields.get(name) for name in ("cluster", "group", "id", "uuid", "client")]
     numbers = [fields.get(name) for name in ("lineage", "term", "feature", "members")]
-    # Earlier versions omit these.
-    numbers += [fields.get(name, 0) for name in ("starts", "life", "app", "recovered", "progress")]
+    numbers += [fields.get(name, 0) for name in ("starts", "life", "app", "recovered")]  # earlier versions omit these
     if not all(isinstance(text, str) for text in texts):
         raise CodecError("a hello has a missing or invalid cluster, group, id, uuid or client")
     if not all(type(number) is int and 0 <= number < 1 << 64 for number in numbers):
         raise CodecError(
-            "a hello has a missing or invalid lineage, term, feature, members, starts, life, app, recovered or progress"
+            "a hello has a missing or invalid lineage, term, feature, members, starts, life, app or recovered"
         )
     cluster, group, node_id, uuid, client = (str(text) for text in texts)
-    return cluster, group, Introduction(node_id, uuid, client, *(int(number or 0) for number in numbers))
+    lineage, term, feature, members, starts, incarnation, app, recovered = (int(number or 0) for number in numbers)
+    return (
+        cluster,
+        group,
+        Introduction(node_id, uuid, client, lineage, term, feature, members, starts, incarnation, app, recovered),
+    )
 
 
 def check_identity(
@@ -131,10 +131,9 @@ def check_identity(
             "lineage",
             f"expected {me.lineage:016x}, got {peer.lineage:016x}: the stores belong to two different groups",
         )
-    own, other = me.standing, peer.standing
-    if own.loses_to(other):
+    if me.predates(peer.lineage, peer.recovered):
         raise Fenced(peer.recovered)
-    if other.loses_to(own) or other.rivals(own) or own.rivals(other):
+    if peer.predates(me.lineage, me.recovered):
         return Mismatch("recovery", f"the group was recovered without the store of {peer.node_id}")
     listed = _listed(membership, peer.node_id)
     knows_later = me.formed and peer.formed and peer.members > me.members

@@ -67,8 +67,6 @@ class PeerDirectory:
         """Whether the latest known membership, from the log or from a peer, excludes this store."""
         self.recovered = 0
         """The term of the last forced recovery, according to the log."""
-        self.recovered_at = 0
-        """The index of its entry."""
         self._was_listed = False
         self._hint: tuple[int, Membership] | None = None
         """A later membership than the log has. It determines only which replicas to connect to."""
@@ -93,8 +91,7 @@ class PeerDirectory:
         """Set the membership, and keep links to its members and to configured peers that may still join."""
         self._newest = membership
         self.index = index
-        if membership.recovered > self.recovered:
-            self.recovered, self.recovered_at = membership.recovered, membership.recovered_at
+        self.recovered = max(self.recovered, membership.recovered)
         if self._hint is not None and self._hint[0] <= index:
             self._hint = None
         if index and self._hint is None:

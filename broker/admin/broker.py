@@ -558,7 +558,7 @@ class Inspection(Component):
             clusterName=self._config.cluster_name,
             brokerId=0 if self._replicator.role.role is ReplicaRole.LEADER else self._rank() + 1,
             epochList=[
-                EpochEntry(epoch=start.term, startOffset=start.first_position, endOffset=until)
+                EpochEntry.of(start.term, start.first_position, until)
                 for start, until in zip(starts, ends, strict=True)
             ],
             maxOffset=end,

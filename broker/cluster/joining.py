@@ -24,6 +24,7 @@ from broker.hooks import Component, leader_task
 from broker.metadata.ops import InSyncPut
 from broker.replication.base import StorageHealth
 from broker.replication.membership import member_of
+from broker.replication.recovery import TERM_STEP
 from broker.replication.replicator import RaftReplicator
 from trimq.errors import TrimqError
 from trimq.wire.body.route import ClusterInfo
@@ -112,6 +113,12 @@ class Joining:
                 if status["peer"]:
                     self._follow(status["node"], status["peer"])
             await trio.sleep(POLL_MAX_S if members or replicator.may_found else POLL_MAX_S / 2)
+
+    async def recovered_term(self) -> int:
+        """Return the term of a running leader of this replica group that has come from a forced recovery, or 0."""
+        statuses = [await self._status(address) for address in await self._others() or ()]
+        terms = [status["term"] for status in statuses if status is not None and status["ready"]]
+        return max((term for term in terms if term >= TERM_STEP), default=0)
 
     def _follow(self, node: str, peer_address: str) -> None:
         self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))

@@ -25,7 +25,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
@@ -292,7 +292,7 @@ class Registration(Component):
             for notify in self.on_cluster_accounts:
                 notify()
         if (recovery := Recovery.from_ext(response.ext)).recovered:
-            self._replicator.learn_of_recovery(recovery)
+            self._replicator.learn_of_recovery(recovery.lineage, recovery.recovered)
         return response
 
     def _lost(self, address: str, reason: str) -> None:
@@ -572,7 +572,7 @@ class Registration(Component):
             cluster_name=self._config.cluster_name,
             broker_id=0,
         )
-        ext = {**header.to_ext(), "pages": "true", **self._standing()}
+        ext = {**header.to_ext(), "pages": "true"}
         command = Command(code=RequestCode.QUERY_DATA_VERSION, ext=ext, body=version.to_json())
         with trio.fail_after(CALL_S):
             return await self._invoke(address, command)
@@ -609,10 +609,9 @@ class Registration(Component):
             ext["accounts"] = "true"
         if self._replicator.is_ready and (others := self._state.rows.single(OTHER_GROUPS)):
             ext["otherGroups"] = encode_body(others).decode()
-        return Command(code=RequestCode.REGISTER_BROKER, ext=ext | self._standing(), body=body)
-
-    def _standing(self) -> dict[str, str]:
-        return Recovery(**asdict(self._replicator.identity.standing)).to_ext()
+        me = self._replicator.identity
+        ext |= Recovery(lineage=me.lineage, term=me.term, recovered=me.recovered).to_ext()
+        return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)
 
     @property
     def name_servers(self) -> Sequence[str]:

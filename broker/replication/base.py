@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from broker.replication.receipts import Receipts
     from broker.store.entry import Entry, StoredEntryId
     from raft.introduction import Introduction
-    from trimq.wire.headers.route import Recovery
 
 __all__ = [
     "NO_LEADER",
@@ -494,8 +493,8 @@ class Replicator(Protocol):
         """The store's lineage and term, and the last forced recovery that it knows of."""
         ...
 
-    def learn_of_recovery(self, recovery: Recovery) -> None:
-        """Stop and fence this store if this forced recovery has left it behind."""
+    def learn_of_recovery(self, lineage: int, term: int) -> None:
+        """Stop and fence this store if it is from before this forced recovery."""
         ...
 
     @property

@@ -1,7 +1,7 @@
 """The membership entry: its encoding, and the group settings that it contains.
 
 The payload is canonical CBOR: `[1, t, {lineage, strategy, master, required, flush_sync, segment_bytes, voters,
-learners}]`, and `recovered` and `recovered_at` after a forced recovery.
+learners}]`, and `recovered` after a forced recovery.
 Each member is `[id, rank, peer address, client address, store uuid]`. Entry 1 of every log is a membership
 entry, written by the replica that forms the group.
 """
@@ -72,7 +72,7 @@ def encode_membership(membership: Membership, t: int) -> bytes:
         "learners": [_fields(member) for member in membership.learners],
     }
     if membership.recovered:
-        fields |= {"recovered": membership.recovered, "recovered_at": membership.recovered_at}
+        fields["recovered"] = membership.recovered
     return cbor2.dumps([PAYLOAD_VERSION, t, fields], canonical=True)
 
 
@@ -95,10 +95,10 @@ def decode_membership(payload: bytes) -> Membership:
         )
         voters = by_id(*map(_member, fields["voters"]))
         learners = by_id(*map(_member, fields["learners"]))
-        recovered, recovered_at = int(fields.get("recovered", 0)), int(fields.get("recovered_at", 0))
+        recovered = int(fields.get("recovered", 0))
     except (KeyError, TypeError, ValueError) as error:
         raise MembershipDamaged(f"a membership entry has a missing or invalid field: {error!r}") from error
-    return Membership(voters, learners, detail, recovered, recovered_at)
+    return Membership(voters, learners, detail, recovered)
 
 
 def _strategy(name: str) -> str:

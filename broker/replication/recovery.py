@@ -1,8 +1,8 @@
 """Makes a stopped store the only member of its replica group, after the others are lost (docs/decisions/0031).
 
 It appends a membership entry that lists only this store, in a term far beyond any that the old members can reach. That
-term stays in every later membership. A store that was left behind fences itself when a member or a name server tells it
-the term (`raft.standing`, `fence.py`).
+term stays in every later membership. A store with data and a lower term was left behind, and fences itself when a
+member or a name server tells it the term (`raft.introduction`, `fence.py`).
 
 The steps are ordered so that a crash leaves a store that is not recovered yet, and the command can be repeated.
 """
@@ -13,6 +13,7 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from typing import Final
 
 import trio
 
@@ -20,6 +21,7 @@ from broker.metadata.ops import decode_payload
 from broker.replication.config import GroupConfig
 from broker.replication.fence import fenced_from, lift_fence
 from broker.replication.master_slave.rules import RAFT, detail_of
+from broker.replication.membership import decode_membership
 from broker.replication.replicator import HARD_STATE_PATH
 from broker.replication.storage import RaftStorage, open_raft_storage
 from broker.store.commit_log import CommitLog, open_commit_log
@@ -30,10 +32,28 @@ from broker.store.identity import LogTrust, record_incarnation
 from broker.store.message_store import StoreConfig, prepare_files
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
-from raft.standing import BRANCH_TERMS, recovery_term
 from trimq.env import Clock
 
-__all__ = ["Survivor", "open_survivor"]
+__all__ = ["TERM_STEP", "Survivor", "is_unused_recovery", "open_survivor"]
+
+TERM_STEP: Final = 1 << 24
+"""No group reaches this term by elections. A recovery advances by as much if the clock is behind the log."""
+PLACES: Final = 16
+"""The terms for each tenth of a second, so that members which are recovered at once get different ones."""
+
+
+def recovery_term(wall_ms: int, seen: int, place: int) -> int:
+    """Return a term that grows with the time, far faster than by elections, so that the latest recovery prevails."""
+    now = min(wall_ms // 100 * PLACES, 1 << 39)
+    return (now if now > max(seen, TERM_STEP) else seen + TERM_STEP) + place % PLACES
+
+
+async def is_unused_recovery(log: CommitLog) -> bool:
+    """Return whether a store has not been started since it was recovered."""
+    if log.last.term < TERM_STEP or log.last.index < log.first_index or log.fault is not None:
+        return False
+    entry = await log.load(log.last.index)
+    return entry.kind == EntryKind.MEMBERSHIP and decode_membership(entry.control).recovered == log.last.term
 
 
 @dataclass(slots=True)
@@ -47,6 +67,7 @@ class Survivor:
     """The log time of its last entry that has one, or 0. What the group acknowledged later is not in it."""
     fenced_from: int | None
     log: CommitLog
+    _clock: Clock
     _fs: FileSystem
     _storage: RaftStorage
     _hard: HardStateFile
@@ -68,10 +89,11 @@ class Survivor:
         """Make this store the group's only member, at its configured address. Raises `OSError`."""
         config, state, last = self.config, self._hard.state, self.log.last
         own = next(member for member in config.members() if member.id == config.node_id)
-        term = self._term()
+        place = sum(member.id < own.id for member in self.others)
+        term = recovery_term(self._clock.wall_ms(), max(state.term, last.term, self.fenced_from or 0), place)
         uuid = state.store_uuid or f"{rng.getrandbits(128):032x}"
         detail = replace(detail_of(self.membership), strategy=RAFT, master="", required=0, flush_sync=True)
-        alone = Membership((replace(own, uuid=uuid),), detail=detail, recovered=term, recovered_at=last.index + 1)
+        alone = Membership((replace(own, uuid=uuid),), detail=detail, recovered=term)
         state = StoredState(term, SPENT_VOTE, state.starts + 1, True, uuid, config.cluster, config.group)
 
         self._hard.peers = {}
@@ -82,15 +104,6 @@ class Survivor:
         await record_incarnation(self._fs, config.boot_id, LogTrust.WHOLE)
         await self._hard.save(replace(state, suspect=False))
         await lift_fence(self._fs)
-
-    def _term(self) -> int:
-        """Return the term of the recovery. A repeat before the next start keeps it, so it does not outrank a rival."""
-        term, last, recovered = self._hard.state.term, self.log.last.term, self.membership.recovered
-        is_alone = bool(recovered) and not self.others
-        place = recovered // BRANCH_TERMS if is_alone else sum(each.id < self.config.node_id for each in self.others)
-        if self.fenced_from is None and (term == recovery_term(last, place) or (is_alone and term == recovered)):
-            return term
-        return recovery_term(max(term, last, self.fenced_from or 0), place)
 
 
 @asynccontextmanager
@@ -113,7 +126,8 @@ async def open_survivor(
             raise StoreRefused("its log lists no members: restore a backup")
         hard = await HardStateFile.open(fs, HARD_STATE_PATH, store_empty=False)
         try:
-            yield Survivor(config, membership, await _newest_ms(log), await fenced_from(fs), log, fs, storage, hard)
+            newest_ms, fenced = await _newest_ms(log), await fenced_from(fs)
+            yield Survivor(config, membership, newest_ms, fenced, log, clock, fs, storage, hard)
         finally:
             with trio.CancelScope(shield=True):  # waits only for the disk
                 await hard.aclose()

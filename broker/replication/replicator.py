@@ -28,7 +28,6 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 import trio
-from msgspec import structs
 
 from broker.histogram import DISK_S, LATE_S, Histogram
 from broker.replication.base import (
@@ -63,9 +62,7 @@ from raft.group import GroupHost, RaftGroup, RaftSettings
 from raft.hard_state import HardStateFile
 from raft.introduction import Fenced, Introduction
 from raft.node import RaftNode
-from raft.standing import Standing
 from trimq.errors import first_cause
-from trimq.wire.headers.route import Recovery
 
 if TYPE_CHECKING:
     from broker.replication.base import EntrySource
@@ -312,9 +309,9 @@ class RaftReplicator:
         if self._group is not None:
             self._group.wake()
 
-    def learn_of_recovery(self, recovery: Recovery) -> None:
-        if self._group is not None and self.identity.standing.loses_to(Standing(**structs.asdict(recovery))):
-            self._group.fail(Fenced(recovery.recovered))
+    def learn_of_recovery(self, lineage: int, term: int) -> None:
+        if self._group is not None and self.identity.predates(lineage, term):
+            self._group.fail(Fenced(term))
 
     def visible(self) -> int:
         return self.proposals.visible

@@ -273,8 +273,6 @@ class Membership:
     """The rest of the membership entry (lineage, strategy, segment size, ...), which is opaque to the core."""
     recovered: int = 0
     """The term in which an operator last made one store the whole group, or 0. Only the driver reads it."""
-    recovered_at: int = 0
-    """The index of that recovery's entry."""
     voter_ids: tuple[NodeId, ...] = field(init=False, repr=False, compare=False)
     """Precomputed, because it is read several times per message."""
 

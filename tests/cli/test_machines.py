@@ -288,6 +288,37 @@ async def test_a_leader_stays_if_the_others_cannot_reach_each_other(monkeypatch,
         assert "no healthy majority without n0" in await refusal(site, line), "also after an interruption"
 
 
+async def test_maintenance_does_not_count_on_a_disk_that_hangs_in_an_idle_cluster(
+    monkeypatch, autojump_clock, tmp_path
+):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        disk = site.a.nodes[2].disks["broker-a"]
+        await trio.sleep(15)
+        disk.stall("sync", 60)
+        assert "no healthy majority without n1" in await refusal(site, "machine maintenance n1")
+        assert "maintenance" not in await site.succeed("machine list")
+
+
+async def test_doctor_names_a_learner_that_was_never_promoted(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await start_another(site)
+        await site.succeed("broker add-replica broker-a 10.0.0.4:10911")
+        await trio.sleep(5)
+        assert "trimq broker promote-learner broker-a n3" in await refusal(site, "doctor")
+        await site.succeed("broker promote-learner broker-a n3")
+        assert "learner" not in (await site.run("doctor")).output
+
+
+async def test_a_preferred_leader_that_has_left_is_dropped_from_the_files(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        files = [tmp_path / f"trimq-cluster/10.0.0.{number}/broker.conf" for number in (2, 3)]
+        for file, node in zip(files, ("n0", "n1"), strict=True):
+            file.write_text(f"{file.read_text()}preferredLeaderId={node}\n")
+        await start_another(site)
+        await site.succeed("machine replace n0 --with 10.0.0.4")
+        assert [file.read_text().split()[-1] for file in files] == ["preferredLeaderId=", "preferredLeaderId=n1"]
+
+
 async def test_maintenance_does_not_count_on_a_full_disk(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         disk = site.a.nodes[1].disks["broker-a"]

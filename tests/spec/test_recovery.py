@@ -13,7 +13,7 @@ from broker.config import Peer
 from broker.stopped_stores import listening, open_stopped, read_only
 from broker.store.fs_memory import MemoryDisk
 from broker.supervisor import StartError
-from raft.standing import Standing
+from raft.introduction import Introduction
 from tests.spec import lost_moves
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.spec.recovery import GROUP, SETTINGS, add_again, env_of, explore, is_fenced, recover, stored
@@ -48,58 +48,75 @@ def test_the_disasters_notice_consumers_that_are_not_sent_back():
 
 
 def test_the_disasters_notice_a_member_that_is_not_fenced():
-    with patch.object(Standing, "loses_to", return_value=False):
+    with patch.object(Introduction, "predates", return_value=False):
         assert "not fenced" in explore(0, Counter())
 
 
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 @in_cluster
-async def test_of_two_recovered_stores_one_is_fenced_and_can_be_recovered_again(sim):
-    first, second, _ = sim.nodes
+async def test_the_later_of_two_recoveries_prevails_and_the_other_can_be_repeated(sim, order):
+    earlier, later = (sim.nodes[number] for number in order)
     await kill_all(sim)
-    for node in first, second:
+    for node in earlier, earlier, later:
         await recover(node)
         await node.start()
+        await trio.sleep(2)
+        await node.kill()
+    await later.start()
+    await earlier.start()
     await trio.sleep(3)
-    assert (is_fenced(first), is_fenced(second), sim.leader(GROUP)) == (True, False, second)
-    await first.kill()
-    await second.kill()
-    await recover(first)
-    await first.start()
-    await second.start()
+    assert (is_fenced(earlier), is_fenced(later), sim.leader(GROUP)) == (True, False, later)
+    await earlier.kill()
+    await later.kill()
+    await recover(earlier)
+    await earlier.start()
+    await later.start()
     await trio.sleep(5)
-    assert (is_fenced(first), is_fenced(second), sim.leader(GROUP)) == (False, True, first)
+    assert (is_fenced(earlier), is_fenced(later), sim.leader(GROUP)) == (False, True, earlier)
 
 
-@pytest.mark.parametrize(("used", "unused"), [(0, 1), (1, 0)])
-@pytest.mark.parametrize("meeting", ["peers", "name server", "name server, after the unused one"])
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 @in_cluster
-async def test_a_recovered_store_that_has_served_prevails_over_an_unused_one(sim, used, unused, meeting):
-    used, unused = sim.nodes[used], sim.nodes[unused]
+async def test_a_recovered_store_that_serves_is_not_displaced_by_an_unused_one(sim, order):
+    used, unused, _ = sim.nodes
     await kill_all(sim)
-    for node in unused, used, unused:
-        await recover(node)
+    for number in order:
+        await recover(sim.nodes[number])
+        await trio.sleep(1)
     await used.start()
     async with sim.client() as mq:
         await mq.send("jobs", "first")
-        await trio.sleep(1)
-        for _ in range(3):
-            await mq.send("jobs", "more")
-        if meeting != "peers":
-            await trio.sleep(31)
-            sim.net.partition(used.ip, unused.ip)
-            sim.net.partition(unused.ip, used.ip)
-        if "after" in meeting:
-            await used.kill()
-            await sim.restart_name_server()
-            await unused.start()
-            await trio.sleep(40)
-            await used.start()
-        else:
-            await unused.start()
+        await unused.start()
         await trio.sleep(35)
         assert (is_fenced(used), is_fenced(unused)) == (False, True)
         await mq.send("jobs", "last")
-        assert sorted(await stored(mq)) == ["first", "last", "more", "more", "more"]
+        assert sorted(await stored(mq)) == ["first", "last"]
+
+
+@in_cluster
+async def test_a_second_recovery_from_the_same_copy_fences_the_members_of_the_first(sim):
+    survivor, *others = sim.nodes
+    await kill_all(sim)
+    copy = {path: survivor.disks[GROUP].content(path) for path in survivor.disks[GROUP].paths()}
+    async with sim.client() as mq:
+        await recover(survivor)
+        await survivor.start()
+        await trio.sleep(3)
+        for node in others:
+            await add_again(mq, node)
+        await kill_all(sim)
+        survivor.disks[GROUP].wipe()
+        for path, content in copy.items():
+            survivor.disks[GROUP].replace(path, content)
+        await recover(survivor)
+        await survivor.start()
+        await mq.send("jobs", "kept")
+        await sim.heal()
+        await trio.sleep(5)
+        assert all(map(is_fenced, others))
+        assert await stored(mq) == ["kept"]
+        address = f"{survivor.ip}:10911"
+        assert max(await mq.admin.replica_terms(address)) == (await mq.admin.replica_status(address))[1].term
 
 
 @simulate(seeds=1, settings=SimSettings(**SETTINGS, retention_s=1))

@@ -135,6 +135,12 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
             "check the network and the certificates between them; both logs give the reason. If its store is a "
             f"copy from before a replacement, start it without a store, and run trimq machine replace {node}",
         )
+    elif replica.learner and replica.pid and leader is not None and group.strategy == "raft":
+        yield Finding(
+            f"{node} of {group.name} is a learner",
+            "it copies the log, but does not vote",
+            f"unless a command is still adding it, run trimq broker promote-learner {group.name} {node}",
+        )
     lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
     if lacks > LAG_BYTES:
         yield Finding(

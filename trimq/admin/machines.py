@@ -304,13 +304,14 @@ class Machines:
 
     async def _wait_for_successor(self, name: str, machine: Machine, voters: int) -> GroupReport:
         """Wait for another leader. Raises `BadRequest` if that lacks a majority: only it knows whom it can reach."""
-        deadline = anyio.current_time() + HAND_OVER_S
+        deadline, written = anyio.current_time() + HAND_OVER_S, 0
         while True:
             try:
                 (now,) = await self._admin.replica_groups(name)
-                if now.leader in (None, machine.node):
+                if now.leader is None or now.leader == machine.node:
                     raise BadRequest(f"{name} has no healthy majority without {machine}: no other replica takes over")
-                _require_majority(now, machine, set(now.voters) - {machine.node}, voters)
+                written = written or (now.replicas or {})[now.leader].last  # a hung disk shows only in a write
+                _require_majority(now, machine, set(now.voters) - {machine.node}, voters, stored=written)
             except (BadRequest, NoRoute):
                 if anyio.current_time() >= deadline:
                     raise
@@ -394,14 +395,16 @@ def _require_leader(group: GroupReport) -> None:
 
 
 def _require_majority(
-    group: GroupReport, machine: Machine, others: Collection[str], voters: int, *, extra: int = 0
+    group: GroupReport, machine: Machine, others: Collection[str], voters: int, *, extra: int = 0, stored: int = 0
 ) -> None:
     def reason(node: str) -> str:
         if node == group.maintenance:
             return f"{node} is in maintenance"
         if has_room and node in replicas and replicas[node].onReserve:
             return f"the disk of {node} is nearly full"
-        return _shortcoming(group, node)
+        if problem := _shortcoming(group, node):
+            return problem
+        return f"the disk of {node} has not stored the latest writes" if replicas[node].durable < stored else ""
 
     replicas = group.replicas or {}
     # A machine that is full or down takes no room with it, and must be able to go.

@@ -268,7 +268,7 @@ class BrokerAdmin(AdminBase):
         """Return the byte range of a replica's log that was written in each term."""
         response = await self.session.request(address, RequestCode.GET_BROKER_EPOCH_CACHE)
         return {
-            it.epoch: range(it.startOffset, it.endOffset) for it in EpochEntryCache.from_json(response.body).epochList
+            it.term: range(it.startOffset, it.endOffset) for it in EpochEntryCache.from_json(response.body).epochList
         }
 
     async def replication(self, address: str) -> Replication:

@@ -101,9 +101,11 @@ class ClusterDirectory:
         """Make a machine's brokers list these machines as their peers and name servers."""
         peers = ";".join(f"{node}-{address_of(each, PEER_PORT)}" for each in hosts if (node := self.node_of(each)))
         for path in (self.path / host).glob("broker*.conf"):
-            _replace(
-                path, _with(_read(path), {"dLegerPeers": peers, "namesrvAddr": ";".join(self.name_servers_of(hosts))})
-            )
+            text, settings = _read(path), {"dLegerPeers": peers, "namesrvAddr": ";".join(self.name_servers_of(hosts))}
+            for key in ("preferredLeaderId", "preferredLeaderIds"):
+                if not {each.strip() for each in _line(key).findall(text)} <= set(map(self.node_of, hosts)):
+                    settings[key] = ""  # it must name a peer
+            _replace(path, _with(text, settings))
 
     @staticmethod
     def name_servers_of(hosts: Sequence[str]) -> list[str]:

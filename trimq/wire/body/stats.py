@@ -246,12 +246,22 @@ class HARuntimeInfo(Body, frozen=True, kw_only=True):
     masterCommitLogMaxOffset: I64 = 0
 
 
-class EpochEntry(Body, frozen=True, kw_only=True):
+class EpochEntry(Body, frozen=True, kw_only=True, omit_defaults=True):
     """A term (an epoch, in a master-slave group) and the log positions of its entries."""
 
     endOffset: I64
     epoch: I64
     startOffset: I64
+    carry: I64 = 0
+    """The part of the term that `epoch` lacks, because Java reads that into 32 bits. Only a recovery has one."""
+
+    @classmethod
+    def of(cls, term: int, start: int, end: int) -> EpochEntry:
+        return cls(epoch=term % (1 << 31), carry=term >> 31 << 31, startOffset=start, endOffset=end)
+
+    @property
+    def term(self) -> int:
+        return self.carry + self.epoch
 
 
 class EpochEntryCache(Body, frozen=True, kw_only=True):

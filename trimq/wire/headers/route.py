@@ -84,8 +84,6 @@ class Recovery(Header, frozen=True, kw_only=True):
     term: I64 = 0
     recovered: I64 = 0
     """The term of the replica group's last forced recovery, or 0."""
-    progress: I64 = 0
-    """The number of log entries since then."""
 
 
 class UnregisterBrokerHeader(Header, frozen=True, kw_only=True):
