@@ -145,14 +145,17 @@ class _Monitor(Protocol):
     def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
         """Receive the consumers, before any handler runs."""
 
-    def exiting(self) -> None:
-        """Note that a handler has called `sys.exit`."""
+    def exiting(self, shutdown_s: float) -> None:
+        """Note that a handler has called `sys.exit`, and that the others have this long to finish."""
 
     def thread_is_lost(self) -> None:
         """Note that a job has timed out, and that its thread may never end."""
 
-    async def run(self, client: Client, topics: Sequence[str]) -> None:
-        """Return when the application should stop."""
+    async def run(self) -> None:
+        """Return when the application should stop. It continues during a shutdown."""
+
+    async def probe(self, client: Client, topics: Sequence[str]) -> None:
+        """Keep checking that the topics can be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +224,7 @@ class App:
         self._monitor: _Monitor | None = None
         self._on_exit: Callable[[SystemExit], None] | None = None
         """Stops the application, if it has the process to itself."""
+        self._has_lost_thread = False
         self._hosted = False
         """True while a test fixture runs the application."""
 
@@ -488,6 +492,8 @@ class App:
             handler, concurrency = handlers[consumer.group]
             try:
                 await consumer.run(handler, concurrency=concurrency)
+                if isinstance(consumer, PushConsumer):  # its queues must not wait for the jobs of other groups
+                    await consumer._leave()
             finally:
                 done.set()
 
@@ -521,7 +527,7 @@ class App:
         def on_exit(exiting: SystemExit) -> None:
             exits.append(exiting)
             if monitor is not None:
-                monitor.exiting()
+                monitor.exiting(self._shutdown_timeout)
             stop.set()
             for consumer in self._current_run().consumers:
                 consumer.stop()
@@ -537,12 +543,14 @@ class App:
 
     async def _serve(self, stop: threading.Event, started: Callable[[], None]) -> None:
         async def monitor(until: _Monitor) -> None:
-            await until.run(self.mq, [topic for group in self._groups.values() for topic in group.handlers])
+            await until.run()
             stop.set()
 
-        async with self.open(), open_background() as tasks:
+        async with open_background() as until_closed, self.open(), open_background() as tasks:
             if self._monitor is not None:
-                tasks.start_soon(monitor, self._monitor)
+                until_closed.start_soon(monitor, self._monitor)
+                topics = [topic for group in self._groups.values() for topic in group.handlers]
+                tasks.start_soon(self._monitor.probe, self.mq, topics)
             address = self.namesrv or default_namesrv()
             groups = "; ".join(f"{', '.join(each.handlers)} (group {name})" for name, each in self._groups.items())
             where = address if isinstance(address, str) else ";".join(address)
@@ -628,6 +636,7 @@ class App:
         await anyio.lowlevel.checkpoint_if_cancelled()
         with until_given_up():
             return await call_in_thread(job, anyio.CapacityLimiter(1), abandon=True)
+        self._has_lost_thread = True
         if self._monitor is not None:
             self._monitor.thread_is_lost()
         raise TimeoutError("its thread is still running")

@@ -136,15 +136,16 @@ class NotStored(TrimqError):
 class SendUnknown(TrimqError):
     """Raised when a send got no response in time, so the message may or may not have been stored.
 
-    Send the same `Message` object again, and it is stored once. `id` is the message's id.
+    Send the same `Message` object again, and it is stored once. `id` is the message's id, and `reason` that of the last
+    attempt that was refused.
     """
 
     default_advice = "send the same Message object again: it will be stored only once"
     retriable = True
     refresh_route = True
 
-    def __init__(self, message: str = "", *, id: str = "", advice: str | None = None) -> None:
-        super().__init__(message, advice=advice)
+    def __init__(self, message: str = "", *, id: str = "", advice: str | None = None, reason: str = "") -> None:
+        super().__init__(message, advice=advice, reason=reason)
         self.id = id
 
 

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+import trio
 
 from tests.cli.helpers.run import ready, running
 from tests.support.ports import free_port
@@ -21,7 +22,7 @@ from trimq import blocking
 from trimq.app import JobFailed
 from trimq.cli.workers import supervisor
 from trimq.cli.workers.pages import PAGES, Status, WorkerStatus
-from trimq.cli.workers.report import Jobs, Report
+from trimq.cli.workers.report import Jobs, Report, Reporter, read_report
 from trimq.platform import resident_bytes
 from trimq.standalone import BrokerThread
 
@@ -178,6 +179,19 @@ def test_a_worker_that_is_slow_to_exit_is_not_ready_and_gets_a_successor(tmp_pat
         assert not worker.needs_successor(report)
         monkeypatch.setattr(supervisor, "LINGER_S", -1)
         assert worker.needs_successor(report)
+
+
+@pytest.mark.trio
+async def test_an_exiting_worker_reports_until_its_shutdown_timeout(tmp_path: Path, autojump_clock) -> None:
+    reporter = Reporter(path := tmp_path / "report.json", max_jobs=None, max_bytes=None)
+    reporter.report.groups["g"] = Jobs(running=1)
+    reporter.exiting(60)
+    with trio.move_on_after(59):
+        await reporter.run()
+    assert not read_report(path).is_done
+    with trio.fail_after(2):
+        await reporter.run()
+    assert read_report(path).is_done
 
 
 def test_a_finished_worker_that_does_not_exit_is_killed(tmp_path: Path, monkeypatch) -> None:

@@ -275,7 +275,7 @@ async def test_the_rights_that_an_application_declares_suffice_without_warnings(
                 assert warnings == []
                 with pytest.raises(JobFailed, match="a refund"):
                     await result_of(await bill.send(2, Decimal(-1)), 3)
-                with pytest.raises(Denied):
+                with pytest.raises(Denied, match="--read bill-results"):
                     await result_of(await same.send(3))
         finally:
             logging.getLogger("trimq").removeHandler(handler)
@@ -502,8 +502,39 @@ async def test_names_and_priorities_that_conflict_stop_the_start(cluster, mq):
                 pass
 
 
+@in_cluster(groups=1)
+async def test_a_stopping_worker_hands_over_its_queues_while_a_long_job_runs(cluster, mq):
+    seen, workers = [], [App(cluster.connect, shutdown_timeout=600) for _ in range(2)]
+    for app in workers:
+
+        @app.on("t", group="g", start=Start.FIRST)
+        async def handle(text: str) -> None:
+            seen.append(text)
+
+    @workers[0].task
+    async def report() -> None:
+        await trio.sleep(300)
+
+    async def run_briefly():
+        async with workers[0].open():
+            await report.send()
+            await trio.sleep(5)
+
+    async with workers[1].open(), trio.open_nursery() as nursery:
+        nursery.start_soon(run_briefly)
+        await trio.sleep(10)
+        for number in range(8):
+            await mq.send("t", str(number))
+        await trio.sleep(10)
+        assert sorted(seen) == list("01234567")
+
+
 class Customer(pydantic.BaseModel):
     age: int = pydantic.Field(ge=0)
+
+
+class Regular(Customer):
+    discount: int = 10
 
 
 class Login(pydantic.BaseModel):
@@ -517,6 +548,9 @@ def test_arguments_are_validated_when_they_are_sent():
     def welcome(customer: Customer) -> None: ...
 
     @app.task
+    def greet(customer: Regular | Customer) -> None: ...
+
+    @app.task
     def log_in(logins: list[Login], within: float | None = None) -> None: ...
 
     assert bill.message(1, Decimal("1.5")).body == b'{"order_id":1,"amount":"1.5"}'
@@ -527,6 +561,7 @@ def test_arguments_are_validated_when_they_are_sent():
         (partial(bill.message, 1, db=Database()), "unexpected keyword"),
         (partial(bill.message, object()), "object"),
         (partial(welcome.message, {"age": -1}), "argument customer"),
+        (partial(greet.message, Customer(age=3)), "would not arrive as it was sent"),
         (partial(log_in.message, [Login(password="abc")]), "asterisks"),
         (partial(log_in.message, [], float("inf")), "cannot hold inf"),
     ):

@@ -132,6 +132,11 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
             if not isinstance(cause := first_cause(error), TrimqError):
                 raise
             fail(" ".join(str(cause).split()))
+        finally:
+            if app._has_lost_thread:  # Python waits for it, and there may be no supervisor to end that
+                timer = threading.Timer(supervisor.EXIT_S, os._exit, [1])
+                timer.daemon = True
+                timer.start()
     except (Exception, SystemExit) as error:
         if report is None or started.is_set():
             raise
@@ -141,10 +146,6 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
     finally:
         if reporter is not None and started.is_set():
             reporter.write()
-            if reporter.has_lost_thread:  # Python waits for it, and the supervisor may not be there to end that
-                timer = threading.Timer(supervisor.EXIT_S, os._exit, [1])
-                timer.daemon = True
-                timer.start()
 
 
 def _configure(app: App, options: _WorkerOptions) -> None:

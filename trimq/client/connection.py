@@ -371,6 +371,8 @@ class Instance:
         self._consumers.append(consumer)
 
     def remove_consumer(self, consumer: Consuming) -> None:
+        if consumer not in self._consumers:
+            return
         self._consumers.remove(consumer)
         if all(other.group != consumer.group for other in self._consumers):
             self._unregister(consumer_group=consumer.group)

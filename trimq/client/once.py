@@ -185,7 +185,7 @@ class OnceSender:
         except TrimqError as error:
             text = f"message {head.id} to {group}, which its idempotency key selects: {error.message}"
             if error._is_unconfirmed:
-                raise SendUnknown(text, id=head.id) from error
+                raise SendUnknown(text, id=head.id, reason=error.reason) from error
             raise NotStored(text, reason=error.reason) from error
 
 

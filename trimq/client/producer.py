@@ -825,17 +825,15 @@ class InFlight:
             known = driver.accumulator.give_up(slot)
             driver.wake()
         last = None if driver is None else driver.last_error
-        reason = f"; last error: {last.message}" if last else ""
+        cause, reason = (f"; last error: {last.message}", last.reason) if last else ("", "")
         for each in slot.bundle or (slot,):
             message = each.message.message
             error: TrimqError
             if known is GivenUp.NOT_STORED and not each.again:
                 forget_queue(each)
-                error = NotStored(
-                    f"message {message.id} to {each.queue}: {why}{reason}", reason=last.reason if last else ""
-                )
+                error = NotStored(f"message {message.id} to {each.queue}: {why}{cause}", reason=reason)
             else:
-                error = SendUnknown(f"message {message.id} to {each.queue}: {why}{reason}", id=message.id)
+                error = SendUnknown(f"message {message.id} to {each.queue}: {why}{cause}", id=message.id, reason=reason)
             each.settle(error)
 
     async def run(self) -> None:

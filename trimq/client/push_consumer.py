@@ -364,6 +364,13 @@ class PushConsumer:
         self._delivery.stop()
         self._changes.end()
 
+    async def _leave(self) -> None:
+        """Stop, commit the offsets and leave the group, so that others take over the queues. It can be repeated."""
+        self.stop()
+        await self._delivery.wait_finished()
+        await self._assignment.leave()
+        self._instance.remove_consumer(self)
+
 
 @asynccontextmanager
 async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncIterator[PushConsumer]:
@@ -407,10 +414,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                 yield consumer
                 consumer._delivery.warn_unacknowledged()
             finally:
-                consumer.stop()
-                await consumer._delivery.wait_finished()
-                await assignment.leave()
-                instance.remove_consumer(consumer)
+                await consumer._leave()
                 stop_watching()
                 stop_responding()
         finally:

@@ -62,11 +62,15 @@ def _differs(sent: Any, arrived: Any, *, has_parts: bool) -> bool:
         return len(sent) != len(arrived) and not isinstance(arrived, Set)
     if isinstance(sent, datetime) and isinstance(arrived, datetime):  # `==` fails in the hour of a clock change
         return sent.isoformat() != arrived.isoformat() and sent != arrived
-    is_related = isinstance(sent, type(arrived)) or isinstance(arrived, type(sent))
-    if _fields_of(sent) and _fields_of(arrived) and not is_related:
+    if _fields_of(sent) and _fields_of(arrived) and not isinstance(sent, _unparameterized(type(arrived))):
         return True  # another member of a union
     is_comparable = isinstance(sent, Enum) or any("__eq__" in vars(each) for each in type(sent).__mro__[:-1])
     return type(sent) is type(arrived) and is_comparable and not has_parts and bool(sent != arrived)
+
+
+def _unparameterized(kind: type) -> type:
+    """Return `Page` for pydantic's `Page[int]`, which is a subclass of it."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
 def _pairs_of(sent: Any, arrived: Any) -> list[tuple[object, object]]:

@@ -58,9 +58,10 @@ class DeclaredTopic:
         """Create or update the topic. Return False if a replica group was unavailable. Raises `TrimqError`."""
         spec, instance = self._spec, self._client.instance
         with self._explained():
-            if await instance.namesrv.route(spec.name) is None:  # the cached route outlives a deletion
+            if (route := await instance.namesrv.route(spec.name)) is None:  # the cached route outlives a deletion
                 await instance.routes.confirm_missing(spec.name)
-            if (route := await instance.namesrv.route(spec.name)) is None:
+                route = await instance.namesrv.route(spec.name)
+            if route is None:
                 options = {"priority": spec.has_priorities, "until_done": spec.kept_for is not None}
                 await self._client.admin.create_topic(spec.name, queues=spec.queues, groups=None, **options)
                 route = await instance.routes.route(spec.name)

@@ -28,6 +28,7 @@ from trimq.tasks.results import Outcome
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pull import QueryMessageHeader
+from trimq.wire.reasons import Reason
 
 __all__ = ["ResultReader"]
 
@@ -181,6 +182,9 @@ class ResultReader:
     def _failed(self, error: TrimqError) -> None:
         log.debug("cannot read results", extra={"topic": self._topic, "error": error})
         if isinstance(error, Denied):
+            if error.reason == Reason.MISSING_RIGHT:  # the broker names only what this one request needs
+                advice = f"grant it --read {self._topic}"
+                error = Denied(f"the account may not read topic {self._topic}", advice=advice, reason=error.reason)
             self._fail_waiters(error)
 
     def _fail_waiters(self, error: TrimqError | None) -> None:

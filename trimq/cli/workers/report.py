@@ -53,6 +53,8 @@ class Report(msgspec.Struct):
     resident: int = 0
     limit: str = ""
     """The limit that the worker has reached. It takes no more jobs, and exits when the running ones have ended."""
+    is_overdue: bool = False
+    """Whether a handler has called `sys.exit`, and the shutdown timeout has passed."""
 
     @property
     def is_busy(self) -> bool:
@@ -60,8 +62,8 @@ class Report(msgspec.Struct):
 
     @property
     def is_done(self) -> bool:
-        """Whether it has reached a limit, and its jobs have ended."""
-        return bool(self.limit) and not self.is_busy
+        """Whether it has reached a limit, and its jobs have ended or have had their time."""
+        return bool(self.limit) and (self.is_overdue or not self.is_busy)
 
 
 def crowded_flag(folder: Path) -> Path:
@@ -85,7 +87,8 @@ class Reporter:
         self._path = path
         self._jobs_left = max_jobs or math.inf
         self._max_bytes = max_bytes or math.inf
-        self._has_worked = self.has_lost_thread = False
+        self._has_worked = self._has_lost_thread = False
+        self._exit_at = math.inf
         self._consumers: Sequence[PopConsumer | PushConsumer] = ()
 
     def watch(self, consumers: Sequence[PopConsumer | PushConsumer]) -> None:
@@ -115,12 +118,13 @@ class Reporter:
 
         return count
 
-    def exiting(self) -> None:
+    def exiting(self, shutdown_s: float) -> None:
+        self._exit_at = min(self._exit_at, anyio.current_time() + shutdown_s)
         self.report.limit = self.report.limit or "exit"
         self.write()
 
     def thread_is_lost(self) -> None:
-        self.has_lost_thread = True
+        self._has_lost_thread = True
 
     def _reach(self, limit: str) -> None:
         if not self.report.limit and not crowded_flag(self._path.parent).exists():
@@ -128,18 +132,16 @@ class Reporter:
             for consumer in self._consumers:
                 consumer.stop()
 
-    async def run(self, client: Client, topics: Sequence[str]) -> None:
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._probe, client, topics)
-            while not self.report.is_done:
-                self.write()
-                if self.has_lost_thread:
-                    self._reach("timeout")
-                if self._has_worked and self.report.resident > self._max_bytes:  # so that every worker makes progress
-                    self._reach("memory")
-                await anyio.sleep(REPORT_S)
+    async def run(self) -> None:
+        while not self.report.is_done:
             self.write()
-            tasks.cancel_scope.cancel()
+            if self._has_lost_thread:
+                self._reach("timeout")
+            if self._has_worked and self.report.resident > self._max_bytes:  # so that every worker makes progress
+                self._reach("memory")
+            await anyio.sleep(REPORT_S)
+            self.report.is_overdue = anyio.current_time() >= self._exit_at
+        self.write()
 
     def write(self) -> None:
         self.report.resident = resident_bytes() or 0
@@ -147,7 +149,7 @@ class Reporter:
             (new := self._path.with_suffix(".new")).write_bytes(msgspec.json.encode(self.report))
             new.replace(self._path)
 
-    async def _probe(self, client: Client, topics: Sequence[str]) -> None:
+    async def probe(self, client: Client, topics: Sequence[str]) -> None:
         """Check one topic per second in turn, or the same one again while it cannot be read."""
         for topic in cycle(topics):
             while problem := await _problem_of(client, topic):

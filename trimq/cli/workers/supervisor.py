@@ -5,6 +5,7 @@ A worker stops when its standard input closes. That works on every platform, and
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -41,6 +42,7 @@ class _Worker:
         self.process = subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (runs this same program)
         self.is_replaced = False
         """Whether it has reached a limit, and has a successor."""
+        self._limited_at = math.inf
         self._seen = 0, time.monotonic()  # noqa: TID251  (the supervisor has no event loop)
         """The report's modification time, and when that was first noticed. The wall clock may jump."""
 
@@ -53,14 +55,17 @@ class _Worker:
 
     def needs_successor(self, report: Report) -> bool:
         """One that is exiting needs it early only if it lingers, because a thread has yet to end."""
-        lingers = self.process.returncode is None and self.age_s() > LINGER_S
+        now = time.monotonic()  # noqa: TID251
+        if report.limit:
+            self._limited_at = min(self._limited_at, now)
+        lingers = self.process.returncode is None and now - self._limited_at > LINGER_S
         return bool(report.limit) and not self.is_replaced and (report.limit != "exit" or lingers)
 
     def poll(self) -> int | None:
         """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
         report = read_report(self.report) if self.age_s() > EXIT_S else None
         if report is not None and report.is_done and self.process.poll() is None:
-            echo(f"trimq: worker {self.process.pid} has finished its jobs but does not exit, killing it", err=True)
+            echo(f"trimq: worker {self.process.pid} does not exit, killing it", err=True)
             self.process.kill()
             self.process.wait()
         return self.process.poll()
