@@ -114,11 +114,18 @@ class Joining:
                     self._follow(status["node"], status["peer"])
             await trio.sleep(POLL_MAX_S if members or replicator.may_found else POLL_MAX_S / 2)
 
-    async def recovered_term(self) -> int:
-        """Return the term of a running leader of this replica group that has come from a forced recovery, or 0."""
-        statuses = [await self._status(address) for address in await self._others() or ()]
-        terms = [status["term"] for status in statuses if status is not None and status["ready"]]
-        return max((term for term in terms if term >= TERM_STEP), default=0)
+    async def recovered_term(self, addresses: Sequence[str]) -> int:
+        """Return the term of a recovered group that has a leader, or 0. It asks these and the registered replicas."""
+        terms = [0]
+
+        async def ask(address: str) -> None:
+            if (status := await self._status(address)) and status["has_leader"] and status["term"] >= TERM_STEP:
+                terms.append(status["term"])
+
+        async with trio.open_nursery() as nursery:
+            for address in sorted({*addresses, *(await self._others() or ())} - {self._address}):
+                nursery.start_soon(ask, address)
+        return max(terms)
 
     def _follow(self, node: str, peer_address: str) -> None:
         self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))
@@ -186,6 +193,7 @@ class Joining:
                 "peer": str(own.get("peer", "")),
                 "term": int(own["term"]),
                 "ready": own["role"] == "leader" and bool(own["ready"]),
+                "has_leader": bool(body.get("leader")),
                 "formed": own["role"] != StorageHealth.UNFORMED.value,
             }
         except (ValueError, KeyError, TypeError):

@@ -36,6 +36,6 @@ async def lift_fence(fs: FileSystem) -> None:
 def refusal() -> StoreRefused:
     return StoreRefused(
         "it is fenced, because its replica group was recovered from another store. Save any messages that only this "
-        "one has with trimq backup --store, then move it away and add the node again with an empty store. To continue "
-        "from this store instead, stop the others and run trimq broker recover on it"
+        "one has with trimq backup --store. Then move away each store that has a file named fenced, and add the node "
+        "again. To continue from this store instead, stop the others and run trimq broker recover on it"
     )

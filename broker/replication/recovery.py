@@ -27,15 +27,16 @@ from broker.replication.storage import RaftStorage, open_raft_storage
 from broker.store.commit_log import CommitLog, open_commit_log
 from broker.store.entry import EntryKind
 from broker.store.errors import StoreRefused
-from broker.store.fs import FileSystem
+from broker.store.fs import FileSystem, read_whole, write_whole
 from broker.store.identity import LogTrust, record_incarnation
 from broker.store.message_store import StoreConfig, prepare_files
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
 
-__all__ = ["TERM_STEP", "Survivor", "is_unused_recovery", "open_survivor"]
+__all__ = ["TERM_STEP", "Survivor", "open_survivor", "possible_rivals"]
 
+FORMER_PATH: Final = "former-members"
 TERM_STEP: Final = 1 << 24
 """No group reaches this term by elections. A recovery advances by as much if the clock is behind the log."""
 PLACES: Final = 16
@@ -48,12 +49,17 @@ def recovery_term(wall_ms: int, seen: int, place: int) -> int:
     return (now if now > max(seen, TERM_STEP) else seen + TERM_STEP) + place % PLACES
 
 
-async def is_unused_recovery(log: CommitLog) -> bool:
-    """Return whether a store has not been started since it was recovered."""
+async def possible_rivals(log: CommitLog, fs: FileSystem) -> list[str] | None:
+    """Return the client addresses of a store's former members if it is unused since its recovery, and else None."""
     if log.last.term < TERM_STEP or log.last.index < log.first_index or log.fault is not None:
-        return False
+        return None
     entry = await log.load(log.last.index)
-    return entry.kind == EntryKind.MEMBERSHIP and decode_membership(entry.control).recovered == log.last.term
+    if entry.kind != EntryKind.MEMBERSHIP or decode_membership(entry.control).recovered != log.last.term:
+        return None
+    try:
+        return (await read_whole(fs, FORMER_PATH)).decode(errors="replace").split()
+    except FileNotFoundError:
+        return []
 
 
 @dataclass(slots=True)
@@ -96,6 +102,8 @@ class Survivor:
         alone = Membership((replace(own, uuid=uuid),), detail=detail, recovered=term)
         state = StoredState(term, SPENT_VOTE, state.starts + 1, True, uuid, config.cluster, config.group)
 
+        if self.others:
+            await write_whole(self._fs, FORMER_PATH, [f"{each.client_address}\n".encode() for each in self.others])
         self._hard.peers = {}
         await self._hard.save(state)
         entries = self._storage.maker.membership(EntryId(last.index, last.term, last.crc, last.end), term, 0, alone)

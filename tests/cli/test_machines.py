@@ -259,6 +259,7 @@ async def test_maintenance_moves_leadership_and_never_risks_the_majority(monkeyp
         await trio.sleep(90)  # n0 is the preferred leader
         assert site.a.leader().name != "n0"
         assert "n0 is in maintenance" in await refusal(site, "machine maintenance n1")
+        assert "but n0 is" in await refusal(site, "machine maintenance n1 --end")
         assert "n0 is in maintenance" in await refusal(site, "broker transfer broker-a --to n0")
         await site.a.nodes[0].stop()
         assert "n0 is not responding" in await refusal(site, "machine maintenance n0 --end --wait 10")
@@ -297,6 +298,18 @@ async def test_maintenance_does_not_count_on_a_disk_that_hangs_in_an_idle_cluste
         disk.stall("sync", 60)
         assert "no healthy majority without n1" in await refusal(site, "machine maintenance n1")
         assert "maintenance" not in await site.succeed("machine list")
+
+
+async def test_a_removal_does_not_count_on_such_a_disk_either(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        for _ in range(2):
+            await start_another(site)
+        await site.succeed("machine add 10.0.0.4 10.0.0.5")
+        await site.a.nodes[2].kill()
+        await trio.sleep(50)
+        site.a.nodes[3].disks["broker-a"].stall("sync", 100)
+        assert "no healthy majority without n4" in await refusal(site, "machine remove n4 --yes --wait 60")
+        await site.succeed("topic create still-writable")
 
 
 async def test_doctor_names_a_learner_that_was_never_promoted(monkeypatch, autojump_clock, tmp_path):

@@ -23,7 +23,7 @@ from trimq.admin.placement import Placement
 from trimq.backup.cluster import set_offsets
 from trimq.errors import TrimqError
 from trimq.sim import SimNode, SimSettings, run_simulation, simulate
-from trimq.sim.cluster import PEER_PORT
+from trimq.sim.cluster import NAMESRV_IP, PEER_PORT
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 
@@ -70,15 +70,19 @@ async def test_the_later_of_two_recoveries_prevails_and_the_other_can_be_repeate
     await later.kill()
     await recover(earlier)
     await earlier.start()
+    assert await sim.until(lambda: sim.leader(GROUP) is earlier, 10)
     await later.start()
     await trio.sleep(5)
     assert (is_fenced(earlier), is_fenced(later), sim.leader(GROUP)) == (False, True, earlier)
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("knows_name_server", [True, False])
 @in_cluster
-async def test_a_recovered_store_that_serves_is_not_displaced_by_an_unused_one(sim, order):
+async def test_a_recovered_store_that_serves_is_not_displaced_by_an_unused_one(sim, order, knows_name_server):
     used, unused, _ = sim.nodes
+    if not knows_name_server:
+        sim.net.partition(unused.ip, NAMESRV_IP)
     await kill_all(sim)
     for number in order:
         await recover(sim.nodes[number])

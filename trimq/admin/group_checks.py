@@ -139,7 +139,8 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
         yield Finding(
             f"{node} of {group.name} is a learner",
             "it copies the log, but does not vote",
-            f"unless a command is still adding it, run trimq broker promote-learner {group.name} {node}",
+            f"repeat the trimq machine command that was adding it, or run trimq broker promote-learner "
+            f"{group.name} {node}",
         )
     lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
     if lacks > LAG_BYTES:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from shlex import quote
 from statistics import median_high, median_low
 
@@ -134,7 +135,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             "topic table, use trimq's name servers of this version"
         )
         yield Finding(f"a name server may lack the routes of {', '.join(names)}", problems, advice)
-    checks = (_of_tier, _of_certificates, _of_quotas)
+    checks = (_of_tier, partial(_of_certificates, usual_ms=usual), _of_quotas)
     yield from dict.fromkeys(finding for check in checks for machine in machines for finding in check(machine))
     if stranded := ", ".join(stranded_groups((machine.group, machine.figures) for machine in machines)):
         yield Finding(
@@ -169,7 +170,7 @@ def _of_tier(machine: Machine) -> Iterator[Finding]:
         )
 
 
-def _of_certificates(machine: Machine) -> Iterator[Finding]:
+def _of_certificates(machine: Machine, usual_ms: int) -> Iterator[Finding]:
     """Name the host and not the replica, because the replicas of a machine share its files."""
     figures, host = machine.figures, machine.host
     if problem := figures.get("certificateProblem"):
@@ -179,7 +180,7 @@ def _of_certificates(machine: Machine) -> Iterator[Finding]:
         if f"{kind}ExpiresMs" not in figures:
             continue
         until_ms = int(figures[f"{kind}ExpiresMs"])
-        left_ms = until_ms - int(figures["clockMs"])
+        left_ms = until_ms - (int(figures["clockMs"]) - machine.ahead_ms + usual_ms)  # one wrong clock expires nothing
         if left_ms >= RENEW_MS:
             continue
         seen = f"{figures[f'{kind}File']} is valid until {utc(until_ms)} UTC"

@@ -243,11 +243,14 @@ class Machines:
         """Remove a machine from all its replica groups."""
         self.check_removal(machine)
         for group in machine.groups:
-            hands_over = group.leader == machine.node and group.maintenance in ("", machine.node)
+            counts = machine.node in group.voters and bool((group.replicas or {})[machine.node].pid)
+            hands_over = counts and group.maintenance in ("", machine.node)
             if hands_over:
                 await self._hand_over(machine, [group], is_leaving=True)
-            elif group.leader == machine.node:
-                await self._admin.transfer_leader(group.name)
+            elif counts:
+                if group.leader == machine.node:
+                    await self._admin.transfer_leader(group.name)
+                await self._set("maintenanceNode", group.maintenance, group.name)  # a write for the others to store
                 await self._wait_for_successor(group.name, machine, len(group.voters) - 1)
             if hands_over or group.maintenance == machine.node:
                 await self._set("maintenanceNode", "", group.name)
@@ -296,10 +299,11 @@ class Machines:
         try:
             for group in groups:
                 now = await self._wait_for_successor(group.name, machine, len(group.voters) - is_leaving)
-                self._report(f"{group.name}: {now.leader} leads")
+                if group.leader == machine.node or not is_leaving:
+                    self._report(f"{group.name}: {now.leader} leads")
         except BadRequest:
             for group in groups:
-                await self._set("maintenanceNode", "", group.name)
+                await self._set("maintenanceNode", group.maintenance, group.name)
             raise
 
     async def _wait_for_successor(self, name: str, machine: Machine, voters: int) -> GroupReport:
@@ -328,6 +332,8 @@ class Machines:
                 raise BadRequest(f"{machine} has lost its store", advice=advice)
             return _shortcoming(now, machine.node)
 
+        if (others := {group.maintenance for group in machine.groups} - {""}) and machine.node not in others:
+            raise BadRequest(f"{machine} is not in maintenance, but {min(others)} is")
         # With a new disk, only the replicas that its files list start at all, and those have the lowest ports.
         for group in sorted(machine.groups, key=lambda each: _port_of((each.replicas or {})[machine.node].addr)):
             now = await self._wait(group.name, missing)

@@ -453,7 +453,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (polls another process)
             await anyio.sleep(POLL_S)
         if _reports(await _tables(session, of_all=False), group):
-            await forget_group(session, group)
+            await forget_group(session, group, of_all=False)
         return stays
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
 
@@ -488,12 +488,13 @@ async def release_name(session: Session, group: str) -> list[str]:
     return await forget_group(session, group)
 
 
-async def forget_group(session: Session, group: str) -> list[str]:
+async def forget_group(session: Session, group: str, *, of_all: bool = True) -> list[str]:
     """Make the name servers stop reporting a replica group as down. Return those that did report it."""
-    reports, ext = _reports(await _tables(session), group), {"brokerName": group}
+    tables = await _tables(session, of_all=of_all)
+    reports, ext = _reports(tables, group), {"brokerName": group}
     ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # such name servers keep no record of it
     refusal: BrokerError | None = None
-    for address in session.namesrvs:
+    for address in tables:
         try:
             await session.request(address, RequestCode.FORGET_GROUP, ext, ok=ok)
         except BrokerError as error:
@@ -506,6 +507,6 @@ async def forget_group(session: Session, group: str) -> list[str]:
             with suppress(Disconnected):
                 await session.request(address, RequestCode.FORGET_GROUP, ext, ok=ok)
                 break
-        if _reports(await _tables(session), group):
+        if _reports(await _tables(session, of_all=of_all), group):
             raise refusal
     return list(reports)

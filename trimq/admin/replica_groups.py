@@ -67,6 +67,7 @@ __all__ = [
 ]
 
 RETRY_S = 0.1
+FORM_S = 10.0
 LAG_BYTES = 16 << 20
 """A replica that lags by more than this could not take over immediately."""
 _CLEANUPS = {
@@ -329,7 +330,11 @@ class BrokerAdmin(AdminBase):
         registered = (await self.session.cluster()).brokerAddrTable.get(name)
         if registered is not None and not await _lacks_replicas(self.session, registered, hosts):
             raise BadRequest(f"replica group {name} already exists: use add-replica to add replicas to it")
-        return await create_group(self.session, name, tuple(hosts), preferred)
+        made = await create_group(self.session, name, tuple(hosts), preferred)
+        with anyio.move_on_after(FORM_S):  # so that the next command finds its leader
+            while not any(each.name == name and each.leader for each in (await self.cluster()).groups):  # noqa: ASYNC110
+                await anyio.sleep(RETRY_S)
+        return made
 
     async def drain_replica_group(
         self,

@@ -129,5 +129,7 @@ class DeclaredTopic:
         try:
             yield
         except Denied as error:
+            if error.reason != Reason.MISSING_RIGHT:
+                raise
             advice = f"grant --create {name} to the account, or first start a worker that has this right"
             raise Denied(f"cannot set up topic {name}: {error.message}", advice=advice, reason=error.reason) from None
