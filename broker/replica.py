@@ -205,8 +205,8 @@ async def open_replica(
                 replicator.may_found &= not looks_before_founding(config)
                 joining = Joining(config, replicator, client, address, lambda: registration.name_servers)
                 rivals = await possible_rivals(store.log, fs)
-                if rivals is not None and (term := await joining.recovered_term(rivals)):
-                    await store_fence(fs, term)  # two stores were recovered, and the other one is serving
+                if rivals is not None and await joining.finds_leader(rivals):
+                    await store_fence(fs, store.log.last.term)  # it would hide what the others have acknowledged
                 await nursery.start(replicator.run)
                 if config.master_slave:
                     await nursery.start(joining.run)

@@ -348,7 +348,7 @@ class Wiring:
         config, state, admission, replicator = self.config, self.state, self.admission, self.replicator
         access = self.access
         add, registration = self._add, self.registration
-        add(ForgetRelay(registration))
+        add(ForgetRelay(registration, admission))
         kinds = TopicKinds(config, admission, registration)
         catalog = Catalog(config, state, admission, replicator, self.subscriptions, peers, kinds)
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "catalog")

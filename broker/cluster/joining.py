@@ -15,6 +15,7 @@ import json
 import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -24,9 +25,9 @@ from broker.hooks import Component, leader_task
 from broker.metadata.ops import InSyncPut
 from broker.replication.base import StorageHealth
 from broker.replication.membership import member_of
-from broker.replication.recovery import TERM_STEP
 from broker.replication.replicator import RaftReplicator
 from trimq.errors import TrimqError
+from trimq.wire.body.group import Hello
 from trimq.wire.body.route import ClusterInfo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -103,10 +104,11 @@ class Joining:
         if replicator.may_found:  # it is not the founder, and its peers will usually form the group meanwhile
             await trio.sleep(LOST_S)
         while not replicator.formed:
-            statuses = [await self._status(address) for address in await self._others() or ()]
-            if members := [status for status in statuses if status is not None and status["formed"]]:
+            statuses = {address: await self._status(address) for address in await self._others() or ()}
+            members = [status for status in statuses.values() if status is not None and status["formed"]]
+            locked = await self._states([address for address, status in statuses.items() if status is None])
+            if nodes := ", ".join([*(status["node"] for status in members), *sorted(locked)]):
                 found_at = math.inf
-                nodes = ", ".join(status["node"] for status in members)
                 self._log(f"this store is empty, but its replica group has data on {nodes}: see trimq doctor")
             replicator.allow_founding(allowed=trio.current_time() >= found_at)
             for status in members:
@@ -114,18 +116,25 @@ class Joining:
                     self._follow(status["node"], status["peer"])
             await trio.sleep(POLL_MAX_S if members or replicator.may_found else POLL_MAX_S / 2)
 
-    async def recovered_term(self, addresses: Sequence[str]) -> int:
-        """Return the term of a recovered group that has a leader, or 0. It asks these and the registered replicas."""
-        terms = [0]
+    async def finds_leader(self, addresses: Sequence[str]) -> bool:
+        """Return whether a replica of this group has a leader, among the registered ones and those at `addresses`."""
+        others = {*addresses, *(await self._others() or ())} - {self._address}
+        return "led" in (await self._states(sorted(others))).values()
+
+    async def _states(self, addresses: Sequence[str]) -> dict[str, str]:
+        """Return `formed` or `led` for the replicas that have data. Unlike their status, this needs no login."""
+        states: dict[str, str] = {}
 
         async def ask(address: str) -> None:
-            if (status := await self._status(address)) and status["has_leader"] and status["term"] >= TERM_STEP:
-                terms.append(status["term"])
+            response = await self._request(address, Command(code=RequestCode.HELLO))
+            with suppress(TrimqError):
+                if response is not None and Hello.from_json(response.body).group == self._config.broker_name:
+                    states[address] = response.ext.get("state", "")
 
         async with trio.open_nursery() as nursery:
-            for address in sorted({*addresses, *(await self._others() or ())} - {self._address}):
+            for address in addresses:
                 nursery.start_soon(ask, address)
-        return max(terms)
+        return {address: state for address, state in states.items() if state}
 
     def _follow(self, node: str, peer_address: str) -> None:
         self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))
@@ -193,7 +202,6 @@ class Joining:
                 "peer": str(own.get("peer", "")),
                 "term": int(own["term"]),
                 "ready": own["role"] == "leader" and bool(own["ready"]),
-                "has_leader": bool(body.get("leader")),
                 "formed": own["role"] != StorageHealth.UNFORMED.value,
             }
         except (ValueError, KeyError, TypeError):

@@ -326,6 +326,8 @@ class ClientProcessor(Component):
         ext = {"features": ",".join((*_HELLO_WORDS, *own.features))}
         if self._store.on_reserve:
             ext["onReserve"] = "true"
+        if self._store.log.formed:  # for a replica of the same group that has no account to log in with
+            ext["state"] = "led" if self._replicator.leader.leader_id else "formed"
         return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=own.to_json())
 
     def _evict_unauthorised(self) -> None:

@@ -301,6 +301,7 @@ class ReplicatorStatus:
     """(path, message count) of each file in the store with messages that only this replica had."""
     removed: bool = False
     """Whether it is no longer a member of its group."""
+    disk_hangs: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -466,6 +466,7 @@ def replica_status(
         leader_commit=core.leader_commit if core is not None else 0,
         diverged=tuple(sorted(diverged.items())),
         removed=group is not None and group.members.removed,
+        disk_hangs=group is not None and group.fault[0] is StorageFault.STALLED,
     )
 
 

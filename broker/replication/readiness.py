@@ -13,6 +13,8 @@ CAUGHT_UP_ENTRIES = 1_000
 
 def why_not_ready(status: ReplicatorStatus, log_end: int) -> str:
     """Return the reason why the replica is not ready, or "". `log_end` is the byte position at which its log ends."""
+    if status.disk_hangs:
+        return status.detail
     if status.ready:
         return ""
     if status.health is not StorageHealth.OK or status.removed:

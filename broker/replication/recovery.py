@@ -34,7 +34,7 @@ from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
 
-__all__ = ["TERM_STEP", "Survivor", "open_survivor", "possible_rivals"]
+__all__ = ["Survivor", "open_survivor", "possible_rivals"]
 
 FORMER_PATH: Final = "former-members"
 TERM_STEP: Final = 1 << 24
@@ -58,8 +58,8 @@ async def possible_rivals(log: CommitLog, fs: FileSystem) -> list[str] | None:
         return None
     try:
         return (await read_whole(fs, FORMER_PATH)).decode(errors="replace").split()
-    except FileNotFoundError:
-        return []
+    except FileNotFoundError:  # it has copied that entry, or never had other members
+        return None
 
 
 @dataclass(slots=True)

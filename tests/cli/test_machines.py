@@ -15,6 +15,7 @@ from msgspec import structs
 
 from broker.admin.http_status import make_pages
 from broker.config import Peer
+from broker.replication.readiness import why_not_ready
 from broker.stopped_stores import open_stopped
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
@@ -298,6 +299,16 @@ async def test_maintenance_does_not_count_on_a_disk_that_hangs_in_an_idle_cluste
         disk.stall("sync", 60)
         assert "no healthy majority without n1" in await refusal(site, "machine maintenance n1")
         assert "maintenance" not in await site.succeed("machine list")
+
+
+async def test_a_follower_whose_disk_hangs_is_not_ready(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        follower = next(node for node in site.a.nodes if node is not site.a.leader())
+        follower.disks["broker-a"].stall("sync", 20)
+        await site.succeed("topic create written")
+        await trio.sleep(8)
+        assert "disk hangs" in why_not_ready(follower.replica().replicator.status(), 0)
+        await trio.sleep(20)
 
 
 async def test_a_removal_does_not_count_on_such_a_disk_either(monkeypatch, autojump_clock, tmp_path):

@@ -60,7 +60,8 @@ async def test_the_later_of_two_recoveries_prevails_and_the_other_can_be_repeate
     for node in earlier, earlier, later:
         await recover(node)
         await node.start()
-        await trio.sleep(2)
+        assert await sim.until(lambda node=node: sim.leader(GROUP) is node, 10)
+        await trio.sleep(1)
         await node.kill()
     await later.start()
     await earlier.start()
@@ -95,6 +96,22 @@ async def test_a_recovered_store_that_serves_is_not_displaced_by_an_unused_one(s
         assert (is_fenced(used), is_fenced(unused)) == (False, True)
         await mq.send("jobs", "last")
         assert sorted(await stored(mq)) == ["first", "last"]
+
+
+@in_cluster
+async def test_nor_is_a_majority_that_has_returned_first_and_requires_a_login(sim):
+    unused, *others = sim.nodes
+    async with sim.client() as mq:
+        await mq.send("jobs", "x")
+        await mq.admin.create_account("root", secret="a long enough secret", admin=True)
+    await kill_all(sim)
+    await recover(unused)
+    for node in others:
+        await node.start()
+    await trio.sleep(5)
+    await unused.start()
+    await trio.sleep(5)
+    assert [is_fenced(node) for node in sim.nodes] == [True, False, False]
 
 
 @in_cluster

@@ -36,7 +36,7 @@ from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, leader_of, open_session
 from trimq.admin.topics import counted
 from trimq.env import Clock
-from trimq.errors import TrimqError, first_cause
+from trimq.errors import Disconnected, TrimqError, first_cause
 from trimq.message.names import is_derived
 from trimq.plural import plural
 from trimq.remoting.system import SystemClock
@@ -98,7 +98,14 @@ async def examine_with(session: Session, clock: Clock) -> list[Finding]:
 
 
 async def _examine(session: Session, clock: Clock) -> list[Finding]:
-    info = await session.cluster()
+    try:
+        info = await session.cluster()
+    except Disconnected:
+        tables = await _tables(session)
+        refused = [untrusted(address, each) for address, each in tables.items() if isinstance(each, TrimqError)]
+        if not any(refused):
+            raise
+        return [replace(each, state="unknown") for each in refused if each is not None]
     found = await _of_name_servers(session, info)
     found += map(_down, info.missing.values())
     brokers = [broker for broker in all_groups(info) if broker.brokerName in info.brokerAddrTable]
@@ -142,17 +149,21 @@ def _down(group: BrokerData) -> Finding:
     return Finding(f"{name} is down", seen, advice)
 
 
-async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding]:
-    """Check that every name server responds and agrees with the others, since clients may pick any of them."""
-
+async def _tables(session: Session) -> dict[str, ClusterInfo | TrimqError]:
     async def ask(address: str) -> ClusterInfo | TrimqError:
         try:
             return await session.cluster_at(address)
         except TrimqError as error:
             return error
 
+    return dict(zip(session.namesrvs, await in_parallel(session.namesrvs, ask), strict=True))
+
+
+async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding]:
+    """Check that every name server responds and agrees with the others, since clients may pick any of them."""
+
     async def check() -> list[Finding]:
-        tables = dict(zip(session.namesrvs, await in_parallel(session.namesrvs, ask), strict=True))
+        tables = await _tables(session)
         return [finding for address in tables for finding in _of_name_server(address, tables, first)]
 
     found = await check()

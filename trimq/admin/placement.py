@@ -17,7 +17,7 @@ from trimq.admin.catalog import copy_catalog, summary
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
 from trimq.admin.topics import not_drained, queue_offsets
-from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, group_is_down
+from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
 from trimq.plural import plural
@@ -454,6 +454,9 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
             await anyio.sleep(POLL_S)
         if _reports(await _tables(session, of_all=False), group):
             await forget_group(session, group, of_all=False)
+        for leader in filter(None, map(leader_of, (await session.cluster()).brokerAddrTable.values())):
+            with suppress(TrimqError):  # it would notice within seconds
+                await session.request(leader, RequestCode.FORGET_GROUP, {"brokerName": group})
         return stays
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
 

@@ -11,10 +11,17 @@ from contextlib import suppress
 from broker.config import BrokerConfig
 from broker.log.admission import Admission
 from broker.metadata.row_kinds import OTHER_GROUPS
-from broker.replication.base import Overloaded
+from broker.replication.base import NotLeading, Overloaded
 from trimq.wire.body.route import ClusterInfo
 
-__all__ = ["remember_groups"]
+__all__ = ["forget_other", "remember_groups"]
+
+
+def forget_other(admission: Admission, name: str) -> None:
+    """Drop a group now, if this replica leads. A name server that starts before the next poll would expect it."""
+    with suppress(NotLeading, Overloaded):
+        if name in (known := admission.view.tables.rows.single(OTHER_GROUPS) or {}):
+            admission.put_ops([OTHER_GROUPS.put({each: known[each] for each in known if each != name})])
 
 
 def remember_groups(config: BrokerConfig, admission: Admission, info: ClusterInfo) -> None:
