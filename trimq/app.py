@@ -62,7 +62,7 @@ from trimq.client.callbacks import call_in_thread, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
 from trimq.client.handlers import CLOSE_GRACE_S, check_concurrency
 from trimq.client.mistakes import needs_asyncio
-from trimq.client.model import EVERYTHING, Filter, Message, Receipt, Received, Start
+from trimq.client.model import EVERYTHING, Filter, Received, Start
 from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
@@ -84,7 +84,7 @@ from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
-from trimq.tasks.task import Definition
+from trimq.tasks.task import Definition, RelayedJobs
 
 if TYPE_CHECKING:
     from trimq import blocking
@@ -147,6 +147,9 @@ class _Monitor(Protocol):
 
     def exiting(self, shutdown_s: float) -> None:
         """Note that a handler has called `sys.exit`, and that the others have this long to finish."""
+
+    def stopping(self) -> None:
+        """Note that the application takes no more messages."""
 
     def thread_is_lost(self) -> None:
         """Note that a job has timed out, and that its thread may never end."""
@@ -224,7 +227,8 @@ class App:
         self._monitor: _Monitor | None = None
         self._on_exit: Callable[[SystemExit], None] | None = None
         """Stops the application, if it has the process to itself."""
-        self._has_lost_thread = False
+        self._lost_threads: set[threading.Thread] = set()
+        """The threads of jobs that have timed out, for as long as they run."""
         self._hosted = False
         """True while a test fixture runs the application."""
 
@@ -472,14 +476,9 @@ class App:
             client = self._current_run().client
             client.instance.loop.require_current()
             steps = [task.topic_in(client).declare for task in self._tasks]
-            repeated = partial(self._job_repeated, client)
-            async with _set_up(steps), running_relay(client, os.fspath(database), repeated) as relay:
+            jobs = RelayedJobs(self._tasks, client)
+            async with _set_up(steps), running_relay(client, os.fspath(database), jobs) as relay:
                 yield relay
-
-    async def _job_repeated(self, client: Client, message: Message, first: Receipt) -> None:
-        for task in self._tasks:
-            if task.settings.topic == message.topic:
-                await task.refer(message, first.id, client)
 
     @asynccontextmanager
     async def _handling(
@@ -559,6 +558,8 @@ class App:
             started()
             while not stop.is_set():  # noqa: ASYNC110  (asyncio cannot wait for signals on Windows)
                 await anyio.sleep(STOP_POLL_S)
+            if self._monitor is not None:
+                self._monitor.stopping()
 
     def _readers_of(self, group: _Group) -> dict[str, ArgumentReader]:
         return {
@@ -633,10 +634,19 @@ class App:
 
     async def _call_timed_job(self, job: Callable[[], object]) -> object:
         """Call a plain task. Once its message has been given up, its thread no longer counts for the concurrency."""
+        running: list[threading.Thread] = []
+
+        def call() -> object:
+            running.append(threading.current_thread())
+            try:
+                return job()
+            finally:
+                self._lost_threads.discard(running.pop())
+
         await anyio.lowlevel.checkpoint_if_cancelled()
         with until_given_up():
-            return await call_in_thread(job, anyio.CapacityLimiter(1), abandon=True)
-        self._has_lost_thread = True
+            return await call_in_thread(call, anyio.CapacityLimiter(1), abandon=True)
+        self._lost_threads.update(running)
         if self._monitor is not None:
             self._monitor.thread_is_lost()
         raise TimeoutError("its thread is still running")

@@ -27,6 +27,7 @@ from broker.metadata.subscriptions import Subscription
 from broker.metadata.topics import retried_topic
 from broker.slices import Sliced
 from trimq.message import names, properties
+from trimq.message.imports import redrive_group
 
 if TYPE_CHECKING:
     from broker.consuming.cursor import Cursors
@@ -151,6 +152,8 @@ class Backlog:
         budget, found = ScanBudget(), list[Unprocessed]()
         readers = [each for each in self._subscriptions.subscribers(topic) if not names.is_system_group(each.name)]
         marks = self._state.rows.of_topic(REDRIVEN, topic.tid) if _holds_dead_letters(topic) else {}
+        if _holds_dead_letters(topic) and await self._are_open_until_redriven(topic):
+            readers = [each for each in readers if each.name == redrive_group(_owner_of(topic))]
         for queue, first, end in spans:
             redrivers = {gid for (gid, key), offsets in marks.items() if key == queue.key and offsets}
             groups = self._state.groups.among(redrivers.union(each.gid for each in readers))
@@ -163,6 +166,14 @@ class Backlog:
             most = max(owed.values(), default=_between(queue, first, end))
             found.append(Unprocessed(most, frozenset(name for name, count in owed.items() if count)))
         return Unprocessed.total(found)
+
+    async def _are_open_until_redriven(self, dead_letters: Topic) -> bool:
+        """Return whether reading does not finish them, because they come from a task or a topic that is kept."""
+        owner, groups = _owner_of(dead_letters), self._state.groups
+        if groups.get(owner + names.RESULTS_SUFFIX) is not None:
+            return True
+        sources = await self._subscriptions.topics(group) if (group := groups.get(owner)) is not None else ()
+        return any(each.is_kept for each in sources)
 
     def _subscription(self, group: GroupInfo, topic: Topic) -> tuple[Subscription, bool]:
         """Return the subscription that applies, and whether its queues start at the time of a pattern subscription."""
@@ -255,6 +266,10 @@ class Backlog:
 
 def _holds_dead_letters(topic: Topic) -> bool:
     return topic.name.startswith(names.DLQ_PREFIX)
+
+
+def _owner_of(dead_letters: Topic) -> str:
+    return dead_letters.name.removeprefix(names.DLQ_PREFIX)
 
 
 def _unmarked(marks: Iterable[int], first: int, end: int) -> FilterCount:

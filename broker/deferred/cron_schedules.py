@@ -246,7 +246,9 @@ class CronSchedules(DeliveryLoop):
         except Refused as refusal:
             # Replace the codes for a read-only topic or a full disk, which would make a client try another leader or
             # account.
-            raise refusal if refusal.code == ResponseCode.MESSAGE_ILLEGAL else _bad(refusal.remark) from None
+            if refusal.code == ResponseCode.MESSAGE_ILLEGAL:
+                raise
+            raise Refused(ResponseCode.INVALID_PARAMETER, refusal.remark, refusal.ext) from None
 
     @route(RequestCode.DELETE_SCHEDULE, pool="client", right=SEND)
     async def cancel(self, request: Request) -> bytes:

@@ -126,8 +126,8 @@ from trimq.app import App
 
 app = App()
 if __name__ == "shop":  # in a worker
-    from trimq.cli.workers import supervisor
-    supervisor.EXIT_S = 1
+    import atexit, sys
+    atexit.register(print, "at exit", file=sys.stderr)
 
 @app.task
 async def child(number: int) -> int:
@@ -167,6 +167,21 @@ def test_a_worker_with_a_thread_that_has_timed_out_is_replaced(mq, project: Path
         assert tasks.sleep.blocking.send(0).result(timeout=60) != first
         process.kill()
         process.stderr.read()  # it ends only when both workers have
+
+
+def test_a_thread_that_has_timed_out_does_not_delay_a_normal_exit(mq, project: Path, tasks) -> None:
+    with running(project, "shop", "-n", mq.namesrv) as process:
+        ready(process, ".*")
+        with pytest.raises(JobFailed):
+            tasks.sleep.blocking.send(3600).result(timeout=60)
+        process.terminate()
+        assert "at exit\n" in process.stderr
+        assert process.wait(60) == 0
+
+
+def test_a_worker_that_got_a_signal_is_not_ready() -> None:
+    status = Status([WorkerStatus(1, Report({"g": Jobs(running=1)}, is_stopping=True), 0)], {}, {}, is_stopping=False)
+    assert (PAGES["/livez"](status)[0], PAGES["/readyz"](status)[0]) == (200, 503)
 
 
 def test_a_worker_that_is_slow_to_exit_is_not_ready_and_gets_a_successor(tmp_path: Path, monkeypatch) -> None:

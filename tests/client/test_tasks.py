@@ -1,11 +1,14 @@
 """`@app.task`, in simulated clusters."""
 
 import logging
+import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import pydantic
@@ -15,7 +18,7 @@ import trio
 from tests.client.helpers.clusters import in_cluster, stored
 from tests.client.helpers.outages import restart_with, turn_the_log_over
 from tests.spec.deployment import SECRET, SEGMENT_BYTES, Setup
-from trimq import DeadLetter, Received, RetryPolicy, Start
+from trimq import DeadLetter, Received, RetryPolicy, Start, outbox
 from trimq.admin.accounts import rights_of
 from trimq.app import App, JobFailed, injected
 from trimq.errors import BadRequest, Denied, Disconnected
@@ -416,17 +419,108 @@ async def test_an_outage_after_a_job_has_ended_costs_neither_an_attempt_nor_its_
     assert runs == [1]
 
 
+async def fill_disk(cluster):
+    disk = cluster.sim.nodes[0].disks["broker-a"]
+    free, total = await disk.space()
+    disk.replace("another program's file", bytes(100 * SEGMENT_BYTES))
+    disk.capacity = total - free + 103 * SEGMENT_BYTES
+    assert await cluster.sim.until(lambda: cluster.sim.nodes[0].replicas()[0].store.closed_to_producers, 30)
+    return disk
+
+
+@in_cluster(groups=1)
+async def test_a_worker_with_a_schedule_starts_on_a_full_disk_and_sets_it_later(cluster, mq):
+    app = App(cluster.connect)
+
+    @app.task(cron="0 3 * * *")
+    async def nightly() -> None: ...
+
+    async with app.sending():
+        await nightly.send()
+    disk = await fill_disk(cluster)
+    async with app.open():
+        disk.capacity *= 100
+        await trio.sleep(30)
+    assert [each.cron for each in await mq.admin.schedules("nightly")] == ["0 3 * * *"]
+
+
+@in_cluster()
+async def test_a_drain_moves_the_schedule_and_waits_for_the_dead_letters(cluster, mq):
+    app, ticks = App(cluster.connect), []
+
+    @app.task(cron="*/10 * * * * *", retry=QUICK)
+    async def tick(fails: bool = False) -> int:
+        ticks.append(1 / (not fails))
+        return 0
+
+    async with app.open():
+        for _ in range(8):
+            await tick.send(True)
+        await trio.sleep(5)
+        (before,), _ = await mq.admin.schedules("tick"), ticks.clear()
+        drained = await mq.admin.drain_replica_group(before.group, wait_s=40)
+    assert len(ticks) == 4
+    assert [each.group != before.group for each in await mq.admin.schedules("tick")] == [True]
+    assert any("dead letters not redriven" in line for line in drained.left), drained.left
+
+
+@in_cluster(groups=1)
+async def test_a_job_that_returns_its_own_message_has_no_result_yet(cluster, mq):
+    app = App(cluster.connect)
+
+    @app.task(retry=QUICK)
+    async def charge(succeeds_at: int, job: Received = injected) -> int | None:
+        return job.attempt if job.attempt == succeeds_at else await job.retry()
+
+    async with app.open():
+        assert await result_of(await charge.send(2)) == 2
+        with pytest.raises(JobFailed):
+            await result_of(await charge.send(9))
+
+
+@in_cluster(groups=1)
+async def test_a_result_outlasts_a_read_only_topic(cluster, mq):
+    app, bill, billed = shop(cluster.connect)
+    async with app.open():
+        await result_of(await bill.send(0))
+        await mq.admin.update_topic("bill-results", perm=4)
+        job = await bill.send(1)
+        await trio.sleep(15)
+        await mq.admin.update_topic("bill-results", perm=6)
+        assert await result_of(job, 60) == Invoice(1, Decimal(2))
+    assert billed == [0, 1]
+
+
+@in_cluster(groups=1, auto_create_topic=True)
+async def test_a_relay_keeps_its_promises_after_a_deletion_and_on_a_full_disk(cluster, mq):
+    app, bill, _ = shop(cluster.connect)
+    with TemporaryDirectory() as folder, closing(sqlite3.connect(path := f"{folder}/shop.db")) as db:
+        async with app.relay(path) as relay:
+
+            async def put():
+                with db:
+                    return outbox.put(db, bill.options(idempotency_key="k").message(1))
+
+            await mq.admin.delete_topic("bill")
+            await trio.sleep(35)
+            await put()
+            await relay.drain()
+            assert (await mq.admin.topic_info("bill")).brokers["broker-a"].retention.until_done
+            async with app.open():
+                await trio.sleep(3)
+                disk, repeat = await fill_disk(cluster), await put()
+                await trio.sleep(70)
+                disk.capacity *= 100
+                assert await result_of(bill.job(repeat), 60) == Invoice(1, Decimal(2))
+
+
 @in_cluster(groups=1)
 async def test_a_full_disk_does_not_stop_the_jobs_that_would_free_it(cluster, mq):
     app, bill, billed = shop(cluster.connect, concurrency=1)
     async with app.sending():
         for number in range(20):
             await bill.send(number)
-    disk = cluster.sim.nodes[0].disks["broker-a"]
-    free, total = await disk.space()
-    disk.replace("another program's file", bytes(100 * SEGMENT_BYTES))
-    disk.capacity = total - free + 103 * SEGMENT_BYTES
-    assert await cluster.sim.until(lambda: cluster.sim.nodes[0].replicas()[0].store.closed_to_producers, 30)
+    await fill_disk(cluster)
     async with app.open():
         await trio.sleep(30)
     assert (await mq.admin.lag("bill")).messages == 0
@@ -537,6 +631,16 @@ class Regular(Customer):
     discount: int = 10
 
 
+class Pause(pydantic.BaseModel): ...
+
+
+class Resume(pydantic.BaseModel): ...
+
+
+class Command(pydantic.BaseModel):
+    step: Pause | Resume
+
+
 class Login(pydantic.BaseModel):
     password: pydantic.SecretStr
 
@@ -551,9 +655,13 @@ def test_arguments_are_validated_when_they_are_sent():
     def greet(customer: Regular | Customer) -> None: ...
 
     @app.task
+    def obey(command: Command) -> None: ...
+
+    @app.task
     def log_in(logins: list[Login], within: float | None = None) -> None: ...
 
     assert bill.message(1, Decimal("1.5")).body == b'{"order_id":1,"amount":"1.5"}'
+    assert obey.message(Command(step=Pause())).body == b'{"command":{"step":{}}}'
     assert welcome.message(Customer(age=3)).body == b'{"customer":{"age":3}}'
     for send, error in (
         (partial(bill.message, "one"), "argument order_id"),
@@ -562,6 +670,7 @@ def test_arguments_are_validated_when_they_are_sent():
         (partial(bill.message, object()), "object"),
         (partial(welcome.message, {"age": -1}), "argument customer"),
         (partial(greet.message, Customer(age=3)), "would not arrive as it was sent"),
+        (partial(obey.message, Command(step=Resume())), "type Resume would not arrive"),
         (partial(log_in.message, [Login(password="abc")]), "asterisks"),
         (partial(log_in.message, [], float("inf")), "cannot hold inf"),
     ):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import sys
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, fields
 from importlib import import_module
 from pathlib import Path
@@ -133,10 +134,9 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
                 raise
             fail(" ".join(str(cause).split()))
         finally:
-            if app._has_lost_thread:  # Python waits for it, and there may be no supervisor to end that
-                timer = threading.Timer(supervisor.EXIT_S, os._exit, [1])
-                timer.daemon = True
-                timer.start()
+            if app._lost_threads:
+                status = _status_of(sys.exception())
+                threading.Thread(target=_exit_without, args=(app._lost_threads, status), daemon=True).start()
     except (Exception, SystemExit) as error:
         if report is None or started.is_set():
             raise
@@ -146,6 +146,24 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
     finally:
         if reporter is not None and started.is_set():
             reporter.write()
+
+
+def _status_of(error: BaseException | None) -> int:
+    code = error.code if isinstance(error, SystemExit) else error
+    return code if isinstance(code, int) else int(code is not None)
+
+
+def _exit_without(lost: set[threading.Thread], status: int) -> None:
+    """Finish the interpreter's shutdown, which would wait for the threads of jobs that have timed out."""
+    for thread in threading.enumerate():
+        if not thread.daemon and thread not in lost:
+            thread.join()
+    if any(not thread.daemon for thread in list(lost)):
+        atexit._run_exitfuncs()
+        for stream in sys.stdout, sys.stderr:
+            with suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(status)
 
 
 def _configure(app: App, options: _WorkerOptions) -> None:

@@ -146,6 +146,8 @@ class SendStream:
             self._give_up(slot, "the stream was closed")
 
 
+REASON_VALID_S = 3.0
+"""For how long a refusal explains a timeout. One that still applies is repeated sooner."""
 NEVER_COMPRESS = 1 << 62
 """A compression threshold that is never reached. Brokers unpack batches by element, and have no compressed form."""
 
@@ -825,7 +827,8 @@ class InFlight:
             known = driver.accumulator.give_up(slot)
             driver.wake()
         last = None if driver is None else driver.last_error
-        cause, reason = (f"; last error: {last.message}", last.reason) if last else ("", "")
+        is_recent = driver is not None and anyio.current_time() - driver.failed_at < REASON_VALID_S
+        cause, reason = f"; last error: {last.message}" if last else "", last.reason if last and is_recent else ""
         for each in slot.bundle or (slot,):
             message = each.message.message
             error: TrimqError

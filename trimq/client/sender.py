@@ -144,6 +144,7 @@ class Sender:
         """False while the group is unreachable or rejects requests. Unpinned messages then go elsewhere."""
         self.last_error: TrimqError | None = None
         """The latest failure, which is included in the error of a message that times out."""
+        self.failed_at = 0.0
         self._instance = instance
         self._view = instance.routes.group(group)
         self._producer_group = producer_group
@@ -633,7 +634,7 @@ class Sender:
         self._wake.set()
 
     def _mark_unhealthy(self, reason: TrimqError) -> None:
-        self.last_error = reason
+        self.last_error, self.failed_at = reason, anyio.current_time()
         if self.healthy:
             self.healthy = False
             log.info("replica group is unreachable", extra={"group": self.group, "reason": reason.message})

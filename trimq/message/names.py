@@ -21,6 +21,7 @@ __all__ = [
     "MAX_TOPIC_BYTES",
     "QUARANTINE_GROUP",
     "RESERVED_TOPICS",
+    "RESULTS_SUFFIX",
     "RETRY_PREFIX",
     "TRANSIT_TOPIC",
     "BadName",
@@ -54,6 +55,8 @@ ANONYMOUS: Final = "TRIMQ_PULL"
 """The consumer group named in the pulls of a consumer that has none. It has no members and no subscriptions."""
 RETRY_PREFIX: Final = "%RETRY%"
 DLQ_PREFIX: Final = "%DLQ%"
+RESULTS_SUFFIX: Final = "-results"
+"""Ends the topic of a task's results, and the consumer group that reports its dead letters there."""
 DEFAULT_TOPIC: Final = "TBW102"
 """The template for topics that are auto-created by their first send."""
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import anyio
 import anyio.to_thread
@@ -38,8 +38,6 @@ __all__ = ["Relay", "open_relay", "running_relay"]
 log = library_log("trimq.outbox")
 
 T = TypeVar("T")
-OnRepeat: TypeAlias = Callable[[Message, Receipt], Awaitable[None]]
-"""Receives a row's message that repeats an idempotency key, and the first receipt, before the row is deleted."""
 
 PRODUCER_GROUP: Final = "TRIMQ_OUTBOX"
 BATCH_BYTES: Final = 256 * 1024
@@ -61,14 +59,23 @@ _REFUSED: Final = frozenset(
 )
 
 
+class Observer(Protocol):
+    """Learns of the rows that a relay has sent, before they are deleted."""
+
+    async def stored(self, topic: str, group: str, offset: int | None) -> None: ...
+
+    async def repeated(self, message: Message, first: Receipt) -> None:
+        """A row was not stored, because it repeats an idempotency key."""
+
+
 class Relay:
     """A background sender of the rows in one outbox. Use `open_relay` to open one."""
 
-    def __init__(self, client: Client, place: Sqlite | Postgres, on_repeat: OnRepeat | None = None) -> None:
+    def __init__(self, client: Client, place: Sqlite | Postgres, observer: Observer | None = None) -> None:
         self._instance: Instance = client.instance
         self._producer = client._sender
         self._place = place
-        self._on_repeat = on_repeat
+        self._observer = observer
         self._confirmed: dict[str, tuple[str, int]] = {}
         """For each stream, the producer id and end sequence at which this relay last saw the broker."""
         self._items: dict[str, tuple[str, int]] = {}
@@ -205,8 +212,10 @@ class Relay:
             except TrimqError as error:
                 failures.append(error)
             else:
-                if receipt.id != row.message.id and self._on_repeat is not None:
-                    await self._on_repeat(row.message, receipt)
+                if self._observer is not None:
+                    await self._observer.stored(row.message.topic, receipt.queue.group, receipt.offset)
+                    if receipt.id != row.message.id:
+                        await self._observer.repeated(row.message, receipt)
                 ended.append((row, None))
                 self.sent += 1
                 self.duplicates += receipt.duplicate
@@ -302,6 +311,8 @@ class Relay:
             self._confirmed[stream] = (batch.pid, batch.first + len(batch.rows))
             self.sent += len(batch.rows)
             self.duplicates += len(batch.rows) if duplicate else 0
+            if self._observer is not None:
+                await self._observer.stored(batch.queue.topic, group, int(response.ext.get("queueOffset", 0)))
             await self._with_db(batches.settle, batch)
             self._refused_by.pop(batch.rows[0].number, None)
         elif response.code in _REFUSED:
@@ -372,9 +383,9 @@ async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
 
 
 @asynccontextmanager
-async def running_relay(client: Client, path: str | Path, on_repeat: OnRepeat | None = None) -> AsyncIterator[Relay]:
+async def running_relay(client: Client, path: str | Path, observer: Observer | None = None) -> AsyncIterator[Relay]:
     place = database_at(path)
-    relay = Relay(client, place, on_repeat)
+    relay = Relay(client, place, observer)
     try:
         await relay._with_db(create_for_relay)
         async with open_background() as tasks:

@@ -37,7 +37,7 @@ def _refuse_lossy(value: object, encoded: bytes) -> None:
             raise TypeError(f"a {type(part).__name__} would be sent as asterisks")
 
 
-def _refuse_changed(value: object, decoded: object) -> None:
+def _refuse_changed(value: object, decoded: object, alternatives: Set[type]) -> None:
     """Raise `TypeError` if a part of a value has not survived JSON. A conversion to its annotated type is no change."""
     pending = [(value, decoded)]
     while pending:
@@ -47,7 +47,8 @@ def _refuse_changed(value: object, decoded: object) -> None:
         if isinstance(sent, _BYTES) != isinstance(arrived, _BYTES):
             raise TypeError("bytes and text would be confused, because JSON holds bytes as Base64: annotate the type")
         pairs = _pairs_of(sent, arrived)
-        if _differs(sent, arrived, has_parts=bool(pairs)):
+        is_mistaken = type(sent) in alternatives and _unparameterized(type(arrived)) is not _unparameterized(type(sent))
+        if is_mistaken or _differs(sent, arrived, has_parts=bool(pairs)):
             raise TypeError(f"a value of type {type(sent).__name__} would not arrive as it was sent")
         pending += pairs
 
@@ -71,6 +72,27 @@ def _differs(sent: Any, arrived: Any, *, has_parts: bool) -> bool:
 def _unparameterized(kind: type) -> type:
     """Return `Page` for pydantic's `Page[int]`, which is a subclass of it."""
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
+def _alternatives_in(kind: Any) -> set[type]:
+    """Return the models and enums that are members of a union anywhere in a type. JSON does not say which is meant."""
+    found, pending, seen = set[type](), [kind], set[int]()
+    while pending:
+        if id(part := pending.pop()) in seen:
+            continue
+        seen.add(id(part))
+        if get_origin(part) in (Union, UnionType):
+            members = [getattr(each, "__origin__", each) for each in get_args(part)]  # without `Annotated`
+            if len(classes := list(filter(_is_model_or_enum, members))) > 1:
+                found.update(classes)
+        pending += get_args(part)
+        if isinstance(part, type) and hasattr(part, "model_fields"):
+            pending += [each.annotation for each in part.model_fields.values()]
+    return found
+
+
+def _is_model_or_enum(kind: object) -> bool:
+    return isinstance(kind, type) and (issubclass(kind, Enum) or hasattr(kind, "__pydantic_validator__"))
 
 
 def _pairs_of(sent: Any, arrived: Any) -> list[tuple[object, object]]:
@@ -116,6 +138,7 @@ class Codec:
 
     def __init__(self, kind: Any) -> None:
         self._constrain: Callable[[object], Any] = lambda value: value
+        self._alternatives = _alternatives_in(kind)
         if _has_nested_models(kind):
             if _has_constraints(kind, "msgspec"):
                 raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
@@ -134,7 +157,7 @@ class Codec:
     def check(self, value: object, encoded: bytes) -> None:
         """Raise `ValueError` or `TypeError` unless the value would arrive, and be the same."""
         _refuse_lossy(value, encoded)
-        _refuse_changed(value, decoded := self._decode(encoded))
+        _refuse_changed(value, decoded := self._decode(encoded), self._alternatives)
         self._constrain(decoded)
 
 

@@ -13,7 +13,7 @@ from trimq.client.client import Client
 from trimq.client.model import Received, Start
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.pop_lease import owner_of
-from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute
+from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
@@ -21,6 +21,7 @@ from trimq.message.retry import RetryPolicy
 from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 from trimq.wire.codes import RequestCode
+from trimq.wire.reasons import Reason
 
 __all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
 
@@ -116,7 +117,7 @@ class TaskWorker:
             yield "use", task.settings.results_group
 
     async def set_up(self) -> bool:
-        """Set up the task's topics and schedule. Return False if a replica group is missing. Raises `TrimqError`."""
+        """Set up the task's topics and schedule. Return False if that must be repeated. Raises `TrimqError`."""
         task = self._task
         if task.settings.cron is not None and task.arguments.required:
             missing = task.arguments.required[0]
@@ -127,7 +128,11 @@ class TaskWorker:
             await self._require_right_to_send(task.settings.results_topic)
         try:
             await self._set_schedule()
-        except (NoRoute, Disconnected):
+        except TrimqError as error:
+            if error.reason in (Reason.DISK_FULL, Reason.READ_ONLY):  # it must start, since only it can free the disk
+                log.warning("cannot set a task's schedule, will retry", extra={"task": task.name, "error": error})
+            elif not isinstance(error, NoRoute | Disconnected):
+                raise
             return False
         return is_complete
 
@@ -149,6 +154,8 @@ class TaskWorker:
 
     async def store_result(self, job: Received, result: object) -> None:
         if WANTS_RESULT not in job.properties or not self._task.has_results:
+            return
+        if job._returned or job._unconfirmed is not None:  # it has retried, released or dead-lettered itself
             return
         owner_of(job).lift_time_limit()
         try:

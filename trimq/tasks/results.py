@@ -15,7 +15,7 @@ from trimq.logs import library_log
 from trimq.tasks.topics import DeclaredTopic
 from trimq.wire.reasons import Reason
 
-__all__ = ["Failed", "JobFailed", "Outcome", "ResultWriter", "result_message"]
+__all__ = ["Failed", "JobFailed", "Outcome", "ResultWriter", "is_final", "result_message"]
 
 log = library_log(__name__)
 
@@ -52,6 +52,11 @@ def result_message(topic: str, job: str, outcome: Outcome) -> Message:
     return Message.of(topic, msgspec.json.encode(outcome), keys=[job], content_type="application/json")
 
 
+def is_final(error: TrimqError) -> bool:
+    """Return whether it is no use to send a result again. A topic is read-only only while an operator works on it."""
+    return isinstance(error, BadRequest | Denied) and error.reason != Reason.READ_ONLY
+
+
 class ResultWriter:
     """Stores the results of one task, in one worker."""
 
@@ -76,12 +81,12 @@ class ResultWriter:
             except TrimqError as error:
                 self._is_full = error.reason == Reason.DISK_FULL
                 facts = {"topic": self._topic, "id": job, "error": error}
-                if isinstance(error, BadRequest) and outcome.error is None:
+                if isinstance(error, BadRequest) and is_final(error) and outcome.error is None:
                     outcome = Outcome(
                         error=Failed(f"the job has run, but its result cannot be stored: {error.message}")
                     )
                     message = result_message(self._topic, job, outcome)
-                elif self._is_full or isinstance(error, BadRequest | Denied):
+                elif self._is_full or is_final(error):
                     log.error("cannot store the result of a job", extra=facts)
                     return
                 else:

@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
+import anyio
+
 from trimq.client.bodies import JSON, explain
 from trimq.client.client import Client
 from trimq.client.connection import Instance
 from trimq.client.model import Message, MessageFields, Receipt
+from trimq.client.timing import Backoff
 from trimq.client.unawaited import noted
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
+from trimq.message.names import RESULTS_SUFFIX
 from trimq.tasks.arguments import Arguments, Codec
 from trimq.tasks.resources import Resources
-from trimq.tasks.results import JobFailed, Outcome, result_message
+from trimq.tasks.results import JobFailed, Outcome, is_final, result_message
 from trimq.tasks.topics import DeclaredTopic, TopicSpec
 from trimq.tasks.waiting import ResultReader
 
-__all__ = ["WANTS_RESULT", "BlockingJob", "Definition", "Host", "Job", "Task", "TaskSettings"]
+__all__ = ["WANTS_RESULT", "BlockingJob", "Definition", "Host", "Job", "RelayedJobs", "Task", "TaskSettings"]
 
 log = library_log(__name__)
 
@@ -33,7 +37,6 @@ T = TypeVar("T")
 
 WANTS_RESULT: Final = "wantsResult"
 """The property of a job whose result is stored."""
-_RESULTS: Final = "-results"
 
 
 class Host(Protocol):
@@ -58,12 +61,12 @@ class TaskSettings:
 
     @property
     def results_topic(self) -> str:
-        return self.topic + _RESULTS
+        return self.topic + RESULTS_SUFFIX
 
     @property
     def results_group(self) -> str:
         """The consumer group that turns dead letters into results."""
-        return self.group + _RESULTS
+        return self.group + RESULTS_SUFFIX
 
 
 @dataclass(slots=True)
@@ -126,22 +129,32 @@ class Definition:
     async def refer(self, repeat: Message, first: str, client: Client) -> None:
         """Give a job that its idempotency key has kept from being stored the result of the first.
 
-        A failure is only logged, because the key may have expired before its sender could try again.
+        It outlasts an outage or a full disk here, because the key may have expired before its sender could try again.
         """
-        if WANTS_RESULT not in repeat.properties:
-            return
-        try:
-            await self.results_topic_in(client).prepare()
-            await client._sender.send(result_message(self.settings.results_topic, repeat.id, Outcome(same_as=first)))
-        except TrimqError as error:
-            log.error("a repeated job will have no result", extra={"id": repeat.id, "first": first, "error": error})
+        message = result_message(self.settings.results_topic, repeat.id, Outcome(same_as=first))
+        topic, backoff = self.results_topic_in(client), Backoff(client.instance.rng)
+        while WANTS_RESULT in repeat.properties:
+            try:
+                await topic.prepare()
+                await topic.send(message)
+                return
+            except TrimqError as error:
+                if is_final(error):
+                    log.error("a repeated job will have no result", extra={"id": repeat.id, "error": error})
+                    return
+            await anyio.sleep(backoff.next_s())
 
     async def send(self, message: Message, client: Client) -> Receipt:
         await (topic := self.topic_in(client)).prepare()
         reader = client.instance.feature(_ClientState).readers.get(self.settings.results_topic)
         if reader and message.properties:
             reader.expect(message.id)
-        await topic.protect(receipt := await client._sender.send(message))
+        try:
+            receipt = await client._sender.send(message)
+        except NoRoute:
+            topic.doubt()
+            raise
+        await topic.protect(receipt.queue.group, receipt.offset)
         return receipt
 
     async def result(self, job: str, client: Client) -> Any:
@@ -157,6 +170,22 @@ class Definition:
             return self.result_codec.decode(bytes(outcome.value))
         except Exception as invalid:  # a validator may raise anything
             raise BadRequest(f"the result of job {job} has another type: {explain(invalid)}") from invalid
+
+
+class RelayedJobs:
+    """Does for the jobs that an outbox's relay sends what `Definition.send` does for others."""
+
+    def __init__(self, tasks: Iterable[Definition], client: Client) -> None:
+        self._tasks = {task.settings.topic: task for task in tasks}
+        self._client = client
+
+    async def stored(self, topic: str, group: str, offset: int | None) -> None:
+        if topic in self._tasks:
+            await self._tasks[topic].topic_in(self._client).protect(group, offset)
+
+    async def repeated(self, message: Message, first: Receipt) -> None:
+        if message.topic in self._tasks:
+            await self._tasks[message.topic].refer(message, first.id, self._client)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from typing import Final
 import anyio
 
 from trimq.client.client import Client
-from trimq.client.model import Message, Receipt
+from trimq.client.model import Message
 from trimq.errors import BadRequest, Denied, TrimqError
 from trimq.logs import library_log
 from trimq.wire.body.topic_config import KEEP_FOR_GROUP, KEEP_UNTIL_DONE, TopicConfig
@@ -54,6 +54,10 @@ class DeclaredTopic:
                 if not self._exists:
                     await self.declare()
 
+    def doubt(self) -> None:
+        """Make the next `prepare` check the topic again, since it may have been deleted."""
+        self._exists = False
+
     async def declare(self) -> bool:
         """Create or update the topic. Return False if a replica group was unavailable. Raises `TrimqError`."""
         spec, instance = self._spec, self._client.instance
@@ -84,10 +88,10 @@ class DeclaredTopic:
                     await self.declare()
             raise
 
-    async def protect(self, stored: Receipt) -> None:
+    async def protect(self, group: str, offset: int | None) -> None:
         """Make sure that a stored job is kept. Its replica group may have been down, or have recreated the topic."""
-        group, now = stored.queue.group, anyio.current_time()
-        if self._spec.kept_for is None or (stored.offset and now < self._checked.get(group, -TRUSTED_S) + TRUSTED_S):
+        now = anyio.current_time()
+        if self._spec.kept_for is None or (offset and now < self._checked.get(group, -TRUSTED_S) + TRUSTED_S):
             return
         self._checked[group] = now  # for the concurrent sends
         try:

@@ -52,6 +52,7 @@ class _Waiter:
     searching: set[Queue] = field(default_factory=set)
     changed: anyio.Event = field(default_factory=anyio.Event)
     outcome: Outcome | None = None
+    stored_ms: int = 0
     is_fresh: bool = False
     """Whether the outcome was stored during the wait."""
     failure: TrimqError | None = None
@@ -197,8 +198,10 @@ class ResultReader:
         self._expected.pop(job := " ".join(message.keys), None)
         for waiter in self._waiters.get(job, ()):
             with suppress(msgspec.DecodeError):  # another program's message
-                if waiter.outcome is None or waiter.outcome.error is not None:
-                    waiter.outcome = msgspec.json.decode(message.body, type=Outcome)
+                outcome = msgspec.json.decode(message.body, type=Outcome)
+                is_later = is_fresh or outcome.error is None or message.stored_ms >= waiter.stored_ms
+                if waiter.outcome is None or (waiter.outcome.error is not None and is_later):
+                    waiter.outcome, waiter.stored_ms = outcome, message.stored_ms
                     waiter.is_fresh |= is_fresh
                     waiter.changed.set()
 

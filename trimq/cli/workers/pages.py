@@ -38,7 +38,7 @@ class WorkerStatus:
             return ["it is starting"]
         if self.is_stalled:
             return [f"its event loop has been blocked for {self.age_s:.0f} s"]
-        if self.report.limit == "exit":
+        if self.report.leaves_for == "exit":
             return ["it is exiting"]
         if self.report.limit:
             return [f"it has reached its limit on {self.report.limit}"]

@@ -53,8 +53,15 @@ class Report(msgspec.Struct):
     resident: int = 0
     limit: str = ""
     """The limit that the worker has reached. It takes no more jobs, and exits when the running ones have ended."""
+    is_stopping: bool = False
+    """Whether it takes no more jobs for any reason, such as a signal."""
     is_overdue: bool = False
     """Whether a handler has called `sys.exit`, and the shutdown timeout has passed."""
+
+    @property
+    def leaves_for(self) -> str:
+        """Why it is about to end: its limit, "exit", or ""."""
+        return self.limit or ("exit" if self.is_stopping else "")
 
     @property
     def is_busy(self) -> bool:
@@ -123,11 +130,15 @@ class Reporter:
         self.report.limit = self.report.limit or "exit"
         self.write()
 
+    def stopping(self) -> None:
+        self.report.is_stopping = True
+        self.write()
+
     def thread_is_lost(self) -> None:
         self._has_lost_thread = True
 
     def _reach(self, limit: str) -> None:
-        if not self.report.limit and not crowded_flag(self._path.parent).exists():
+        if not self.report.leaves_for and not crowded_flag(self._path.parent).exists():
             self.report.limit = limit
             for consumer in self._consumers:
                 consumer.stop()

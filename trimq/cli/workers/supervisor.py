@@ -27,7 +27,7 @@ POLL_S: Final = 0.25
 RESTART_POLLS: Final = 4
 """The number of polls to wait before replacing a dead worker."""
 LINGER_S: Final = 10.0
-"""How long a worker may take to exit after `sys.exit`, before its successor starts."""
+"""How long a worker may take to exit after `sys.exit` or a signal, before its successor starts."""
 EXIT_S: Final = 30.0
 """The time that a worker at its limit gets to exit after its last job. A thread may keep it from ever doing so."""
 CANNOT_START: Final = 3
@@ -56,10 +56,10 @@ class _Worker:
     def needs_successor(self, report: Report) -> bool:
         """One that is exiting needs it early only if it lingers, because a thread has yet to end."""
         now = time.monotonic()  # noqa: TID251
-        if report.limit:
+        if report.leaves_for:
             self._limited_at = min(self._limited_at, now)
         lingers = self.process.returncode is None and now - self._limited_at > LINGER_S
-        return bool(report.limit) and not self.is_replaced and (report.limit != "exit" or lingers)
+        return bool(report.leaves_for) and not self.is_replaced and (report.leaves_for != "exit" or lingers)
 
     def poll(self) -> int | None:
         """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
@@ -110,7 +110,7 @@ class Supervisor:
                 for worker in list(self._workers):
                     code, report = worker.poll(), read_report(worker.report)
                     if report is not None and not code and worker.needs_successor(report):
-                        self._replace(worker.process, report.limit)
+                        self._replace(worker.process, report.leaves_for)
                         worker.is_replaced = has_replaced = True
                     if code is None:
                         continue
@@ -134,7 +134,7 @@ class Supervisor:
     def _limit_overlap(self, most: int) -> None:
         """Suspend the limits while `most` replaced workers have jobs. Those may wait for jobs that others must run."""
         reports = [read_report(worker.report) for worker in self._workers if worker.is_replaced]
-        if sum(report is not None and report.is_busy and report.limit != "exit" for report in reports) >= most:
+        if sum(report is not None and report.is_busy and report.leaves_for != "exit" for report in reports) >= most:
             self._crowded.touch()
         else:
             self._crowded.unlink(missing_ok=True)
