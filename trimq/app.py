@@ -519,9 +519,22 @@ class App:
         self._run(backend, threading.Event(), lambda: None)
 
     def _run(
-        self, backend: str, stop: threading.Event, started: Callable[[], None], monitor: _Monitor | None = None
+        self,
+        backend: str,
+        stop: threading.Event,
+        started: Callable[[], None],
+        monitor: _Monitor | None = None,
+        closed: Callable[[BaseException | None], None] | None = None,
     ) -> None:
+        """Serve until `stop`. `closed` gets the outcome before the event loop ends, which may wait for threads."""
         exits: list[SystemExit] = []
+
+        async def serve() -> None:
+            try:
+                await self._serve(stop, started)
+            finally:
+                if closed is not None and stop.is_set():
+                    closed(sys.exception() or next(iter(exits), None))
 
         def on_exit(exiting: SystemExit) -> None:
             exits.append(exiting)
@@ -534,7 +547,7 @@ class App:
         self._monitor, self._on_exit = monitor, on_exit
         try:
             with stopping_at_signals(stop):
-                anyio.run(self._serve, stop, started, backend=backend)
+                anyio.run(serve, backend=backend)
         finally:
             self._monitor = self._on_exit = None
         if exits:

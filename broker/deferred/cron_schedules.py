@@ -49,7 +49,7 @@ from trimq.message import names, properties
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.timers import ScheduleRow
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.base import I32, Header
+from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = ["CronSchedules", "cron_schedules_of", "occurrence"]
 
@@ -137,6 +137,8 @@ class _ScheduleHeader(Header, frozen=True, kw_only=True):
     zone: str = "UTC"
     properties: str = ""
     flag: I32 = 0
+    due_ms: I64 | None = None
+    """For a schedule that moves here, its next occurrence, which may be overdue."""
 
 
 class CronSchedules(DeliveryLoop):
@@ -193,7 +195,8 @@ class CronSchedules(DeliveryLoop):
         wanted = CronSchedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
         ops = [SCHEDULES.put(key, wanted), *schedule_charges(tables, key, _rate(wanted, self._clock.wall_ms()))]
         if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
-            ops.append(SCHEDULES_DUE.put(key, occurrence(wanted.cron, wanted.zone, self._admission.log_time())))
+            due_ms = occurrence(wanted.cron, wanted.zone, self._admission.log_time())
+            ops.append(SCHEDULES_DUE.put(key, due_ms if header.due_ms is None else min(max(header.due_ms, 0), due_ms)))
         try:
             await self._admission.apply(ops)
         finally:  # even after an error, it may be stored

@@ -26,11 +26,14 @@ spec:
           envFrom:
             - secretRef: {name: shop-trimq, optional: true}  # TRIMQ_USER and TRIMQ_SECRET
           ports: [{name: http, containerPort: 9100}]
+          startupProbe:  # five minutes for imports and resources
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 2
+            failureThreshold: 150
           readinessProbe:
             httpGet: {path: /readyz, port: http}
           livenessProbe:
             httpGet: {path: /livez, port: http}
-            initialDelaySeconds: 10
           resources:
             requests: {cpu: 250m, memory: 256Mi}
             limits: {memory: 640Mi}

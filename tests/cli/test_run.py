@@ -120,14 +120,20 @@ def test_a_worker_at_its_limit_finishes_its_jobs_and_is_replaced(mq, project: Pa
 
 
 TASKS = """
-import os, time
+import asyncio, os, time
 from trimq import RetryPolicy
 from trimq.app import App
 
 app = App()
 if __name__ == "shop":  # in a worker
     import atexit, sys
+    from trimq.cli.workers import exiting
+    exiting.THREADS_S = 1
     atexit.register(print, "at exit", file=sys.stderr)
+
+@app.task(timeout=0.2, results=True, retry=RetryPolicy(max_attempts=1))
+async def sleep_in_executor(seconds: float) -> None:
+    await asyncio.to_thread(time.sleep, seconds)
 
 @app.task
 async def child(number: int) -> int:
@@ -169,11 +175,12 @@ def test_a_worker_with_a_thread_that_has_timed_out_is_replaced(mq, project: Path
         process.stderr.read()  # it ends only when both workers have
 
 
-def test_a_thread_that_has_timed_out_does_not_delay_a_normal_exit(mq, project: Path, tasks) -> None:
+@pytest.mark.parametrize("task", ["sleep", "sleep_in_executor"])
+def test_a_thread_that_has_timed_out_does_not_prevent_a_normal_exit(mq, project: Path, tasks, task) -> None:
     with running(project, "shop", "-n", mq.namesrv) as process:
         ready(process, ".*")
         with pytest.raises(JobFailed):
-            tasks.sleep.blocking.send(3600).result(timeout=60)
+            getattr(tasks, task).blocking.send(3600).result(timeout=60)
         process.terminate()
         assert "at exit\n" in process.stderr
         assert process.wait(60) == 0

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
@@ -21,6 +22,8 @@ from tests.spec.deployment import SECRET, SEGMENT_BYTES, Setup
 from trimq import DeadLetter, Received, RetryPolicy, Start, outbox
 from trimq.admin.accounts import rights_of
 from trimq.app import App, JobFailed, injected
+from trimq.cli.workers.pages import WorkerStatus
+from trimq.cli.workers.report import Reporter
 from trimq.errors import BadRequest, Denied, Disconnected
 from trimq.tasks.waiting import ResultReader
 
@@ -479,6 +482,48 @@ async def test_a_job_that_returns_its_own_message_has_no_result_yet(cluster, mq)
 
 
 @in_cluster(groups=1)
+async def test_an_error_that_is_no_exception_fails_only_its_job(cluster, mq):
+    app = App(cluster.connect)
+
+    class Timeout(BaseException): ...
+
+    @app.task(retry=QUICK)
+    async def fetch(fails: bool) -> int:
+        if fails:
+            raise Timeout("too slow")
+        return 1
+
+    async with app.open():
+        with pytest.raises(JobFailed, match="Timeout: too slow"):
+            await result_of(await fetch.send(True))
+        assert await result_of(await fetch.send(False)) == 1
+
+
+@in_cluster()
+async def test_a_drain_moves_an_overdue_occurrence_with_its_schedule(cluster, mq):
+    schedule = await mq.repeat("t", "tick", name="s", cron="* * * * *")
+    await mq.admin.update_topic("t", perm=4, broker=schedule.group)
+    await trio.sleep(61)
+    assert await stored(mq) == []
+    await mq.admin.drain_replica_group(schedule.group, wait_s=1)
+    assert len(await stored(mq)) == 1
+
+
+@in_cluster(Setup(accounts=True), groups=1)
+async def test_a_worker_whose_pops_are_denied_reports_that(cluster, mq):
+    await mq.admin.create_account("reader", secret=SECRET, rights=rights_of(read=["t"], use=["g"]))
+    reporter = Reporter(Path(), max_jobs=None, max_bytes=None)
+    async with cluster.connect("reader") as own, own.pop("t", group="g") as jobs, trio.open_nursery() as nursery:
+        nursery.start_soon(jobs.run, print)
+        nursery.start_soon(reporter.probe, own, ["t"])
+        for change, is_denied in (mq.admin.revoke, True), (mq.admin.grant, False):
+            await change("reader", rights_of(use=["g"]))
+            await trio.sleep(30)
+            assert bool(WorkerStatus(1, reporter.report, 0).problems) == is_denied
+        nursery.cancel_scope.cancel()
+
+
+@in_cluster(groups=1)
 async def test_a_result_outlasts_a_read_only_topic(cluster, mq):
     app, bill, billed = shop(cluster.connect)
     async with app.open():
@@ -639,6 +684,8 @@ class Resume(pydantic.BaseModel): ...
 
 class Command(pydantic.BaseModel):
     step: Pause | Resume
+    codes: list[Decimal | str] = []
+    extra: dict[str, object] = {}
 
 
 class Login(pydantic.BaseModel):
@@ -661,7 +708,7 @@ def test_arguments_are_validated_when_they_are_sent():
     def log_in(logins: list[Login], within: float | None = None) -> None: ...
 
     assert bill.message(1, Decimal("1.5")).body == b'{"order_id":1,"amount":"1.5"}'
-    assert obey.message(Command(step=Pause())).body == b'{"command":{"step":{}}}'
+    assert b'"extra":{"next":{}}' in obey.message(Command(step=Pause(), extra={"next": Resume()})).body
     assert welcome.message(Customer(age=3)).body == b'{"customer":{"age":3}}'
     for send, error in (
         (partial(bill.message, "one"), "argument order_id"),
@@ -671,6 +718,7 @@ def test_arguments_are_validated_when_they_are_sent():
         (partial(welcome.message, {"age": -1}), "argument customer"),
         (partial(greet.message, Customer(age=3)), "would not arrive as it was sent"),
         (partial(obey.message, Command(step=Resume())), "type Resume would not arrive"),
+        (partial(obey.message, Command(step=Pause(), codes=["007"])), "type str would not arrive"),
         (partial(log_in.message, [Login(password="abc")]), "asterisks"),
         (partial(log_in.message, [], float("inf")), "cannot hold inf"),
     ):

@@ -307,8 +307,9 @@ async def get_schedule(session: Session, schedule: Schedule) -> StoredSchedule |
     return StoredSchedule(topic, name, ext["cron"], ext["zone"], properties, int(ext["flag"]), bytes(response.body))
 
 
-async def put_schedule(session: Session, group: str, schedule: StoredSchedule) -> None:
+async def put_schedule(session: Session, group: str, schedule: StoredSchedule, due: datetime | None = None) -> None:
     ext = {key: str(getattr(schedule, key)) for key in ("topic", "name", "cron", "zone", "properties", "flag")}
+    ext |= {} if due is None else {"dueMs": str(to_ms(due))}
     await session.request(group, RequestCode.PUT_SCHEDULE, ext, schedule.body)
 
 

@@ -348,7 +348,7 @@ class Drain:
                 continue  # `left` reports it
             steps.append(f"{schedule.topic}: schedule {schedule.name} moves to {heir}")
             if not preview and (stored := await get_schedule(self.session, schedule)) is not None:
-                await put_schedule(self.session, heir, stored)
+                await put_schedule(self.session, heir, stored, schedule.due)
                 ext = {"topic": schedule.topic, "name": schedule.name}
                 await self.session.request(self.group, RequestCode.DELETE_SCHEDULE, ext)
         return steps

@@ -210,7 +210,7 @@ class Feed:
 
     async def _follow_queue(self, source: _Source, queue: Queue) -> None:
         instance = self._mq.instance
-        backoff, refusals = Backoff(instance.rng, first_s=0.05, most_s=1.0), FailureStreak()
+        backoff, refusals = Backoff(instance.rng, first_s=0.05, most_s=1.0), FailureStreak(instance)
         while True:
             if len(self._buffer) >= BUFFER_MAX or not source.bindings:
                 await anyio.sleep(0.02)

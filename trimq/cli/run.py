@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
 import sys
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, fields
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -118,6 +118,7 @@ def command(
 def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
     """Run one worker. It has a `report` file if it is supervised."""
     from trimq.cli.workers import supervisor
+    from trimq.cli.workers.exiting import enforce_exit
     from trimq.cli.workers.report import Reporter
 
     stop, started, reporter = threading.Event(), threading.Event(), None
@@ -128,15 +129,12 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
         app = load_app(target)
         try:
             _configure(app, options)
-            app._run(options.loop, stop, started.set, reporter)
+            closed = partial(enforce_exit, app._lost_threads) if app._tasks else None
+            app._run(options.loop, stop, started.set, reporter, closed)
         except (TrimqError, ExceptionGroup) as error:
             if not isinstance(cause := first_cause(error), TrimqError):
                 raise
             fail(" ".join(str(cause).split()))
-        finally:
-            if app._lost_threads:
-                status = _status_of(sys.exception())
-                threading.Thread(target=_exit_without, args=(app._lost_threads, status), daemon=True).start()
     except (Exception, SystemExit) as error:
         if report is None or started.is_set():
             raise
@@ -146,24 +144,6 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
     finally:
         if reporter is not None and started.is_set():
             reporter.write()
-
-
-def _status_of(error: BaseException | None) -> int:
-    code = error.code if isinstance(error, SystemExit) else error
-    return code if isinstance(code, int) else int(code is not None)
-
-
-def _exit_without(lost: set[threading.Thread], status: int) -> None:
-    """Finish the interpreter's shutdown, which would wait for the threads of jobs that have timed out."""
-    for thread in threading.enumerate():
-        if not thread.daemon and thread not in lost:
-            thread.join()
-    if any(not thread.daemon for thread in list(lost)):
-        atexit._run_exitfuncs()
-        for stream in sys.stdout, sys.stderr:
-            with suppress(OSError, ValueError):
-                stream.flush()
-        os._exit(status)
 
 
 def _configure(app: App, options: _WorkerOptions) -> None:

@@ -389,7 +389,7 @@ class Assignment:
         try:
             offset = await self._first_offset(queue) if taken.offset is None else taken.offset
         except TrimqError as error:
-            level = self._refusals.setdefault(queue, FailureStreak()).level(error)
+            level = self._refusals.setdefault(queue, FailureStreak(self._instance)).level(error)
             log.log(level, "cannot acquire queue yet", extra={"queue": str(queue), "error": error})
             return False
         self._refusals.pop(queue, None)

@@ -119,7 +119,7 @@ class Holds:
         self._released_at: dict[Queue, float] = {}
         self._unstored: set[Queue] = set()  # membership only
         """The queues whose latest release had progress that the broker lacked."""
-        self._refusals = FailureStreak()
+        self._refusals = FailureStreak(instance)
         self._committing: dict[str, bool] = {}
         """For each replica group that a task is committing to, whether another commit is due."""
         self._warned_at = -inf

@@ -89,7 +89,7 @@ class Pollers:
 
     async def _poll(self, scope: anyio.CancelScope, source: Source, topic: str, group: str) -> None:
         backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
-        refusals, failures = FailureStreak(), 0
+        refusals, failures = FailureStreak(self._instance), 0
         with scope:
             while True:
                 await source.wait_for_demand()

@@ -376,7 +376,7 @@ class Reader:
         """Read until dropped."""
         with self.scope:
             backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
-            refusals = FailureStreak()
+            refusals = FailureStreak(self._instance)
             while True:
                 try:
                     await self._wait_for_capacity()

@@ -36,9 +36,21 @@ class _Attempt:
         error = self.error
         while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]
+        if error is not None and _would_stop_worker(error):
+            raise RuntimeError(f"the task raised {type(error).__name__}: {error}") from error
         if error is not None:
             raise error
         return self._result
+
+
+def _would_stop_worker(error: BaseException) -> bool:
+    """Return whether an error is no `Exception`, although it is neither a cancellation nor a request to exit."""
+    if isinstance(error, Exception | SystemExit | KeyboardInterrupt):
+        return False
+    if not isinstance(error, BaseExceptionGroup):
+        return not isinstance(error, anyio.get_cancelled_exc_class())
+    is_cancellation = error.split(anyio.get_cancelled_exc_class())[1] is None
+    return not is_cancellation and error.subgroup((SystemExit, KeyboardInterrupt)) is None
 
 
 async def run_apart(work: Callable[[], Awaitable[object]], cleanup_s: float | None) -> object:

@@ -10,8 +10,9 @@ from dataclasses import fields, is_dataclass
 from datetime import datetime
 from enum import Enum
 from importlib import import_module
+from itertools import cycle, repeat
 from types import UnionType
-from typing import Any, Union, get_args, get_origin
+from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgspec
 
@@ -37,18 +38,20 @@ def _refuse_lossy(value: object, encoded: bytes) -> None:
             raise TypeError(f"a {type(part).__name__} would be sent as asterisks")
 
 
-def _refuse_changed(value: object, decoded: object, alternatives: Set[type]) -> None:
+def _refuse_changed(value: object, decoded: object, kind: Any) -> None:
     """Raise `TypeError` if a part of a value has not survived JSON. A conversion to its annotated type is no change."""
-    pending = [(value, decoded)]
+    pending = [(value, decoded, kind)]
     while pending:
-        sent, arrived = pending.pop()
+        sent, arrived, kind = pending.pop()
         if type(sent) is type(arrived) and type(sent) in (str, int, float, bool) and sent == arrived:
             continue
         if isinstance(sent, _BYTES) != isinstance(arrived, _BYTES):
             raise TypeError("bytes and text would be confused, because JSON holds bytes as Base64: annotate the type")
-        pairs = _pairs_of(sent, arrived)
-        is_mistaken = type(sent) in alternatives and _unparameterized(type(arrived)) is not _unparameterized(type(sent))
-        if is_mistaken or _differs(sent, arrived, has_parts=bool(pairs)):
+        members = _members_of(kind)
+        pairs = _pairs_of(sent, arrived, members.get(_class_of(type(arrived)), Any))
+        # JSON does not say which member of a union is meant.
+        is_mistaken = _class_of(type(sent)) in members and _class_of(type(sent)) is not _class_of(type(arrived))
+        if (is_mistaken and len(members) > 1) or _differs(sent, arrived, has_parts=bool(pairs)):
             raise TypeError(f"a value of type {type(sent).__name__} would not arrive as it was sent")
         pending += pairs
 
@@ -63,49 +66,43 @@ def _differs(sent: Any, arrived: Any, *, has_parts: bool) -> bool:
         return len(sent) != len(arrived) and not isinstance(arrived, Set)
     if isinstance(sent, datetime) and isinstance(arrived, datetime):  # `==` fails in the hour of a clock change
         return sent.isoformat() != arrived.isoformat() and sent != arrived
-    if _fields_of(sent) and _fields_of(arrived) and not isinstance(sent, _unparameterized(type(arrived))):
+    if _fields_of(sent) and _fields_of(arrived) and not isinstance(sent, _class_of(type(arrived))):
         return True  # another member of a union
     is_comparable = isinstance(sent, Enum) or any("__eq__" in vars(each) for each in type(sent).__mro__[:-1])
     return type(sent) is type(arrived) and is_comparable and not has_parts and bool(sent != arrived)
 
 
-def _unparameterized(kind: type) -> type:
-    """Return `Page` for pydantic's `Page[int]`, which is a subclass of it."""
-    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+def _class_of(kind: Any) -> Any:
+    """Return `list` for `list[int]`, and `Page` for pydantic's `Page[int]`."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or get_origin(kind) or kind
 
 
-def _alternatives_in(kind: Any) -> set[type]:
-    """Return the models and enums that are members of a union anywhere in a type. JSON does not say which is meant."""
-    found, pending, seen = set[type](), [kind], set[int]()
-    while pending:
-        if id(part := pending.pop()) in seen:
-            continue
-        seen.add(id(part))
-        if get_origin(part) in (Union, UnionType):
-            members = [getattr(each, "__origin__", each) for each in get_args(part)]  # without `Annotated`
-            if len(classes := list(filter(_is_model_or_enum, members))) > 1:
-                found.update(classes)
-        pending += get_args(part)
-        if isinstance(part, type) and hasattr(part, "model_fields"):
-            pending += [each.annotation for each in part.model_fields.values()]
-    return found
+def _members_of(kind: Any) -> dict[Any, Any]:
+    """Return the members of a union except None, or else the type itself, by their classes."""
+    if get_origin(kind) is Annotated:
+        return _members_of(kind.__origin__)
+    if get_origin(kind) in (Union, UnionType):
+        return {key: member for each in get_args(kind) for key, member in _members_of(each).items()}
+    return {} if kind is type(None) else {_class_of(kind): kind}
 
 
-def _is_model_or_enum(kind: object) -> bool:
-    return isinstance(kind, type) and (issubclass(kind, Enum) or hasattr(kind, "__pydantic_validator__"))
-
-
-def _pairs_of(sent: Any, arrived: Any) -> list[tuple[object, object]]:
-    """Return the corresponding parts of a value and its copy, as far as they can be told."""
+def _pairs_of(sent: Any, arrived: Any, kind: Any) -> list[tuple[object, object, Any]]:
+    """Return the corresponding parts of a value and its copy, with their types, as far as they can be told."""
+    inner = [each for each in get_args(kind) if each is not Ellipsis] or [Any]
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple):
-        return list(zip(sent, arrived, strict=False))
+        return list(zip(sent, arrived, cycle(inner), strict=False))
     if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
         if sent.keys() == arrived.keys():
-            return [(part, arrived[key]) for key, part in sent.items()]
-        return list(zip(sent.values(), arrived.values(), strict=False))  # the keys have been converted
+            return [(part, arrived[key], inner[-1]) for key, part in sent.items()]
+        return list(zip(sent.values(), arrived.values(), repeat(inner[-1]), strict=False))  # the keys were converted
     if isinstance(arrived, Mapping):
-        return [(getattr(sent, name), arrived[name]) for name in _fields_of(sent) if name in arrived]
-    return [(getattr(sent, name), getattr(arrived, name)) for name in _fields_of(arrived) if hasattr(sent, name)]
+        return [(getattr(sent, name), arrived[name], Any) for name in _fields_of(sent) if name in arrived]
+    known = getattr(type(arrived), "__pydantic_fields__", {})  # msgspec allows no ambiguous unions
+    return [
+        (getattr(sent, name), getattr(arrived, name), known[name].annotation if name in known else Any)
+        for name in _fields_of(arrived)
+        if hasattr(sent, name)
+    ]
 
 
 def _all_parts(value: object) -> Iterator[object]:
@@ -138,7 +135,7 @@ class Codec:
 
     def __init__(self, kind: Any) -> None:
         self._constrain: Callable[[object], Any] = lambda value: value
-        self._alternatives = _alternatives_in(kind)
+        self._kind = kind
         if _has_nested_models(kind):
             if _has_constraints(kind, "msgspec"):
                 raise BadRequest("msgspec.Meta is not checked beside pydantic's types", advice="use pydantic.Field")
@@ -157,7 +154,7 @@ class Codec:
     def check(self, value: object, encoded: bytes) -> None:
         """Raise `ValueError` or `TypeError` unless the value would arrive, and be the same."""
         _refuse_lossy(value, encoded)
-        _refuse_changed(value, decoded := self._decode(encoded), self._alternatives)
+        _refuse_changed(value, decoded := self._decode(encoded), self._kind)
         self._constrain(decoded)
 
 

@@ -42,7 +42,8 @@ class WorkerStatus:
             return ["it is exiting"]
         if self.report.limit:
             return [f"it has reached its limit on {self.report.limit}"]
-        return [f"cannot read {topic}: {problem}" for topic, problem in self.report.problems.items()]
+        unread = [f"cannot read {topic}: {problem}" for topic, problem in self.report.problems.items()]
+        return unread or list(filter(None, [self.report.denial]))
 
 
 @dataclass(frozen=True, slots=True)

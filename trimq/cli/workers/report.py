@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import anyio
 import msgspec
 
+from trimq.client.refusals import Denials
 from trimq.errors import TrimqError
 from trimq.platform import resident_bytes
 
@@ -50,6 +51,8 @@ class Report(msgspec.Struct):
     groups: dict[str, Jobs] = {}
     problems: dict[str, str] = {}
     """The topics that could not be read when they were last tried, with the errors."""
+    denial: str = ""
+    """Why a broker currently refuses to deliver to one of its consumers."""
     resident: int = 0
     limit: str = ""
     """The limit that the worker has reached. It takes no more jobs, and exits when the running ones have ended."""
@@ -163,16 +166,18 @@ class Reporter:
     async def probe(self, client: Client, topics: Sequence[str]) -> None:
         """Check one topic per second in turn, or the same one again while it cannot be read."""
         for topic in cycle(topics):
-            while problem := await _problem_of(client, topic):
-                self.report.problems = {topic: problem}
+            while True:
+                problem = await _problem_of(client, topic)
+                self.report.problems = {topic: problem} if problem else {}
+                self.report.denial = client.instance.feature(Denials).current
                 await anyio.sleep(PROBE_EVERY_S)
-            self.report.problems = {}
-            await anyio.sleep(PROBE_EVERY_S)
+                if not problem:
+                    break
 
 
 async def _problem_of(client: Client, topic: str) -> str:
     """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist yet, needs none."""
-    routes, problem = client.instance.routes, ""
+    routes, problem = client.instance.routes, "it has no readable queue"
     try:
         with anyio.fail_after(PROBE_S):
             route = None if "*" in topic else routes.known(topic)
