@@ -227,11 +227,14 @@ class ConsumerLag(Component):
             with suppress(LookupError, StoreError, OSError):  # deleted in the meantime, or corrupt
                 # Store times increase with the log position, so reading one record is enough.
                 _, oldest = min([(await self._once(self._position, *each[:2]), each) for each in span.unread])
-                if stored_ms := await self._once(self._store.store_time, oldest.key, oldest.start):
+                if stored_ms := await self._once(self._waiting_since, oldest.key, oldest.start):
                     span.age_ms = max(0, now_ms - stored_ms)
         for span in unfinished:
             with suppress(LookupError, StoreError, OSError):
                 span.size = sum([await self._once(self._store.queues.size, *each) for each in span.unread])
+
+    async def _waiting_since(self, key: int, offset: int) -> int:
+        return await self._store.store_time(key, offset, now_ms=self._clock.wall_ms())
 
     async def _position(self, key: int, offset: int) -> int:
         if self._store.queues.in_block(key, offset):

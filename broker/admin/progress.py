@@ -198,7 +198,7 @@ class ProgressAdmin(Component):
             spans.append(
                 QueueTimeSpan(
                     consumeTimeStamp=await time_at(max(consumed - 1, low)) if consumed >= 0 and end > low else 0,
-                    delayTime=max(0, now - await time_at(max(consumed, low))) if 0 <= consumed < end else 0,
+                    delayTime=max(0, now - await time_at(max(consumed, low), now)) if 0 <= consumed < end else 0,
                     maxTimeStamp=await time_at(end - 1) if end > low else 0,
                     messageQueue=self._mq(info, queue.number),
                     minTimeStamp=await time_at(low) if end > low else 0,

@@ -36,6 +36,6 @@ async def lift_fence(fs: FileSystem) -> None:
 def refusal() -> StoreRefused:
     return StoreRefused(
         "it is fenced, because its replica group runs without it since a recovery. Save any messages that only this "
-        "store has with trimq backup --store. Then move away each store that has a file named fenced, and add the node "
-        "again. To continue from this store instead, stop the others and run trimq broker recover on it"
+        "store has with trimq backup --store. Then move it away, like those of other recovered groups (*.group-N), "
+        "and add the node again. To continue from this store instead, stop the others and run trimq broker recover"
     )

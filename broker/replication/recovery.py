@@ -33,6 +33,7 @@ from broker.store.message_store import StoreConfig, prepare_files
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
+from trimq.message.record import AHEAD_MS
 
 __all__ = ["Survivor", "open_survivor", "possible_rivals"]
 
@@ -70,7 +71,7 @@ class Survivor:
     membership: Membership
     """The members as this store last knew them."""
     newest_ms: int
-    """The log time of its last entry that has one, or 0. What the group acknowledged later is not in it."""
+    """The log time of its last entry that has one, or 0 if a wrong clock has left that in the future."""
     fenced_from: int | None
     log: CommitLog
     _clock: Clock
@@ -135,6 +136,7 @@ async def open_survivor(
         hard = await HardStateFile.open(fs, HARD_STATE_PATH, store_empty=False)
         try:
             newest_ms, fenced = await _newest_ms(log), await fenced_from(fs)
+            newest_ms = 0 if newest_ms > clock.wall_ms() + AHEAD_MS else newest_ms
             yield Survivor(config, membership, newest_ms, fenced, log, clock, fs, storage, hard)
         finally:
             with trio.CancelScope(shield=True):  # waits only for the disk

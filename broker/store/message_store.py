@@ -43,7 +43,7 @@ from broker.store.segment import LOG_DIR, segment_path
 from broker.store.snapshot import Snapshot, list_snapshots, read_snapshot, remove_old, write_snapshot
 from broker.store.tier import TierConfig, TieredFiles
 from trimq.env import Clock
-from trimq.message.record import unpack_record
+from trimq.message.record import age_basis, unpack_record
 
 __all__ = [
     "Found",
@@ -289,19 +289,19 @@ class MessageStore:
         """Return the log position of a queue offset if it is recent, else 0."""
         return self.queues.position_of(key, offset)
 
-    async def store_time(self, key: int, offset: int, *, sure: bool = False) -> int:
+    async def store_time(self, key: int, offset: int, *, sure: bool = False, now_ms: int | None = None) -> int:
         """Return the store time in ms of the message at a queue offset, or 0 if it cannot be read.
 
-        With `sure`, a `TierError` is raised instead of returning 0.
+        With `sure`, a `TierError` is raised instead of returning 0. For `now_ms`, see `age_basis`.
         """
         try:
             if key in self.queues.compacted:  # within a gap, use the next message
                 found = await self._pulls.get_from_disk(key, offset, 1, 0, None)
-                return unpack_record(found.parts[0]).store_ms
+                return age_basis(found.parts[0], now_ms)
             words = await self.queues.units(key, offset, 1)
             if not words:
                 return 0
-            return unpack_record(await self.log.read_record(words[0])).store_ms
+            return age_basis(await self.log.read_record(words[0]), now_ms)
         except (LookupError, StoreError, OSError) as error:
             if sure and isinstance(error, TierError):
                 raise

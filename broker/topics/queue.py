@@ -16,7 +16,7 @@ from broker.metadata.ops import key_of
 from broker.metadata.row_kinds import EXPIRING_RETRIES, EXPIRING_TOPICS
 from broker.store.message_store import Found, NeedDisk
 from trimq.message.names import RETRY_PREFIX
-from trimq.message.record import iter_records, unpack_record
+from trimq.message.record import age_basis, iter_records
 
 if TYPE_CHECKING:
     from broker.log.admission import Admission
@@ -156,12 +156,12 @@ class Queue(ABC):
     async def fetch_delivered(self, group: str, offset: int, count: int, max_bytes: int) -> Found:
         """Like `fetch_stored`, but also find a deleted message at `offset`, for as long as the log has it."""
 
-    async def time_at(self, group: str, offset: int) -> int:
+    async def time_at(self, group: str, offset: int, now_ms: int | None = None) -> int:
         """Return a message's store time for a consumer group report, or 0 if the message no longer exists."""
         if (stored := self.stored_at(offset)) is not None:
-            return await self._context.store.store_time(*stored)
+            return await self._context.store.store_time(*stored, now_ms=now_ms)
         found = await self.fetch_stored(group, offset, 1, 1)
-        return unpack_record(found.parts[0]).store_ms if found.count else 0
+        return age_basis(found.parts[0], now_ms) if found.count else 0
 
     @abstractmethod
     async def first_offset(self) -> int:

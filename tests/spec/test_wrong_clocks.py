@@ -1,17 +1,21 @@
 """Clocks that are 30 days ahead for a while, on every node or on the leader alone."""
 
 import random
+import re
 from datetime import UTC, datetime, timedelta
 from math import inf
 
 import pytest
 import trio
 
+from broker.admin.http_status import make_pages
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.support.seeds import further
 from trimq import Message, Outcome, Retry, Start
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
+from trimq.wire.body.stats import TimeSpans
+from trimq.wire.codes import RequestCode
 
 MONTH_MS = 30 * 86_400_000
 SETUP = Setup(nodes=3)
@@ -204,3 +208,20 @@ async def test_a_delivery_from_before_a_reset_is_not_taken_for_a_later_one(clock
                 await mq.admin.reset("g", "jobs", to=Start.FIRST)
                 await trio.sleep(5)
         assert [await each.ack() for each in deliveries[1:]] == [False, True]
+
+
+@with_clocks
+async def test_lag_ages_after_a_correction(clocks, mq):
+    await pollute(clocks, mq)
+    async with mq.subscribe("jobs", group="g", start=Start.FIRST) as jobs:
+        await mq.send("jobs", "done")
+        await (await anext(jobs)).ack()
+    await mq.send("jobs", "waiting")
+    await trio.sleep(40)
+    page = await make_pages(clocks.sim.leader("broker-a").replicas()[0].parts)["/metrics"]({})
+    (age_ms,) = re.findall(r'rocketmq_consumer_lag_latency_milliseconds{.*topic="jobs".*} (\d+)', page[2].decode())
+    assert 40_000 <= int(age_ms) < 41_000
+    response = await mq.admin.session.request(
+        "broker-a", RequestCode.QUERY_CONSUME_TIME_SPAN, {"topic": "jobs", "group": "g"}
+    )
+    assert 40_000 <= TimeSpans.from_json(response.body).consumeTimeSpanSet[0].delayTime < 41_000

@@ -27,6 +27,8 @@ def unchecked(subject: str, error: BaseException) -> Finding:
     """Return the finding for a check that could not run."""
     denied = isinstance(error, Denied) or (isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION)
     advice = "set TRIMQ_USER and TRIMQ_SECRET to an account with the --look right"
+    if "requires TLS" in str(error):
+        advice = "set TRIMQ_CA to the cluster's ca.pem"
     retry = "fix the cause, then run trimq doctor again"
     return Finding(f"{subject} could not be checked", str(error), advice if denied else retry, "unknown")
 

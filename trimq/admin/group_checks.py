@@ -126,7 +126,10 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
         if replica.is_empty and not group.has_data:
             advice = "start all nodes: a new replica group forms only when all are up"
             if are_all_up:
-                advice = f"if the group's earlier data is gone for good, restart {min(replicas)} to form it anew"
+                advice = (
+                    "a new group forms within 15 s. If this one does not, and its earlier data is gone for good, "
+                    f"restart {min(replicas)} to form it anew"
+                )
         yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, advice)
     elif replica.pid and not replica.connected:
         yield Finding(

@@ -80,6 +80,8 @@ def recover(path: Path, broker: str | None, dry_run: bool, others_stopped: bool,
     if not dry_run:
         if not others_stopped:
             loss = "Whatever was acknowledged after the last write above is lost."
+            if not all(plan["last_write"] for plan in plans):
+                loss = "The time of its last write is unknown, since a clock was wrong. Later messages are lost."
             confirm("Are all other members stopped or lost?", loss, flag="--others-stopped")
         run_async(partial(_recover, path, {plan["broker"] for plan in plans}))
     if as_json:

@@ -49,6 +49,7 @@ __all__ = [
     "Buffer",
     "Record",
     "RecordHead",
+    "age_basis",
     "body_crc",
     "iter_records",
     "pack_record",
@@ -114,6 +115,10 @@ class Record(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     properties: bytes
 
 
+AHEAD_MS = 2_000
+"""More than the clocks of two replicas usually differ."""
+
+
 class RecordHead(msgspec.Struct, gc=False):
     """The fields of a record that dispatch needs. The record occupies `[at, at + size)` of the buffer."""
 
@@ -127,6 +132,13 @@ class RecordHead(msgspec.Struct, gc=False):
     reconsume_times: int
     topic: bytes
     properties: bytes
+
+
+def age_basis(record: Buffer, now_ms: int | None) -> int:
+    """Return a record's store time. If a wrong clock has left that after `now_ms`, return its producer's time."""
+    found = unpack_record(record)
+    is_ahead = now_ms is not None and 0 < found.born_ms <= now_ms < found.store_ms - AHEAD_MS
+    return found.born_ms if is_ahead else found.store_ms
 
 
 def body_crc(body: Buffer) -> int:
