@@ -205,7 +205,7 @@ async def open_replica(
                 replicator.may_found &= not looks_before_founding(config)
                 joining = Joining(config, replicator, client, address, lambda: registration.name_servers)
                 rivals = await possible_rivals(store.log, fs)
-                if rivals is not None and await joining.finds_leader(rivals):
+                if rivals is not None and await joining.finds_leader(rivals, store.log.lineage):
                     await store_fence(fs, store.log.last.term)  # it would hide what the others have acknowledged
                 await nursery.start(replicator.run)
                 if config.master_slave:

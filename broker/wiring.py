@@ -243,7 +243,9 @@ class Wiring:
         )
         producing = self._producing(peers, reach)
         keys = add(Keys(config.idempotency_keys_max, admission, replicator))
-        placements = add(Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys))
+        placements = add(
+            Placements(config.broker_name, admission, replicator, peers, sources, queues.owners, keys, counters)
+        )
         add(OnceProcessor(config, admission, counters, producing.pipeline, producing.resends, keys, placements))
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)
         parts = self._monitoring(producing, consuming, backlog)

@@ -248,6 +248,7 @@ class BrokerAdmin(Component):
             "trimqVersion": parts.version,
             "accountsOn": str(parts.access.on).lower(),
             "innerAccount": str(parts.config.inner_account is not None).lower(),
+            "keysWithoutAccount": str(parts.counters.keys_without_account),
             "logicalTopics": str(parts.logical_topics()),
             "registrationProblems": "; ".join(f"{at}: {why}" for at, why in parts.registration_problems().items()),
             "quotaRefusals": json.dumps(parts.access.throttle.recently_refused()[:REFUSALS_MAX]),

@@ -116,25 +116,25 @@ class Joining:
                     self._follow(status["node"], status["peer"])
             await trio.sleep(POLL_MAX_S if members or replicator.may_found else POLL_MAX_S / 2)
 
-    async def finds_leader(self, addresses: Sequence[str]) -> bool:
-        """Return whether a replica of this group has a leader, among the registered ones and those at `addresses`."""
+    async def finds_leader(self, addresses: Sequence[str], lineage: int) -> bool:
+        """Return whether a replica of this log has a leader, among the registered ones and those at `addresses`."""
         others = {*addresses, *(await self._others() or ())} - {self._address}
-        return "led" in (await self._states(sorted(others))).values()
+        return ("led", str(lineage)) in (await self._states(sorted(others))).values()
 
-    async def _states(self, addresses: Sequence[str]) -> dict[str, str]:
-        """Return `formed` or `led` for the replicas that have data. Unlike their status, this needs no login."""
-        states: dict[str, str] = {}
+    async def _states(self, addresses: Sequence[str]) -> dict[str, tuple[str, str]]:
+        """Return the state and lineage of the replicas that have data. Unlike their status, this needs no login."""
+        states: dict[str, tuple[str, str]] = {}
 
         async def ask(address: str) -> None:
             response = await self._request(address, Command(code=RequestCode.HELLO))
             with suppress(TrimqError):
                 if response is not None and Hello.from_json(response.body).group == self._config.broker_name:
-                    states[address] = response.ext.get("state", "")
+                    states[address] = response.ext.get("state", ""), response.ext.get("lineage", "")
 
         async with trio.open_nursery() as nursery:
             for address in addresses:
                 nursery.start_soon(ask, address)
-        return {address: state for address, state in states.items() if state}
+        return {address: state for address, state in states.items() if all(state)}
 
     def _follow(self, node: str, peer_address: str) -> None:
         self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))

@@ -331,9 +331,9 @@ class Moves(Component):
                 if unread.messages:
                     left.append(_describe_unread(info.name, unread))
         for row in cron_schedules_of(self._state.tables):
-            left.append(
-                f"{row.topic}: schedule {row.name} is stored in this replica group; cancel it and declare it again"
-            )
+            is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
+            remedy = "cancel it and declare it again" if is_logical else "declare it again, which moves it"
+            left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
         return request.success(body=encode_body(left))
 
     # --- the old owner

@@ -36,4 +36,4 @@ spec:
             httpGet: {path: /livez, port: http}
           resources:
             requests: {cpu: 250m, memory: 256Mi}
-            limits: {memory: 640Mi}
+            limits: {memory: 900Mi}  # a process at its limit runs beside its successor

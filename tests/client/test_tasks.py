@@ -18,13 +18,14 @@ import trio
 
 from tests.client.helpers.clusters import in_cluster, stored
 from tests.client.helpers.outages import restart_with, turn_the_log_over
-from tests.spec.deployment import SECRET, SEGMENT_BYTES, Setup
+from tests.spec.deployment import SECRET, SEGMENT_BYTES, Deployment, Setup
 from trimq import DeadLetter, Received, RetryPolicy, Start, outbox
 from trimq.admin.accounts import rights_of
+from trimq.admin.doctor import examine_with
 from trimq.app import App, JobFailed, injected
 from trimq.cli.workers.pages import WorkerStatus
 from trimq.cli.workers.report import Reporter
-from trimq.errors import BadRequest, Denied, Disconnected
+from trimq.errors import BadRequest, Denied, Disconnected, NotStored
 from trimq.tasks.waiting import ResultReader
 
 QUICK = RetryPolicy(max_attempts=3, delays=[0.1])
@@ -448,7 +449,7 @@ async def test_a_worker_with_a_schedule_starts_on_a_full_disk_and_sets_it_later(
 
 
 @in_cluster()
-async def test_a_drain_moves_the_schedule_and_waits_for_the_dead_letters(cluster, mq):
+async def test_a_restart_moves_the_schedule_of_a_drained_group_whose_dead_letters_stay(cluster, mq):
     app, ticks = App(cluster.connect), []
 
     @app.task(cron="*/10 * * * * *", retry=QUICK)
@@ -460,9 +461,13 @@ async def test_a_drain_moves_the_schedule_and_waits_for_the_dead_letters(cluster
         for _ in range(8):
             await tick.send(True)
         await trio.sleep(5)
-        (before,), _ = await mq.admin.schedules("tick"), ticks.clear()
-        drained = await mq.admin.drain_replica_group(before.group, wait_s=40)
-    assert len(ticks) == 4
+        (before,) = await mq.admin.schedules("tick")
+        drained = await mq.admin.drain_replica_group(before.group, wait_s=60)
+    assert any("declare it again" in line for line in drained.left)
+    ticks.clear()
+    async with app.open():
+        await trio.sleep(20)
+    assert len(ticks) >= 2
     assert [each.group != before.group for each in await mq.admin.schedules("tick")] == [True]
     assert any("dead letters not redriven" in line for line in drained.left), drained.left
 
@@ -500,12 +505,13 @@ async def test_an_error_that_is_no_exception_fails_only_its_job(cluster, mq):
 
 
 @in_cluster()
-async def test_a_drain_moves_an_overdue_occurrence_with_its_schedule(cluster, mq):
+async def test_a_schedule_moves_off_a_read_only_topic_with_its_overdue_occurrence(cluster, mq):
     schedule = await mq.repeat("t", "tick", name="s", cron="* * * * *")
     await mq.admin.update_topic("t", perm=4, broker=schedule.group)
     await trio.sleep(61)
     assert await stored(mq) == []
-    await mq.admin.drain_replica_group(schedule.group, wait_s=1)
+    assert (await mq.repeat("t", "tick", name="s", cron="* * * * *")).group != schedule.group
+    await trio.sleep(1)
     assert len(await stored(mq)) == 1
 
 
@@ -520,7 +526,20 @@ async def test_a_worker_whose_pops_are_denied_reports_that(cluster, mq):
             await change("reader", rights_of(use=["g"]))
             await trio.sleep(30)
             assert bool(WorkerStatus(1, reporter.report, 0).problems) == is_denied
+        await mq.admin.update_group("g", enabled=False)
+        await trio.sleep(30)
+        assert WorkerStatus(1, reporter.report, 0).problems == []
         nursery.cancel_scope.cancel()
+
+
+@in_cluster()
+async def test_keys_that_need_the_brokers_own_account_say_so(cluster, mq):
+    await mq.admin.create_account("root", secret=SECRET, admin=True)
+    async with Deployment(cluster.sim, Setup(accounts=True)).connect(client_id="root") as root:
+        assert "idempotency" not in str(await examine_with(root.admin.session, root.instance.clock))
+        with pytest.raises(NotStored, match="set innerClientAuthenticationCredentials"):
+            await root.send("t", "x", idempotency_key="k")
+        assert "refused sends with idempotency" in str(await examine_with(root.admin.session, root.instance.clock))
 
 
 @in_cluster(groups=1)
@@ -686,6 +705,7 @@ class Command(pydantic.BaseModel):
     step: Pause | Resume
     codes: list[Decimal | str] = []
     extra: dict[str, object] = {}
+    counts: dict[int | str, int] = {}
 
 
 class Login(pydantic.BaseModel):
@@ -719,6 +739,7 @@ def test_arguments_are_validated_when_they_are_sent():
         (partial(greet.message, Customer(age=3)), "would not arrive as it was sent"),
         (partial(obey.message, Command(step=Resume())), "type Resume would not arrive"),
         (partial(obey.message, Command(step=Pause(), codes=["007"])), "type str would not arrive"),
+        (partial(obey.message, Command(step=Pause(), counts={1: 2})), "type int would not arrive"),
         (partial(log_in.message, [Login(password="abc")]), "asterisks"),
         (partial(log_in.message, [], float("inf")), "cannot hold inf"),
     ):

@@ -115,6 +115,27 @@ async def test_nor_is_a_majority_that_has_returned_first_and_requires_a_login(si
 
 
 @in_cluster
+async def test_an_unrelated_log_does_not_fence_a_recovered_store(sim):
+    survivor = sim.nodes[2]
+    await kill_all(sim)
+    await recover(survivor)
+    kept = {path: survivor.disks[GROUP].content(path) for path in survivor.disks[GROUP].paths()}
+    for node in sim.nodes:
+        node.disks[GROUP].wipe()
+    await sim.heal()
+    await trio.sleep(5)
+    await survivor.kill()
+    survivor.disks[GROUP].wipe()
+    for path, content in kept.items():
+        survivor.disks[GROUP].replace(path, content)
+    await trio.sleep(3)
+    assert sim.leader(GROUP) is not None
+    await survivor.start()
+    await trio.sleep(5)
+    assert not is_fenced(survivor)
+
+
+@in_cluster
 async def test_a_second_recovery_from_the_same_copy_fences_the_members_of_the_first(sim):
     survivor, *others = sim.nodes
     await kill_all(sim)

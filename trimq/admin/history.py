@@ -26,6 +26,7 @@ from trimq.wire.body.base import decode_body
 from trimq.wire.body.history import Places, RestoredSavepoint, SavepointRow
 from trimq.wire.body.timers import ScheduleRow
 from trimq.wire.codes import RequestCode
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "Cut",
@@ -100,13 +101,23 @@ class HistoryAdmin(AdminBase):
         outgoing = prepare(message, BODY_BYTES_MAX + 1)
         if await routes.refresh(topic) is None:
             await BrokerApi(self._instance).create_missing(topic)
-        groups = [each.group for each in await self._schedule_copies(topic, name)][:1]
-        groups = groups or sorted({routes.owner(queue) for queue in (await routes.route(topic)).write_queues})
-        if not groups:
+        known = (await self._schedule_copies(topic, name))[:1]
+        writable = sorted({routes.owner(queue) for queue in (await routes.route(topic)).write_queues})
+        if not (known or writable):
             raise NoRoute(f"topic {topic!r} has no writable queue", advice="check the topic and broker permissions")
-        group = groups[crc32(name.encode()) % len(groups)]
+        chosen = writable[crc32(name.encode()) % len(writable)] if writable else ""
+        group = known[0].group if known else chosen
         stored = StoredSchedule(topic, name, cron, zone, outgoing.properties, message.flag, outgoing.body)
-        await put_schedule(self._routed, group, stored)
+        try:
+            await put_schedule(self._routed, group, stored)
+        except BadRequest as error:
+            if error.reason != Reason.READ_ONLY or chosen in ("", group):
+                raise
+            # Its replica group is being drained, and sends no more occurrences. So none is sent twice.
+            known = [each for each in await self._schedule_copies(topic, name) if each.group == group]
+            overdue = [each.due for each in known if to_ms(each.due) <= self._instance.clock.wall_ms()]
+            await put_schedule(self._routed, group := chosen, stored, min(overdue, default=None))
+            await self._delete_schedules(known)
         # A concurrent caller with a different route may have chosen another replica group. Every caller keeps the copy
         # in the first replica group by name.
         copies = await self._schedule_copies(topic, name)

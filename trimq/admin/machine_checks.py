@@ -143,6 +143,12 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             "authentication is enabled, but the brokers have no credentials for other replica groups",
             REMEDY,
         )
+    if refusing := sorted({each.group for each in machines if int(each.figures.get("keysWithoutAccount", 0))}):
+        yield Finding(
+            f"{', '.join(refusing)} has refused sends with idempotency keys",
+            "authentication is enabled, but the brokers have no credentials for other replica groups",
+            REMEDY,
+        )
     versions: dict[str, list[str]] = {}
     for machine in machines:
         versions.setdefault(machine.figures.get("trimqVersion", "older"), []).append(machine.name)

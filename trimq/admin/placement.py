@@ -14,7 +14,6 @@ from dataclasses import dataclass
 import anyio
 
 from trimq.admin.catalog import copy_catalog, summary
-from trimq.admin.history import get_schedule, put_schedule, schedules_at
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
 from trimq.admin.topics import not_drained, queue_offsets
@@ -333,24 +332,8 @@ class Drain:
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 header["grace"] = "true"
                 await self.session.request(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
-        steps += await self._move_schedules(preview=preview)
         if not preview:
             handed_over(await self.hand_over())
-        return steps
-
-    async def _move_schedules(self, *, preview: bool) -> list[str]:
-        """Move the cron schedules, which cannot send to a read-only topic. A repeat finds the same replica group."""
-        steps = []
-        for schedule in await schedules_at(self.session, self.group, ""):
-            route = await self.session.route(schedule.topic)
-            writable = {each.brokerName for each in route.queueDatas if each.perm & _WRITE} if route else set()
-            if (heir := min(writable.intersection(self.others), default=None)) is None:
-                continue  # `left` reports it
-            steps.append(f"{schedule.topic}: schedule {schedule.name} moves to {heir}")
-            if not preview and (stored := await get_schedule(self.session, schedule)) is not None:
-                await put_schedule(self.session, heir, stored, schedule.due)
-                ext = {"topic": schedule.topic, "name": schedule.name}
-                await self.session.request(self.group, RequestCode.DELETE_SCHEDULE, ext)
         return steps
 
     async def hand_over(self) -> list[str]:

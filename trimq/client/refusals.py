@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from trimq.errors import BrokerError, Denied, TrimqError
+from trimq.wire.reasons import Reason
 
 if TYPE_CHECKING:
     from trimq.client.connection import Instance
@@ -21,7 +22,7 @@ DENIAL_VALID_S = 5.0
 
 
 class Denials:
-    """The latest denial that keeps one of a client's consumers from its messages."""
+    """The latest lack of a right or a login that keeps one of a client's consumers from its messages."""
 
     def __init__(self, _: Instance) -> None:
         self._latest, self._until = "", 0.0
@@ -49,7 +50,8 @@ class FailureStreak:
         """Count a failure, and return the level at which to log it."""
         warn = False
         if isinstance(error, Denied):
-            self._instance.feature(Denials).note(error)
+            if error.reason in (Reason.MISSING_RIGHT, Reason.LOGIN_FAILED):  # a pause is deliberate
+                self._instance.feature(Denials).note(error)
             self._denials += 1
             warn = self._denials == 1
         elif isinstance(error, BrokerError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio  # noqa: TID251  (a job under asyncio expects asyncio's cancellation)
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import anyio
 import sniffio
@@ -32,15 +32,19 @@ class _Attempt:
             self.error = error
 
     def outcome(self) -> object:
-        """Return the result, or raise the error. A group of one error, as task groups raise it, stands for that."""
+        """Return the result, or raise the error. The first of a group of like errors stands for all."""
         error = self.error
-        while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        while isinstance(error, BaseExceptionGroup) and _are_alike(error.exceptions):
             error = error.exceptions[0]
         if error is not None and _would_stop_worker(error):
             raise RuntimeError(f"the task raised {type(error).__name__}: {error}") from error
         if error is not None:
             raise error
         return self._result
+
+
+def _are_alike(errors: Sequence[BaseException]) -> bool:
+    return len(errors) == 1 or (len(set(map(type, errors))) == 1 and not isinstance(errors[0], BaseExceptionGroup))
 
 
 def _would_stop_worker(error: BaseException) -> bool:

@@ -64,6 +64,8 @@ def _differs(sent: Any, arrived: Any, *, has_parts: bool) -> bool:
         if isinstance(sent, Set) and any(isinstance(part, _BYTES) for part in (*sent, *arrived)):
             return bool(sent != set(arrived))
         return len(sent) != len(arrived) and not isinstance(arrived, Set)
+    if isinstance(sent, Mapping) and is_dataclass(arrived) and not hasattr(arrived, "__pydantic_validator__"):
+        return not sent.keys() <= set(_fields_of(arrived))  # a misspelt field would be dropped
     if isinstance(sent, datetime) and isinstance(arrived, datetime):  # `==` fails in the hour of a clock change
         return sent.isoformat() != arrived.isoformat() and sent != arrived
     if _fields_of(sent) and _fields_of(arrived) and not isinstance(sent, _class_of(type(arrived))):
@@ -94,7 +96,8 @@ def _pairs_of(sent: Any, arrived: Any, kind: Any) -> list[tuple[object, object, 
     if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
         if sent.keys() == arrived.keys():
             return [(part, arrived[key], inner[-1]) for key, part in sent.items()]
-        return list(zip(sent.values(), arrived.values(), repeat(inner[-1]), strict=False))  # the keys were converted
+        keys = zip(sent, arrived, repeat(inner[0]), strict=False)  # they have been converted
+        return [*keys, *zip(sent.values(), arrived.values(), repeat(inner[-1]), strict=False)]
     if isinstance(arrived, Mapping):
         return [(getattr(sent, name), arrived[name], Any) for name in _fields_of(sent) if name in arrived]
     known = getattr(type(arrived), "__pydantic_fields__", {})  # msgspec allows no ambiguous unions
@@ -198,6 +201,9 @@ class Arguments:
         self._codecs: dict[str, Codec] = {}
         for parameter in self._signature.parameters.values():
             kind = hints.get(parameter.name, Any)
+            if type(parameter.default).__name__ == "FieldInfo":
+                advice = "write `name: Annotated[int, Field(...)] = default`"
+                raise BadRequest(f"parameter {parameter.name} of task {name} has a Field as its default", advice=advice)
             if kind is Received or parameter.default is injected or resources.provides(kind):
                 self.supplied[parameter.name] = kind
             else:
@@ -211,6 +217,8 @@ class Arguments:
             return Codec(kind)
         except (BadRequest, TypeError) as error:
             advice = "use a type that JSON can hold, or declare it with @app.resource"
+            if "union" in str(error).lower():
+                advice = "use pydantic models as the union's members, or add a second parameter"
             reason = error.message if isinstance(error, BadRequest) else error
             raise BadRequest(f"parameter {name} of task {self._name}: {reason}", advice=advice) from None
 

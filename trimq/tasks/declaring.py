@@ -80,9 +80,10 @@ def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSe
     group, priorities = options.get("group", topic), options.get("priorities")
     if priorities is not None and priorities not in range(2, PRIORITIES_MAX + 1):
         raise BadRequest(f"priorities must be 2 to {PRIORITIES_MAX}, got {priorities!r}")
-    timeout: object = options.get("timeout")
-    if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
-        raise BadRequest(f"timeout must be a positive number of seconds, got {timeout!r}")
+    for option in "timeout", "invisible":
+        seconds = options.get(option)
+        if seconds is not None and not (isinstance(seconds, int | float) and seconds > 0):
+            raise BadRequest(f"{option} must be a positive number of seconds, got {seconds!r}")
     if "zone" in options and "cron" not in options:
         raise BadRequest("zone has no effect without cron")
     settings = TaskSettings(

@@ -114,7 +114,7 @@ class CatalogSources:
         return groups
 
     @property
-    def _may_log_in(self) -> bool:
+    def may_log_in(self) -> bool:
         return self.login is not None or not self._access.on
 
     async def entries(self, group: str, address: str, topics: Collection[str]) -> list[CatalogEntry] | None:
@@ -122,13 +122,13 @@ class CatalogSources:
         neighbours = self._lock.neighbour_catalogs()
         neighbour = neighbours.get(group)
         # A neighbour may lag behind its leader and miss a subscription that was just created.
-        if neighbour is not None and not (topics and address and self._may_log_in):
+        if neighbour is not None and not (topics and address and self.may_log_in):
             return await neighbour.catalog.entries(topics)
-        if not address or (group in neighbours and not self._may_log_in):
+        if not address or (group in neighbours and not self.may_log_in):
             return None
         reason = _NO_LOGIN
         try:
-            if self._may_log_in:
+            if self.may_log_in:
                 secret = self.login.secret if self.login is not None and not topics else ""
                 skew = _Skew()
                 invoke = partial(self._request, address, skew)
@@ -155,9 +155,9 @@ class CatalogSources:
         if (neighbour := neighbours.get(group)) is not None:
             await trio.lowlevel.checkpoint()
             return neighbour.page(cursor, only_accounts=only_accounts)
-        if not address or (group in neighbours and not self._may_log_in):
+        if not address or (group in neighbours and not self.may_log_in):
             return None
-        if not self._may_log_in:
+        if not self.may_log_in:
             raise Denied(_NO_LOGIN)
         challenge, skew = self._challenge(), _Skew()
         ext = {"cursor": cursor, "challenge": challenge}

@@ -26,6 +26,7 @@ from broker.metadata.topics import Topic
 from broker.peers import Peers
 from broker.replication.base import ReplicatorError
 from broker.replication.replicator import RaftReplicator
+from broker.server.metrics import Counters
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from broker.topics.keys import route_flags
@@ -80,8 +81,10 @@ class Placements(Component):
         sources: CatalogSources,
         owners: Owners,
         keys: Keys,
+        counters: Counters,
     ) -> None:
         self._name = name
+        self._counters = counters
         self._admission = admission
         self._replicator = replicator
         self._peers = peers
@@ -165,6 +168,9 @@ class Placements(Component):
         others = {*before.members, *down, *(each.brokerName for each in found.brokerDatas)} & addresses.keys()
         if absent := sorted(group for group in others if not addresses[group]):
             raise _unavailable(f"{', '.join(absent)} is down, and may have some")
+        if others and not self._sources.may_log_in:
+            self._counters.keys_without_account += 1
+            raise _unavailable("the brokers have no account for each other: set innerClientAuthenticationCredentials")
         await self._admission.apply([PLACEMENTS.put(tid, KeyPlacement(wanted, is_ready=False))])
         for group in sorted(others):
             await self._fetch_keys(topic, addresses[group], wanted)

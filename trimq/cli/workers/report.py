@@ -177,7 +177,7 @@ class Reporter:
 
 async def _problem_of(client: Client, topic: str) -> str:
     """Return why no replica group serves a topic, or "". A pattern, or a topic that does not exist yet, needs none."""
-    routes, problem = client.instance.routes, "it has no readable queue"
+    routes, problem = client.instance.routes, ""
     try:
         with anyio.fail_after(PROBE_S):
             route = None if "*" in topic else routes.known(topic)
