@@ -25,7 +25,7 @@ from trimq.admin.doctor import examine_with
 from trimq.app import App, JobFailed, injected
 from trimq.cli.workers.pages import WorkerStatus
 from trimq.cli.workers.report import Reporter
-from trimq.errors import BadRequest, Denied, Disconnected, NotStored
+from trimq.errors import BadRequest, Denied, Disconnected, TrimqError
 from trimq.tasks.waiting import ResultReader
 
 QUICK = RetryPolicy(max_attempts=3, delays=[0.1])
@@ -537,7 +537,7 @@ async def test_keys_that_need_the_brokers_own_account_say_so(cluster, mq):
     await mq.admin.create_account("root", secret=SECRET, admin=True)
     async with Deployment(cluster.sim, Setup(accounts=True)).connect(client_id="root") as root:
         assert "idempotency" not in str(await examine_with(root.admin.session, root.instance.clock))
-        with trio.fail_after(5), pytest.raises(NotStored, match="set innerClientAuthenticationCredentials"):
+        with trio.fail_after(5), pytest.raises(TrimqError, match="set innerClientAuthenticationCredentials"):
             await root.send("t", "x", idempotency_key="k")
         assert "refused sends with idempotency" in str(await examine_with(root.admin.session, root.instance.clock))
 
