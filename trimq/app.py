@@ -188,12 +188,17 @@ class _Run:
     portal: Portal
     thread: int
     """The thread of the event loop."""
+    only_sends: bool
     consumers: list[PopConsumer | PushConsumer] = field(default_factory=list)
     resources: dict[object, object] = field(default_factory=dict)
 
     @cached_property
     def in_handler(self) -> Client:
         return cast(Client, _InHandler(self.client))
+
+
+_sending: ContextVar[tuple[_Run, ...]] = ContextVar("sending", default=())
+"""The runs of the `sending` blocks that the current task is in."""
 
 
 class App:
@@ -252,8 +257,14 @@ class App:
         return BlockingClient(run.client, run.portal)
 
     def _current_run(self) -> _Run:
-        """Return the latest run in this thread, or else the latest of all."""
-        runs = self._runs[::-1]
+        """Return the best run in this thread, or else of all.
+
+        The best is that of the caller's own `sending` block. Then come the latest that handles messages, and the oldest
+        that only sends, because a later block is likely to end sooner.
+        """
+        runs = [run for run in reversed(_sending.get()) if run in self._runs]
+        runs += [run for run in reversed(self._runs) if not run.only_sends]
+        runs += self._runs
         if not runs:
             raise RuntimeError(
                 "the application is not running: use app.mq in a handler, or inside `async with app.open()`"
@@ -455,18 +466,21 @@ class App:
             yield self
 
     @asynccontextmanager
-    async def _connected(self, namesrv: str | Sequence[str] | None) -> AsyncIterator[_Run]:
+    async def _connected(self, namesrv: str | Sequence[str] | None, *, only_sends: bool = False) -> AsyncIterator[_Run]:
         async with connect(namesrv or self.namesrv, **self._connection) as client, _open_portal() as portal:
-            self._runs.append(run := _Run(client, Portal(portal), threading.get_ident()))
+            self._runs.append(run := _Run(client, Portal(portal), threading.get_ident(), only_sends))
+            if only_sends:
+                _sending.set((*_sending.get(), run))
             try:
                 yield run
             finally:
+                _sending.set(tuple(each for each in _sending.get() if each is not run))
                 self._runs.remove(run)
 
     @asynccontextmanager
     async def sending(self, _: object = None) -> AsyncIterator[None]:
         """Return a block in which tasks can be sent, and none run. It also serves as a web application's lifespan."""
-        async with nullcontext() if self._hosted else self._connected(None):
+        async with nullcontext() if self._hosted else self._connected(None, only_sends=True):
             yield
 
     @asynccontextmanager
@@ -533,7 +547,7 @@ class App:
             try:
                 await self._serve(stop, started)
             finally:
-                if closed is not None and stop.is_set():
+                if closed is not None:
                     closed(sys.exception() or next(iter(exits), None))
 
         def on_exit(exiting: SystemExit) -> None:
@@ -831,16 +845,16 @@ async def _set_up(steps: Sequence[_SetupStep]) -> AsyncIterator[None]:
     """Run the steps. During the block, repeat those that a replica group has missed, until it is back."""
     unfinished = [step for step in steps if not await step()]
     async with open_background() as tasks:
-        tasks.start_soon(_finish_setup, unfinished)
+        for step in unfinished:
+            tasks.start_soon(_finish_setup, step)
         yield
 
 
-async def _finish_setup(steps: Sequence[_SetupStep]) -> None:
-    for step in steps:
-        while True:
-            await anyio.sleep(SETUP_RETRY_S)
-            try:
-                if await step():
-                    break
-            except TrimqError as error:
-                log.warning("cannot finish setting up the application, will retry", extra={"error": error})
+async def _finish_setup(step: _SetupStep) -> None:
+    while True:
+        await anyio.sleep(SETUP_RETRY_S)
+        try:
+            if await step():
+                return
+        except TrimqError as error:
+            log.warning("cannot finish setting up the application, will retry", extra={"error": error})

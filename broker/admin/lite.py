@@ -181,7 +181,8 @@ class LiteAdmin(Component):
 
     async def _lag(self, group: LiteGroup, name: str, count: int) -> LiteLag:
         firsts = [(self._queues.find(subqueue.key), subqueue.offsets[0]) for subqueue in group.backlog.subqueues(name)]
-        times = [await queue.time_at(group.backlog.group, offset) for queue, offset in firsts if queue is not None]
+        reader, now_ms = group.backlog.group, self._clock.wall_ms()
+        times = [await queue.time_at(reader, offset, now_ms) for queue, offset in firsts if queue is not None]
         return LiteLag(liteTopic=name, lagCount=count, earliestUnconsumedTimestamp=min(times, default=-1))
 
     async def _parents(self) -> list[Topic]:

@@ -182,7 +182,9 @@ class ProgressAdmin(Component):
     async def _consumed_ms(self, row: QueueBacklog, lookups: Iterator[int]) -> int:
         """Return the store time of the message before the group's offset, or 0 if it is not stored here."""
         stored = row.queue.stored_at(row.offset - 1) if row.offset > row.queue.bounds()[0] else None
-        return 0 if stored is None or next(lookups, None) is None else await self._store.store_time(*stored)
+        if stored is None or next(lookups, None) is None:
+            return 0
+        return await self._store.store_time(*stored, now_ms=self._clock.wall_ms())
 
     @route(RequestCode.QUERY_CONSUME_TIME_SPAN, right=see_progress("group"))
     async def time_spans(self, request: Request) -> bytes:
@@ -197,7 +199,7 @@ class ProgressAdmin(Component):
             consumed, time_at = offsets.get(queue.key, -1), partial(queue.time_at, header.group)
             spans.append(
                 QueueTimeSpan(
-                    consumeTimeStamp=await time_at(max(consumed - 1, low)) if consumed >= 0 and end > low else 0,
+                    consumeTimeStamp=await time_at(max(consumed - 1, low), now) if consumed >= 0 and end > low else 0,
                     delayTime=max(0, now - await time_at(max(consumed, low), now)) if 0 <= consumed < end else 0,
                     maxTimeStamp=await time_at(end - 1) if end > low else 0,
                     messageQueue=self._mq(info, queue.number),

@@ -332,7 +332,7 @@ class Moves(Component):
                     left.append(_describe_unread(info.name, unread))
         for row in cron_schedules_of(self._state.tables):
             is_logical = isinstance(self._state.topics.get(row.topic.encode()), LogicalTopic)
-            remedy = "cancel it and declare it again" if is_logical else "declare it again, which moves it"
+            remedy = "cancel it and declare it again" if is_logical else "declare it again in a minute, which moves it"
             left.append(f"{row.topic}: schedule {row.name} is stored in this replica group; {remedy}")
         return request.success(body=encode_body(left))
 

@@ -33,20 +33,22 @@ from broker.store.message_store import StoreConfig, prepare_files
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
-from trimq.message.record import AHEAD_MS
+from trimq.message.record import AHEAD_MS, unpack_record
 
 __all__ = ["Survivor", "open_survivor", "possible_rivals"]
 
 FORMER_PATH: Final = "former-members"
 TERM_STEP: Final = 1 << 24
 """No group reaches this term by elections. A recovery advances by as much if the clock is behind the log."""
+TERM_MAX: Final = (1 << 39) - (1 << 32)
+"""The limit for a clock that is far ahead. Shifted by 24 bits, a term must still fit a message (`raft.bootstrap`)."""
 PLACES: Final = 16
 """The terms for each tenth of a second, so that members which are recovered at once get different ones."""
 
 
 def recovery_term(wall_ms: int, seen: int, place: int) -> int:
     """Return a term that grows with the time, far faster than by elections, so that the latest recovery prevails."""
-    now = min(wall_ms // 100 * PLACES, 1 << 39)
+    now = min(wall_ms // 100 * PLACES, TERM_MAX)
     return (now if now > max(seen, TERM_STEP) else seen + TERM_STEP) + place % PLACES
 
 
@@ -71,7 +73,7 @@ class Survivor:
     membership: Membership
     """The members as this store last knew them."""
     newest_ms: int
-    """The log time of its last entry that has one, or 0 if a wrong clock has left that in the future."""
+    """The time of its last write, or 0 if a wrong clock has left that in the future."""
     fenced_from: int | None
     log: CommitLog
     _clock: Clock
@@ -87,7 +89,9 @@ class Survivor:
     @property
     def condition(self) -> str:
         if self.fenced_from is not None:
-            return "fenced: the group was recovered from another store, whose later messages this one lacks"
+            return "fenced: the group has continued without this store, which lacks its later messages"
+        if self.membership.recovered == self.log.last.term > 0:
+            return "recovered, and never started since: its term does not mean that it is recent"
         if self.log.suspect or self._hard.state.suspect:
             return "suspect: it may lack entries that it had acknowledged"
         return "intact"
@@ -144,8 +148,16 @@ async def open_survivor(
 
 
 async def _newest_ms(log: CommitLog) -> int:
+    """Return the time of the last write, or an earlier one. After a clock's leap, log time stands still and ahead."""
+    times: list[int] = []
     for index in range(log.last.index, log.first_index - 1, -1):
         entry = await log.load(index)
-        if entry.kind != EntryKind.MEMBERSHIP and entry.control:
-            return decode_payload(entry.control)[0]
-    return 0
+        if entry.kind == EntryKind.MEMBERSHIP or not entry.control:
+            continue
+        times.append(decode_payload(entry.control)[0])
+        if times[-1] != times[0]:
+            return times[0] if len(times) == 2 else times[-1]
+        if entry.record_count:
+            born_ms = unpack_record(entry.records).born_ms
+            return born_ms if 0 < born_ms < times[0] - AHEAD_MS else times[0]
+    return times[0] if times else 0

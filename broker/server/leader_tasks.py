@@ -83,6 +83,9 @@ class LeaderTasks(Component):
             except (StoreBroken, GroupFailed):
                 raise
             except Exception as error:
+                if isinstance(error, ExceptionGroup) and error.split((NotLeading, Overloaded))[1] is None:
+                    await trio.sleep(pause_s)
+                    continue
                 self._counters.task_failures += 1
                 pause_s = FAILED_RESTART_S
                 if repr(error) != logged:

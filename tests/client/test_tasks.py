@@ -2,7 +2,7 @@
 
 import logging
 import sqlite3
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
@@ -543,6 +543,34 @@ async def test_keys_that_need_the_brokers_own_account_say_so(cluster, mq):
 
 
 @in_cluster(groups=1)
+async def test_an_error_after_many_attempts_outlasts_a_read_only_topic(cluster, mq):
+    app, bill, _ = shop(cluster.connect, retry=RetryPolicy(max_attempts=17, delays=[0.1]))
+    async with app.open():
+        await mq.admin.update_topic("bill-results", perm=4)
+        job = await bill.send(1, Decimal(-1))
+        await trio.sleep(40)
+        await mq.admin.update_topic("bill-results", perm=6)
+        with pytest.raises(JobFailed, match="a refund"):
+            await result_of(job, 60)
+
+
+@in_cluster(groups=1)
+async def test_sending_blocks_that_overlap_each_use_their_own_client(cluster, mq):
+    (web, bill, _), (worker, _, _) = shop(cluster.connect), shop(cluster.connect)
+
+    async def call(start_s, delay_s):
+        await trio.sleep(start_s)
+        async with web.sending():
+            await trio.sleep(2)
+            await result_of(await bill.options(delay=timedelta(seconds=delay_s)).send(1))
+
+    async with worker.open(), trio.open_nursery() as nursery:
+        nursery.start_soon(call, 0, 10)
+        nursery.start_soon(call, 1, 1)
+        nursery.start_soon(call, 3, 15)
+
+
+@in_cluster(groups=1)
 async def test_a_result_outlasts_a_read_only_topic(cluster, mq):
     app, bill, billed = shop(cluster.connect)
     async with app.open():
@@ -706,6 +734,8 @@ class Command(pydantic.BaseModel):
     codes: list[Decimal | str] = []
     extra: dict[str, object] = {}
     counts: dict[int | str, int] = {}
+    labels: set[Decimal | str] = set()
+    steps: Sequence[Pause] | Sequence[Resume] = ()
 
 
 class Login(pydantic.BaseModel):
@@ -740,6 +770,8 @@ def test_arguments_are_validated_when_they_are_sent():
         (partial(obey.message, Command(step=Resume())), "type Resume would not arrive"),
         (partial(obey.message, Command(step=Pause(), codes=["007"])), "type str would not arrive"),
         (partial(obey.message, Command(step=Pause(), counts={1: 2})), "type int would not arrive"),
+        (partial(obey.message, Command(step=Pause(), labels={"007"})), "type set would not arrive"),
+        (partial(obey.message, Command(step=Pause(), steps=[Resume()])), "type Resume would not arrive"),
         (partial(log_in.message, [Login(password="abc")]), "asterisks"),
         (partial(log_in.message, [], float("inf")), "cannot hold inf"),
     ):

@@ -269,6 +269,22 @@ async def test_a_dry_run_names_the_running_members_and_changes_nothing(sim):
     assert {path: disk.content(path) for path in disk.paths()} == before
 
 
+@pytest.mark.parametrize("leap_ms", [0, 120_000])
+@in_cluster
+async def test_the_last_write_is_the_true_one_after_a_clock_was_ahead(sim, leap_ms):
+    async with sim.client() as mq:
+        for jump_ms in leap_ms, 0:
+            for node in sim.nodes:
+                node.clock.jump_ms = jump_ms
+            await trio.sleep(3)
+            await mq.send("jobs", "x")
+    written_ms = sim.nodes[0].clock.wall_ms()
+    await kill_all(sim)
+    await trio.sleep(200)
+    async with open_stopped(sim.nodes[0].config(GROUP), env_of(sim.nodes[0])) as survivor:
+        assert abs(survivor.newest_ms - written_ms) < 1000
+
+
 @in_cluster
 async def test_an_empty_store_is_refused(sim):
     await kill_all(sim)

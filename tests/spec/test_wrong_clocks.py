@@ -12,6 +12,7 @@ from broker.admin.http_status import make_pages
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from tests.support.seeds import further
 from trimq import Message, Outcome, Retry, Start
+from trimq.admin.consumers import progress_at
 from trimq.sim import run_simulation
 from trimq.sim.cluster import SimClock
 from trimq.wire.body.stats import TimeSpans
@@ -224,4 +225,6 @@ async def test_lag_ages_after_a_correction(clocks, mq):
     response = await mq.admin.session.request(
         "broker-a", RequestCode.QUERY_CONSUME_TIME_SPAN, {"topic": "jobs", "group": "g"}
     )
+    stats = await progress_at(mq.admin.session, "g", "jobs", "broker-a")
+    assert max(row.lastTimestamp for row in stats.offsetTable.values()) < SimClock().wall_ms() - 40_000
     assert 40_000 <= TimeSpans.from_json(response.body).consumeTimeSpanSet[0].delayTime < 41_000

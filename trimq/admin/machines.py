@@ -249,7 +249,9 @@ class Machines:
                 await self._hand_over(machine, [group], is_leaving=True)
             elif counts:
                 if group.leader == machine.node:
-                    await self._admin.transfer_leader(group.name)
+                    others = set(group.voters) - {machine.node, group.maintenance}
+                    _, heir = min((_shortcoming(group, node), node) for node in others)
+                    await self._admin.transfer_leader(group.name, heir)
                 await self._set("maintenanceNode", group.maintenance, group.name)  # a write for the others to store
                 await self._wait_for_successor(group.name, machine, len(group.voters) - 1)
             if hands_over or group.maintenance == machine.node:

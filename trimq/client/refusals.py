@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from trimq.errors import BrokerError, Denied, TrimqError
+from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
 if TYPE_CHECKING:
@@ -22,12 +23,12 @@ DENIAL_VALID_S = 5.0
 
 
 class Denials:
-    """The latest lack of a right or a login that keeps one of a client's consumers from its messages."""
+    """The latest lack of a right, a login or a group that keeps one of a client's consumers from its messages."""
 
     def __init__(self, _: Instance) -> None:
         self._latest, self._until = "", 0.0
 
-    def note(self, error: Denied) -> None:
+    def note(self, error: TrimqError) -> None:
         self._latest, self._until = error.message, anyio.current_time() + DENIAL_VALID_S
 
     @property
@@ -55,6 +56,8 @@ class FailureStreak:
             self._denials += 1
             warn = self._denials == 1
         elif isinstance(error, BrokerError):
+            if error.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+                self._instance.feature(Denials).note(error)
             self._errors += 1
             warn = self._errors == STUCK_AFTER
         return logging.WARNING if warn else logging.INFO

@@ -65,7 +65,7 @@ class Observer(Protocol):
     async def stored(self, topic: str, group: str, offset: int | None) -> None: ...
 
     async def repeated(self, message: Message, first: Receipt) -> None:
-        """A row was not stored, because it repeats an idempotency key."""
+        """A row was not stored, because it repeats an idempotency key. After a `TrimqError`, this is called again."""
 
 
 class Relay:
@@ -87,6 +87,8 @@ class Relay:
         self._unroutable: dict[str, TrimqError] = {}
         """Topics whose rows are skipped until `_reroute_at`, and why."""
         self._reroute_at = 0.0
+        self._repeats: dict[str, Receipt] = {}
+        """The first receipts of the rows that wait for the observer, by id. Their keys may expire meanwhile."""
         self._wake = anyio.Event()
         self._requested = 0
         """The number of `drain` calls so far."""
@@ -206,16 +208,16 @@ class Relay:
 
         async def send(row: Row) -> None:
             try:
-                (receipt,) = await self._producer._send_once([row.message], None, again=row.alone)
+                if (receipt := self._repeats.get(row.message.id)) is None:
+                    (receipt,) = await self._producer._send_once([row.message], None, again=row.alone)
             except (BadRequest, Denied) as error:
                 ended.append((row, str(error)))
             except TrimqError as error:
                 failures.append(error)
             else:
-                if self._observer is not None:
-                    await self._observer.stored(row.message.topic, receipt.queue.group, receipt.offset)
-                    if receipt.id != row.message.id:
-                        await self._observer.repeated(row.message, receipt)
+                if (failure := await self._report_keyed(row.message, receipt)) is not None:
+                    failures.append(failure)
+                    return
                 ended.append((row, None))
                 self.sent += 1
                 self.duplicates += receipt.duplicate
@@ -231,6 +233,20 @@ class Relay:
         if failures:  # the other topics get as much time as this attempt may have taken
             self._unroutable[head.message.topic] = failures[0]
             self._reroute_at = anyio.current_time() + max(RETRY_S, anyio.current_time() - started)
+
+    async def _report_keyed(self, message: Message, receipt: Receipt) -> TrimqError | None:
+        """Tell the observer. Return its error, after which the row must stay."""
+        if self._observer is None:
+            return None
+        await self._observer.stored(message.topic, receipt.queue.group, receipt.offset)
+        if receipt.id != message.id:
+            self._repeats[message.id] = receipt
+            try:
+                await self._observer.repeated(message, receipt)
+            except TrimqError as error:
+                return error
+            del self._repeats[message.id]
+        return None
 
     async def _routed_rows(self) -> tuple[Route, list[Row]] | None:
         """Return the route of the first writable topic and the oldest rows from there on, or None if there are none.

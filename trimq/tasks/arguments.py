@@ -5,14 +5,15 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from enum import Enum
+from functools import cache
 from importlib import import_module
-from itertools import cycle, repeat
+from itertools import repeat
 from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -40,18 +41,22 @@ def _refuse_lossy(value: object, encoded: bytes) -> None:
 
 def _refuse_changed(value: object, decoded: object, kind: Any) -> None:
     """Raise `TypeError` if a part of a value has not survived JSON. A conversion to its annotated type is no change."""
-    pending = [(value, decoded, kind)]
+    pending = [(value, decoded, [kind])]
     while pending:
-        sent, arrived, kind = pending.pop()
+        sent, arrived, kinds = pending.pop()
         if type(sent) is type(arrived) and type(sent) in (str, int, float, bool) and sent == arrived:
             continue
         if isinstance(sent, _BYTES) != isinstance(arrived, _BYTES):
             raise TypeError("bytes and text would be confused, because JSON holds bytes as Base64: annotate the type")
-        members = _members_of(kind)
-        pairs = _pairs_of(sent, arrived, members.get(_class_of(type(arrived)), Any))
+        members = [member for each in kinds for member in _members_of(each)]
+        generic = [each for each in members if _is_container(arrived, each)]
+        pairs = _pairs_of(sent, arrived, generic)
         # JSON does not say which member of a union is meant.
-        is_mistaken = _class_of(type(sent)) in members and _class_of(type(sent)) is not _class_of(type(arrived))
-        if (is_mistaken and len(members) > 1) or _differs(sent, arrived, has_parts=bool(pairs)):
+        own, classes = _class_of(type(sent)), set(map(_class_of, members))
+        is_mistaken = len(classes) > 1 and own in classes and own is not _class_of(type(arrived))
+        if isinstance(sent, Set) and isinstance(arrived, Set):  # its parts cannot be paired
+            is_mistaken |= sent != arrived and any(len(_members_of(get_args(each)[0])) > 1 for each in generic)
+        if is_mistaken or _differs(sent, arrived, has_parts=bool(pairs)):
             raise TypeError(f"a value of type {type(sent).__name__} would not arrive as it was sent")
         pending += pairs
 
@@ -66,6 +71,8 @@ def _differs(sent: Any, arrived: Any, *, has_parts: bool) -> bool:
         return len(sent) != len(arrived) and not isinstance(arrived, Set)
     if isinstance(sent, Mapping) and is_dataclass(arrived) and not hasattr(arrived, "__pydantic_validator__"):
         return not sent.keys() <= set(_fields_of(arrived))  # a misspelt field would be dropped
+    if isinstance(sent, Mapping) and isinstance(arrived, msgspec.Struct):
+        return not sent.keys() <= {*arrived.__struct_encode_fields__, arrived.__struct_config__.tag_field}
     if isinstance(sent, datetime) and isinstance(arrived, datetime):  # `==` fails in the hour of a clock change
         return sent.isoformat() != arrived.isoformat() and sent != arrived
     if _fields_of(sent) and _fields_of(arrived) and not isinstance(sent, _class_of(type(arrived))):
@@ -79,33 +86,55 @@ def _class_of(kind: Any) -> Any:
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or get_origin(kind) or kind
 
 
-def _members_of(kind: Any) -> dict[Any, Any]:
-    """Return the members of a union except None, or else the type itself, by their classes."""
+def _members_of(kind: Any) -> list[Any]:
+    """Return the members of a union except None, or else the type itself."""
     if get_origin(kind) is Annotated:
         return _members_of(kind.__origin__)
     if get_origin(kind) in (Union, UnionType):
-        return {key: member for each in get_args(kind) for key, member in _members_of(each).items()}
-    return {} if kind is type(None) else {_class_of(kind): kind}
+        return [member for each in get_args(kind) for member in _members_of(each)]
+    if type(kind).__name__ in ("TypeAliasType", "NewType"):
+        return _members_of(getattr(kind, "__supertype__", None) or kind.__value__)
+    return [] if kind is type(None) else [kind]
 
 
-def _pairs_of(sent: Any, arrived: Any, kind: Any) -> list[tuple[object, object, Any]]:
-    """Return the corresponding parts of a value and its copy, with their types, as far as they can be told."""
-    inner = [each for each in get_args(kind) if each is not Ellipsis] or [Any]
+def _is_container(value: object, kind: Any) -> bool:
+    """Return whether a type such as `list[int]` or `Sequence[int]` describes this value."""
+    origin = get_origin(kind) if get_args(kind) else None
+    is_standard = getattr(origin, "__module__", "") in ("builtins", "collections", "collections.abc")
+    return is_standard and isinstance(origin, type) and isinstance(value, origin)
+
+
+def _pairs_of(sent: Any, arrived: Any, kinds: Sequence[Any]) -> list[tuple[object, object, list[Any]]]:
+    """Return the corresponding parts of a value and its copy, as far as they can be told, with their possible types."""
+    arguments = [[each for each in get_args(kind) if each is not Ellipsis] or [Any] for kind in kinds]
+
+    def inner(place: int) -> list[Any]:
+        return [each[place % len(each)] for each in arguments]
+
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple):
-        return list(zip(sent, arrived, cycle(inner), strict=False))
+        return [(*pair, inner(place)) for place, pair in enumerate(zip(sent, arrived, strict=False))]
     if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
         if sent.keys() == arrived.keys():
-            return [(part, arrived[key], inner[-1]) for key, part in sent.items()]
-        keys = zip(sent, arrived, repeat(inner[0]), strict=False)  # they have been converted
-        return [*keys, *zip(sent.values(), arrived.values(), repeat(inner[-1]), strict=False)]
+            return [(part, arrived[key], inner(-1)) for key, part in sent.items()]
+        keys = zip(sent, arrived, repeat(inner(0)), strict=False)  # they have been converted
+        return [*keys, *zip(sent.values(), arrived.values(), repeat(inner(-1)), strict=False)]
     if isinstance(arrived, Mapping):
-        return [(getattr(sent, name), arrived[name], Any) for name in _fields_of(sent) if name in arrived]
-    known = getattr(type(arrived), "__pydantic_fields__", {})  # msgspec allows no ambiguous unions
+        return [(getattr(sent, name), arrived[name], []) for name in _fields_of(sent) if name in arrived]
+    known = _field_types(arrived.__class__)
     return [
-        (getattr(sent, name), getattr(arrived, name), known[name].annotation if name in known else Any)
+        (getattr(sent, name), getattr(arrived, name), [known.get(name, Any)])
         for name in _fields_of(arrived)
         if hasattr(sent, name)
     ]
+
+
+@cache
+def _field_types(kind: Any) -> Mapping[str, Any]:
+    if known := getattr(kind, "__pydantic_fields__", None):
+        return {name: field.annotation for name, field in known.items()}
+    with suppress(NameError):  # of a type that only type checkers know
+        return get_type_hints(kind) if is_dataclass(kind) else {}
+    return {}
 
 
 def _all_parts(value: object) -> Iterator[object]:

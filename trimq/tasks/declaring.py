@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, suppress
+from datetime import timedelta
 from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 import msgspec
@@ -31,6 +32,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 PRIORITIES_MAX: Final = 64
+REPORT_AGAIN: Final = timedelta(seconds=10)
 SCHEDULE: Final = "task"
 """The name of a task's cron schedule."""
 
@@ -180,6 +182,9 @@ class TaskWorker:
         if WANTS_RESULT in letter.properties:
             found = letter.all_properties
             failed = Failed(found.get(properties.DLQ_REASON, ""), found.get(properties.DLQ_ERROR_TYPE, ""))
-            await self._task.results_topic_in(self._client).send(
-                result_message(self._task.settings.results_topic, letter.id, Outcome(error=failed))
-            )
+            message = result_message(self._task.settings.results_topic, letter.id, Outcome(error=failed))
+            try:
+                await self._task.results_topic_in(self._client).send(message)
+            except TrimqError as error:  # a dead letter may have no attempt left, and a release uses none
+                log.warning("cannot store the error of a job, will retry", extra={"id": letter.id, "error": error})
+                await letter.release(REPORT_AGAIN)

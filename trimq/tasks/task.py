@@ -10,13 +10,10 @@ from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
-import anyio
-
 from trimq.client.bodies import JSON, explain
 from trimq.client.client import Client
 from trimq.client.connection import Instance
 from trimq.client.model import Message, MessageFields, Receipt
-from trimq.client.timing import Backoff
 from trimq.client.unawaited import noted
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
@@ -129,20 +126,17 @@ class Definition:
     async def refer(self, repeat: Message, first: str, client: Client) -> None:
         """Give a job that its idempotency key has kept from being stored the result of the first.
 
-        It outlasts an outage or a full disk here, because the key may have expired before its sender could try again.
+        Raises `TrimqError` if it should be repeated.
         """
-        message = result_message(self.settings.results_topic, repeat.id, Outcome(same_as=first))
-        topic, backoff = self.results_topic_in(client), Backoff(client.instance.rng)
-        while WANTS_RESULT in repeat.properties:
-            try:
-                await topic.prepare()
-                await topic.send(message)
-                return
-            except TrimqError as error:
-                if is_final(error):
-                    log.error("a repeated job will have no result", extra={"id": repeat.id, "error": error})
-                    return
-            await anyio.sleep(backoff.next_s())
+        if WANTS_RESULT not in repeat.properties:
+            return
+        try:
+            await (topic := self.results_topic_in(client)).prepare()
+            await topic.send(result_message(topic.name, repeat.id, Outcome(same_as=first)))
+        except TrimqError as error:
+            if not is_final(error):
+                raise
+            log.error("a repeated job will have no result", extra={"id": repeat.id, "error": error})
 
     async def send(self, message: Message, client: Client) -> Receipt:
         await (topic := self.topic_in(client)).prepare()

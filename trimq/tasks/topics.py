@@ -74,9 +74,7 @@ class DeclaredTopic:
             for group in led if is_special else ():
                 await self._check(group)
         self._exists = True
-        return not is_special or not (
-            len(led) < len(route.groups) or (await instance.namesrv.cluster(spec.name)).missing
-        )
+        return len(led) == len(route.groups) and not (await instance.namesrv.cluster(spec.name)).missing
 
     async def send(self, message: Message) -> None:
         """Send a message. If that fails, declare the topic for the next attempt, since it may have been deleted."""

@@ -276,8 +276,9 @@ def remove(machines: tuple[str, ...], directory: Path, wait_s: float | None, yes
     async def check(change: _Change) -> None:
         change.directory()
         leaving = {}
-        for name in machines:
-            if (found := await change.find(name)) is not None:
+        members = {name: await change.find(name) for name in machines}
+        for name, found in sorted(members.items(), key=lambda each: bool(each[1] and each[1].is_running)):  # dead first
+            if found is not None:
                 leaving[found.node] = found
             names.setdefault(change.listed(name) if found is None else found.host or found.node, name)
         for each in leaving.values():
