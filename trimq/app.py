@@ -262,14 +262,17 @@ class App:
         The best is that of the caller's own `sending` block. Then come the latest that handles messages, and the oldest
         that only sends, because a later block is likely to end sooner.
         """
-        runs = [run for run in reversed(_sending.get()) if run in self._runs]
-        runs += [run for run in reversed(self._runs) if not run.only_sends]
-        runs += self._runs
+        runs = [*self._lasting_runs(), *self._runs]
         if not runs:
             raise RuntimeError(
                 "the application is not running: use app.mq in a handler, or inside `async with app.open()`"
             )
         return next((run for run in runs if run.thread == threading.get_ident()), runs[0])
+
+    def _lasting_runs(self) -> list[_Run]:
+        """Return the runs that do not end under the caller, as another task's `sending` block may."""
+        own = [run for run in reversed(_sending.get()) if run in self._runs]
+        return own + [run for run in reversed(self._runs) if not run.only_sends]
 
     async def _with_client(self, work: Callable[[Client], Awaitable[T]]) -> T:
         if not self._runs:
@@ -283,7 +286,8 @@ class App:
     def _with_client_blocking(self, work: Callable[[Client], Awaitable[T]], timeout: float | None) -> T:
         from trimq import blocking
 
-        is_running = bool(self._runs) and self._current_run().portal.has_thread
+        is_here = any(run.thread == threading.get_ident() for run in self._runs)  # then the call must be refused
+        is_running = bool(is_here or self._lasting_runs()) and self._current_run().portal.has_thread
         client = self.blocking if is_running else blocking.shared(self.namesrv, **self._connection)
         return client._portal.call(partial(work, client._inner), timeout)
 
@@ -486,7 +490,7 @@ class App:
     @asynccontextmanager
     async def relay(self, database: str | os.PathLike[str]) -> AsyncIterator[Relay]:
         """Set up the tasks' topics, and send the rows of an outbox, as `trimq.outbox.open_relay` does."""
-        async with nullcontext() if self._runs else self.sending():
+        async with nullcontext() if self._lasting_runs() else self.sending():
             client = self._current_run().client
             client.instance.loop.require_current()
             steps = [task.topic_in(client).declare for task in self._tasks]

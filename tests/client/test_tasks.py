@@ -10,6 +10,7 @@ from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 from unittest.mock import patch
 
 import pydantic
@@ -571,6 +572,49 @@ async def test_sending_blocks_that_overlap_each_use_their_own_client(cluster, mq
 
 
 @in_cluster(groups=1)
+async def test_a_relay_outlasts_another_tasks_sending_block(cluster, mq):
+    app, bill, _ = shop(cluster.connect)
+
+    async def send_briefly():
+        async with app.sending():
+            await trio.sleep(3)
+
+    with TemporaryDirectory() as folder, closing(sqlite3.connect(path := f"{folder}/shop.db")) as db:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send_briefly)
+            await trio.sleep(1)
+            async with app.relay(path) as relay:
+                await trio.sleep(5)
+                with db:
+                    outbox.put(db, bill.message(1))
+                await trio.sleep(5)
+                assert relay.sent == 1
+
+
+@in_cluster(groups=1)
+async def test_a_worker_at_its_limit_stays_until_its_acknowledgement_is_confirmed(cluster, mq):
+    app, runs = App(cluster.connect), []
+
+    @app.task
+    async def once() -> None:
+        runs.append(1)
+        await trio.sleep(2)
+
+    with TemporaryDirectory() as folder:
+        app._monitor = reporter = Reporter(Path(folder, "report.json"), max_jobs=1, max_bytes=None)
+        async with app.open():
+            await once.send()
+            await trio.sleep(1)
+            await cluster.sim.nodes[0].kill()
+            with trio.move_on_after(10) as outage:
+                await reporter.run()
+            assert outage.cancelled_caught
+            await cluster.sim.heal()
+            await reporter.run()
+    assert (runs, (await mq.admin.lag("once")).messages) == ([1], 0)
+
+
+@in_cluster(groups=1)
 async def test_a_result_outlasts_a_read_only_topic(cluster, mq):
     app, bill, billed = shop(cluster.connect)
     async with app.open():
@@ -729,11 +773,16 @@ class Pause(pydantic.BaseModel): ...
 class Resume(pydantic.BaseModel): ...
 
 
+class Code(NamedTuple):
+    value: Decimal | str
+
+
 class Command(pydantic.BaseModel):
     step: Pause | Resume
     codes: list[Decimal | str] = []
     extra: dict[str, object] = {}
     counts: dict[int | str, int] = {}
+    code: Code | None = None
     labels: set[Decimal | str] = set()
     steps: Sequence[Pause] | Sequence[Resume] = ()
 
@@ -772,6 +821,7 @@ def test_arguments_are_validated_when_they_are_sent():
         (partial(obey.message, Command(step=Pause(), counts={1: 2})), "type int would not arrive"),
         (partial(obey.message, Command(step=Pause(), labels={"007"})), "type set would not arrive"),
         (partial(obey.message, Command(step=Pause(), steps=[Resume()])), "type Resume would not arrive"),
+        (partial(obey.message, Command(step=Pause(), code=Code("007"))), "type str would not arrive"),
         (partial(log_in.message, [Login(password="abc")]), "asterisks"),
         (partial(log_in.message, [], float("inf")), "cannot hold inf"),
     ):

@@ -8,7 +8,6 @@ import sys
 import threading
 from contextlib import ExitStack
 from dataclasses import dataclass, fields
-from functools import partial
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -125,11 +124,15 @@ def _work(target: str, options: _WorkerOptions, report: Path | None) -> None:
     if report is not None:
         threading.Thread(target=_stop_at_end_of_input, args=(_take_standard_input(), stop), daemon=True).start()
         reporter = Reporter(report, max_jobs=options.max_jobs, max_bytes=(options.max_memory or 0) << 20)
+
+    def closed(error: BaseException | None) -> None:
+        if app._tasks and started.is_set():
+            enforce_exit(app._lost_threads, error)
+
     try:
         app = load_app(target)
         try:
             _configure(app, options)
-            closed = partial(enforce_exit, app._lost_threads) if app._tasks else None
             app._run(options.loop, stop, started.set, reporter, closed)
         except (TrimqError, ExceptionGroup) as error:
             if not isinstance(cause := first_cause(error), TrimqError):

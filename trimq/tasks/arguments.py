@@ -48,14 +48,15 @@ def _refuse_changed(value: object, decoded: object, kind: Any) -> None:
             continue
         if isinstance(sent, _BYTES) != isinstance(arrived, _BYTES):
             raise TypeError("bytes and text would be confused, because JSON holds bytes as Base64: annotate the type")
-        members = [member for each in kinds for member in _members_of(each)]
+        is_plain = type(sent) is type(arrived) and not isinstance(sent, _COLLECTIONS)
+        members = [] if is_plain else [member for each in kinds for member in _members_of(each)]
         generic = [each for each in members if _is_container(arrived, each)]
         pairs = _pairs_of(sent, arrived, generic)
         # JSON does not say which member of a union is meant.
         own, classes = _class_of(type(sent)), set(map(_class_of, members))
         is_mistaken = len(classes) > 1 and own in classes and own is not _class_of(type(arrived))
         if isinstance(sent, Set) and isinstance(arrived, Set):  # its parts cannot be paired
-            is_mistaken |= sent != arrived and any(len(_members_of(get_args(each)[0])) > 1 for each in generic)
+            is_mistaken |= sent != arrived and any(map(_has_union, generic))
         if is_mistaken or _differs(sent, arrived, has_parts=bool(pairs)):
             raise TypeError(f"a value of type {type(sent).__name__} would not arrive as it was sent")
         pending += pairs
@@ -97,8 +98,15 @@ def _members_of(kind: Any) -> list[Any]:
     return [] if kind is type(None) else [kind]
 
 
+def _has_union(kind: Any) -> bool:
+    members = _members_of(kind)
+    return len(members) > 1 or any(_has_union(part) for member in members for part in get_args(member))
+
+
 def _is_container(value: object, kind: Any) -> bool:
     """Return whether a type such as `list[int]` or `Sequence[int]` describes this value."""
+    if _is_typed_dict(kind):
+        return isinstance(value, dict)
     origin = get_origin(kind) if get_args(kind) else None
     is_standard = getattr(origin, "__module__", "") in ("builtins", "collections", "collections.abc")
     return is_standard and isinstance(origin, type) and isinstance(value, origin)
@@ -106,16 +114,22 @@ def _is_container(value: object, kind: Any) -> bool:
 
 def _pairs_of(sent: Any, arrived: Any, kinds: Sequence[Any]) -> list[tuple[object, object, list[Any]]]:
     """Return the corresponding parts of a value and its copy, as far as they can be told, with their possible types."""
-    arguments = [[each for each in get_args(kind) if each is not Ellipsis] or [Any] for kind in kinds]
+    arguments = [[each for each in get_args(kind) if each is not Ellipsis] for kind in kinds if get_args(kind)]
 
     def inner(place: int) -> list[Any]:
-        return [each[place % len(each)] for each in arguments]
+        return [each[place % len(each)] for each in arguments if each]
 
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple):
+        if hasattr(arrived, "_fields") and (named := _field_types(arrived.__class__)):
+            arguments.append(list(named.values()))
         return [(*pair, inner(place)) for place, pair in enumerate(zip(sent, arrived, strict=False))]
     if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
         if sent.keys() == arrived.keys():
-            return [(part, arrived[key], inner(-1)) for key, part in sent.items()]
+            typed, values = [_field_types(each) for each in filter(_is_typed_dict, kinds)], inner(-1)
+            return [
+                (part, arrived[key], values + [each[key] for each in typed if key in each])
+                for key, part in sent.items()
+            ]
         keys = zip(sent, arrived, repeat(inner(0)), strict=False)  # they have been converted
         return [*keys, *zip(sent.values(), arrived.values(), repeat(inner(-1)), strict=False)]
     if isinstance(arrived, Mapping):
@@ -133,8 +147,12 @@ def _field_types(kind: Any) -> Mapping[str, Any]:
     if known := getattr(kind, "__pydantic_fields__", None):
         return {name: field.annotation for name, field in known.items()}
     with suppress(NameError):  # of a type that only type checkers know
-        return get_type_hints(kind) if is_dataclass(kind) else {}
+        return get_type_hints(kind) if is_dataclass(kind) or issubclass(kind, dict | tuple) else {}
     return {}
+
+
+def _is_typed_dict(kind: Any) -> bool:
+    return hasattr(kind, "__required_keys__")
 
 
 def _all_parts(value: object) -> Iterator[object]:

@@ -43,16 +43,26 @@ class DeclaredTopic:
         self._spec = spec
         self.name = spec.name
         self._exists = False
+        self._failure: TrimqError | None = None
         self._lock = anyio.Lock()
         self._checked: dict[str, float] = {}
         """When each replica group last had the right settings."""
 
     async def prepare(self) -> None:
-        """Call `declare` unless it has succeeded before."""
-        if not self._exists:
-            async with self._lock:
-                if not self._exists:
-                    await self.declare()
+        """Call `declare` unless it has succeeded before. Concurrent callers share one attempt, and its error."""
+        if self._exists:
+            return
+        earlier = self._failure
+        async with self._lock:
+            if self._exists:
+                return
+            if self._failure is not earlier and self._failure is not None:
+                raise self._failure
+            try:
+                await self.declare()
+            except TrimqError as error:
+                self._failure = error
+                raise
 
     def doubt(self) -> None:
         """Make the next `prepare` check the topic again, since it may have been deleted."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import anyio
 import msgspec
 
+from trimq.client.pop_consumer import PopConsumer
 from trimq.client.refusals import Denials
 from trimq.errors import TrimqError
 from trimq.platform import resident_bytes
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from trimq.app import CallNext
     from trimq.client.client import Client
     from trimq.client.model import Received
-    from trimq.client.pop_consumer import PopConsumer
     from trimq.client.push_consumer import PushConsumer
 
 __all__ = ["Jobs", "Report", "Reporter", "crowded_flag", "read_report"]
@@ -56,6 +56,8 @@ class Report(msgspec.Struct):
     resident: int = 0
     limit: str = ""
     """The limit that the worker has reached. It takes no more jobs, and exits when the running ones have ended."""
+    is_settling: bool = False
+    """Whether a broker has yet to confirm the outcome of a popped message."""
     is_stopping: bool = False
     """Whether it takes no more jobs for any reason, such as a signal."""
     is_overdue: bool = False
@@ -68,7 +70,7 @@ class Report(msgspec.Struct):
 
     @property
     def is_busy(self) -> bool:
-        return any(jobs.running for jobs in self.groups.values())
+        return self.is_settling or any(jobs.running for jobs in self.groups.values())
 
     @property
     def is_done(self) -> bool:
@@ -154,6 +156,8 @@ class Reporter:
             if self._has_worked and self.report.resident > self._max_bytes:  # so that every worker makes progress
                 self._reach("memory")
             await anyio.sleep(REPORT_S)
+            popping = [each for each in self._consumers if isinstance(each, PopConsumer)]
+            self.report.is_settling = any(each._outstanding.in_process.held for each in popping)
             self.report.is_overdue = anyio.current_time() >= self._exit_at
         self.write()
 
