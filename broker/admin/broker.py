@@ -255,6 +255,7 @@ class BrokerAdmin(Component):
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),
+            "readFailuresPerMinute": str(round(60 * rates.rate("read_failures", 6))),
             "taskFailuresPerMinute": str(round(60 * rates.rate("task_failures", 6))),
             "clockMovedMs": str(parts.store.ages.moved_ms()),
             "brokerVersionDesc": VERSION_NAME,

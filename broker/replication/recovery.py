@@ -33,7 +33,7 @@ from broker.store.message_store import StoreConfig, prepare_files
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
-from trimq.message.record import AHEAD_MS, unpack_record
+from trimq.message.record import AHEAD_MS, age_basis
 
 __all__ = ["Survivor", "open_survivor", "possible_rivals"]
 
@@ -42,6 +42,8 @@ TERM_STEP: Final = 1 << 24
 """No group reaches this term by elections. A recovery advances by as much if the clock is behind the log."""
 TERM_MAX: Final = (1 << 39) - (1 << 32)
 """The limit for a clock that is far ahead. Shifted by 24 bits, a term must still fit a message (`raft.bootstrap`)."""
+STILL_MS: Final = 10
+"""Entries whose times differ by no more may have been written while log time stood still."""
 PLACES: Final = 16
 """The terms for each tenth of a second, so that members which are recovered at once get different ones."""
 
@@ -148,16 +150,20 @@ async def open_survivor(
 
 
 async def _newest_ms(log: CommitLog) -> int:
-    """Return the time of the last write, or an earlier one. After a clock's leap, log time stands still and ahead."""
+    """Return the time of the last write.
+
+    After a clock's leap, log time stands still. So if the last entries share one, their newest message dates them.
+    """
     times: list[int] = []
+    record = b""
     for index in range(log.last.index, log.first_index - 1, -1):
         entry = await log.load(index)
         if entry.kind == EntryKind.MEMBERSHIP or not entry.control:
             continue
         times.append(decode_payload(entry.control)[0])
-        if times[-1] != times[0]:
+        if times[0] - times[-1] > STILL_MS:
             return times[0] if len(times) == 2 else times[-1]
-        if entry.record_count:
-            born_ms = unpack_record(entry.records).born_ms
-            return born_ms if 0 < born_ms < times[0] - AHEAD_MS else times[0]
+        record = record or bytes(entry.records)
+        if record and len(times) > 1:
+            return age_basis(record, times[0] - AHEAD_MS - 1)
     return times[0] if times else 0

@@ -67,6 +67,7 @@ class Counters:
     compaction_refusals: int = 0
     quarantined_messages: int = 0
     task_failures: int = 0
+    read_failures: int = 0
     keys_without_account: int = 0
 
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
@@ -209,6 +210,7 @@ _EXPORTED: Final = {
     "compaction_refusals": "Sends rejected as busy because compaction was lagging.",
     "quarantined_messages": "Messages dead-lettered because the broker could not process them.",
     "keys_without_account": "Times that idempotency keys were unavailable, because the brokers have no account.",
+    "read_failures": "Pulls and pops that failed because the local disk could not be read.",
     "task_failures": "Unexpected errors in background tasks, which are retried.",
     "replies": "Request-reply responses accepted, whether or not they reached their client.",
 }

@@ -56,7 +56,7 @@ class AgeClock:
         """Let a store without a saved time start from its log's time, before it adds its own clock's to the log."""
         if self._saved is None and not self._is_anchored and log_ms and self.now_ms() - log_ms > OUTAGE_MS:
             self._believed_ms = log_ms
-        self._is_anchored = True
+        self._is_anchored |= bool(log_ms)
 
     async def save(self, fs: FileSystem) -> None:
         """Store the time, if the stored one is old. Raises `OSError`."""
@@ -70,6 +70,8 @@ class AgeClock:
         passed_ms = read_ms - self._read_ms
         if abs(step_ms := wall_ms - self._wall_was_ms - passed_ms) >= STEP_MS:
             self._moved_ms, self._moved_at_ms = self._moved_ms + step_ms, read_ms
+            if step_ms > LEAP_MS:  # it gets a day of its own
+                self._doubted_ms = 0
         elif read_ms - self._moved_at_ms > REPORT_MS:
             self._moved_ms = 0
         self._read_ms, self._wall_was_ms = read_ms, wall_ms

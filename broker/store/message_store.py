@@ -508,9 +508,10 @@ class MessageStore:
                 await self._grown.wait()
             self._grown = trio.Event()
             if self.log.formed and self.log.fault is None:
-                self.ages.anchor(getattr(self.machine, "log_time", 0))
+                self.ages.anchor(log_ms := getattr(self.machine, "log_time", 0))
                 await self._try(self.retain, "retention failed")
-                await self._try(partial(self.ages.save, self.fs), "cannot save the time")
+                if log_ms:  # a saved time would take the anchor's place
+                    await self._try(partial(self.ages.save, self.fs), "cannot save the time")
 
     async def retain(self, *, removable: int | None = None, any_hour: bool = False) -> int:
         """Run retention once and return the number of segments removed.

@@ -323,6 +323,28 @@ async def test_a_removal_does_not_count_on_such_a_disk_either(monkeypatch, autoj
         await site.succeed("topic create still-writable")
 
 
+async def test_doctor_names_a_wiped_permission_and_a_disk_that_cannot_be_read(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("admin wipeWritePerm -b broker-a")
+        assert "trimq admin addWritePerm -b broker-a" in await refusal(site, "doctor")
+        await site.succeed("admin addWritePerm -b broker-a")
+        assert "gets no sends" not in (await site.run("doctor")).output
+        for node in site.a.nodes:
+            for replica in node.broker.replicas:
+                await replica.store.snapshot()
+            await node.stop()
+            await node.start()
+            await trio.sleep(8)
+        disks = [disk for node in site.a.nodes for disk in node.disks.values()]
+        for disk in disks:
+            disk.fail("pread")
+        await refusal(site, "consume jobs --no-follow")
+        await trio.sleep(15)
+        assert "cannot be read" in await refusal(site, "doctor")
+        for disk in disks:
+            disk.heal()
+
+
 async def test_doctor_names_a_learner_that_was_never_promoted(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await start_another(site)

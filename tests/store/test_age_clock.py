@@ -51,6 +51,18 @@ async def test_a_new_store_starts_from_the_time_of_the_log_that_it_has_copied():
     machine = Machine()
     machine.error_ms = 100 * HOUR_MS
     clock = await machine.start()
+    clock.anchor(0)
     clock.anchor(machine.true_ms)
     clock.anchor(1)
     assert clock.now_ms() == machine.true_ms
+
+
+@pytest.mark.trio
+async def test_a_second_leap_is_doubted_for_a_day_of_its_own():
+    machine = Machine()
+    clock = await machine.start()
+    for _ in range(2):
+        machine.error_ms += 100 * HOUR_MS
+        for _ in range(23):
+            assert clock.now_ms() == machine.true_ms
+            machine.true_ms += HOUR_MS

@@ -35,8 +35,9 @@ from trimq.admin.replica_groups import LAG_BYTES, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, leader_of, open_session
 from trimq.admin.topics import counted
+from trimq.client.routes import PERM_WRITE
 from trimq.env import Clock
-from trimq.errors import Disconnected, TrimqError, first_cause
+from trimq.errors import NoRoute, TrimqError, first_cause
 from trimq.message.names import is_derived
 from trimq.plural import plural
 from trimq.remoting.system import SystemClock
@@ -44,6 +45,7 @@ from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import BrokerData, ClusterInfo
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import TimeSpans
+from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import TimeSpanHeader
 from trimq.wire.reasons import Reason, reason_of
@@ -100,7 +102,7 @@ async def examine_with(session: Session, clock: Clock) -> list[Finding]:
 async def _examine(session: Session, clock: Clock) -> list[Finding]:
     try:
         info = await session.cluster()
-    except Disconnected:
+    except NoRoute:
         tables = await _tables(session)
         refused = [untrusted(address, each) for address, each in tables.items() if isinstance(each, TrimqError)]
         if not any(refused):
@@ -123,6 +125,8 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
         found += await _checked("consumer groups", _of_consumer_groups(session, clock, leaders))
         found += await _checked("dead letters", _of_dead_letters(session, clock, leaders))
     if trimq_groups := [group for group in groups if group.leader is not None]:
+        for group in trimq_groups:
+            found += await _checked(group.name, _of_write_permission(session, group.name, group.addresses[0]))
         for cluster in sorted({group.cluster for group in trimq_groups}):
             members = {group.name: group.addresses[0] for group in trimq_groups if group.cluster == cluster}
             found += await _checked("rights", _of_grants(session, members))
@@ -204,6 +208,18 @@ def _of_name_server(
         name for name, own in sorted(table.brokerAddrTable.items()) if name in led and not leader_of(own)
     ):
         yield Finding(f"name server {address} has no leader for {unled}", seen, advice)
+
+
+async def _of_write_permission(session: Session, group: str, leader: str) -> list[Finding]:
+    """Check for a `wipeWritePerm` that was not undone. It shows in the route of the group's own topic."""
+    route = await session.route(group)
+    if route is None or any(each.perm & PERM_WRITE for each in route.queueDatas):
+        return []
+    response = await session.request(leader, RequestCode.GET_TOPIC_CONFIG, {"topic": group})
+    if not TopicConfig.from_json(response.body).perm & PERM_WRITE:  # it is drained
+        return []
+    seen = "a name server lists all its topics as read-only"
+    return [Finding(f"{group} gets no sends", seen, f"trimq admin addWritePerm -b {group}")]
 
 
 async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Mapping[str, str]) -> list[Finding]:

@@ -103,6 +103,12 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
                 "be stalled",
                 "see the traceback in the broker's log, and report it as a bug",
             )
+        if int(machine.figures.get("readFailuresPerMinute", 0)):
+            yield Finding(
+                f"the disk of {machine.name} cannot be read",
+                "consumers have failed to read from it in the last minute",
+                f"check that disk; meanwhile, move leadership with trimq broker transfer {machine.group}",
+            )
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
             seen = f"it was set {'ahead' if moved > 0 else 'back'} by {abs(moved) / 1000:,.0f} s in the last 15 minutes"

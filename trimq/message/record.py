@@ -32,6 +32,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from trimq.errors import BadRequest, RecordError
+from trimq.message.properties import get
 from trimq.message.sysflag import BORN_HOST_V6, HOST_MASK, STORE_HOST_V6
 
 try:
@@ -135,10 +136,12 @@ class RecordHead(msgspec.Struct, gc=False):
 
 
 def age_basis(record: Buffer, now_ms: int | None) -> int:
-    """Return a record's store time. If a wrong clock has left that after `now_ms`, return its producer's time."""
+    """Return a record's store time. If a wrong clock has left that after `now_ms`, return when it was sent or due."""
     found = unpack_record(record)
-    is_ahead = now_ms is not None and 0 < found.born_ms <= now_ms < found.store_ms - AHEAD_MS
-    return found.born_ms if is_ahead else found.store_ms
+    if now_ms is None or not 0 < found.born_ms <= now_ms < found.store_ms - AHEAD_MS:
+        return found.store_ms
+    due = get(found.properties, b"TIMER_OUT_MS") or b""
+    return max(found.born_ms, min(int(due), now_ms)) if due.isdigit() and len(due) < 20 else found.born_ms
 
 
 def body_crc(body: Buffer) -> int:
