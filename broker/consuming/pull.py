@@ -42,7 +42,7 @@ from broker.server.metrics import Counters
 from broker.server.request import QueueElsewhere, Refused, TypedRequest, client_of
 from broker.server.routes import Needs, hot_route
 from broker.server.worker_pool import WorkerPool
-from broker.store.errors import StoreError, TierError
+from broker.store.errors import StoreError, is_disk_error
 from broker.store.message_store import Found, MessageStore
 from broker.topics.owners import FORWARDED_HOLD_MS
 from broker.topics.resolver import Queues
@@ -478,7 +478,7 @@ class PullProcessor(Component):
             except Refused as refusal:
                 self._respond(pull, refusal.code, pull.offset, remark=refusal.remark)
             except (OSError, StoreError) as error:
-                self._counters.read_failures += not isinstance(error, TierError)
+                self._counters.read_failures += is_disk_error(error)
                 self._respond(pull, ResponseCode.SYSTEM_ERROR, 0, remark=f"cannot read the message: {error}")
             else:
                 if found.count or self._is_served(pull):

@@ -33,7 +33,7 @@ from broker.store.message_store import StoreConfig, prepare_files
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
-from trimq.message.record import AHEAD_MS, age_basis
+from trimq.message.record import AHEAD_MS, unpack_record
 
 __all__ = ["Survivor", "open_survivor", "possible_rivals"]
 
@@ -165,5 +165,6 @@ async def _newest_ms(log: CommitLog) -> int:
             return times[0] if len(times) == 2 else times[-1]
         record = record or bytes(entry.records)
         if record and len(times) > 1:
-            return age_basis(record, times[0] - AHEAD_MS - 1)
+            born_ms = unpack_record(record).born_ms
+            return born_ms if 0 < born_ms < times[0] - AHEAD_MS else times[0]
     return times[0] if times else 0

@@ -35,9 +35,9 @@ class AgeClock:
         self._monotonic_s = monotonic_s
         self._read_ms, self._wall_was_ms = self._monotonic_ms(), wall_ms()
         self._believed_ms = self._wall_was_ms
-        self._doubted_ms = 0
-        """For how long the wall clock has been in doubt."""
-        self._saved: tuple[int, int] | None = None
+        self._leaps: list[tuple[int, int]] = []
+        """The size of each leap that is not believed yet, and for how long it has been in doubt. Oldest first."""
+        self._saved: int | None = None
         self._is_anchored = False
         self._moved_ms = self._moved_at_ms = 0
 
@@ -47,10 +47,11 @@ class AgeClock:
     async def load(self, fs: FileSystem) -> None:
         """Continue from the saved time. Without a readable one, `anchor` takes its place."""
         with suppress(OSError, ValueError):
-            saved_ms, doubted_ms = map(int, (await read_whole(fs, PATH)).split())
-            self._saved = saved_ms, doubted_ms
-            if self._believed_ms - saved_ms > OUTAGE_MS:
-                self._believed_ms, self._doubted_ms = saved_ms, doubted_ms
+            self._saved, *leaps = map(int, (await read_whole(fs, PATH)).split())
+            if (gap_ms := self._believed_ms - self._saved) > OUTAGE_MS:
+                self._leaps = list(zip(leaps[::2], leaps[1::2], strict=False))
+                stopped_ms = gap_ms - sum(size_ms for size_ms, _ in self._leaps)
+                self._believed_ms = self._saved + (stopped_ms if 0 <= stopped_ms <= OUTAGE_MS else 0)
 
     def anchor(self, log_ms: int) -> None:
         """Let a store without a saved time start from its log's time, before it adds its own clock's to the log."""
@@ -61,29 +62,41 @@ class AgeClock:
     async def save(self, fs: FileSystem) -> None:
         """Store the time, if the stored one is old. Raises `OSError`."""
         now_ms = self.now_ms()
-        if self._saved is None or abs(now_ms - self._saved[0]) >= SAVE_MS:
-            await write_whole(fs, PATH, [b"%d %d\n" % (now_ms, self._doubted_ms)])
-            self._saved = now_ms, self._doubted_ms
+        if self._saved is None or abs(now_ms - self._saved) >= SAVE_MS:
+            await write_whole(fs, PATH, [b"%d\n" % now_ms, *(b"%d %d\n" % leap for leap in self._leaps)])
+            self._saved = now_ms
 
     def now_ms(self) -> int:
         wall_ms, read_ms = self._wall_ms(), self._monotonic_ms()
         passed_ms = read_ms - self._read_ms
         if abs(step_ms := wall_ms - self._wall_was_ms - passed_ms) >= STEP_MS:
             self._moved_ms, self._moved_at_ms = self._moved_ms + step_ms, read_ms
-            if step_ms > LEAP_MS:  # it gets a day of its own
-                self._doubted_ms = 0
         elif read_ms - self._moved_at_ms > REPORT_MS:
             self._moved_ms = 0
         self._read_ms, self._wall_was_ms = read_ms, wall_ms
         self._believed_ms += passed_ms
-        if wall_ms - self._believed_ms <= LEAP_MS or self._doubted_ms + passed_ms >= DOUBT_MS:
-            self._believed_ms, self._doubted_ms = wall_ms, 0
-        else:
-            if not self._doubted_ms:
-                leap = {"seconds": (wall_ms - self._believed_ms) // 1000}
-                log.warning("the clock has leapt ahead: for a day, retention does not count that time", extra=leap)
-            self._doubted_ms += max(1, passed_ms)
+        self._update_leaps(wall_ms - self._believed_ms, passed_ms)
+        if wall_ms - self._believed_ms <= LEAP_MS:
+            self._believed_ms, self._leaps = wall_ms, []
         return self._believed_ms
+
+    def _update_leaps(self, gap_ms: int, passed_ms: int) -> None:
+        """Believe the leaps that have had their day, and make the others add up to the gap to the wall clock."""
+        kept = []
+        for size_ms, doubted_ms in self._leaps:
+            size_ms = max(0, min(size_ms, gap_ms))  # the clock may have been set back
+            gap_ms -= size_ms
+            if doubted_ms + passed_ms >= DOUBT_MS:
+                self._believed_ms += size_ms
+            elif size_ms:
+                kept.append((size_ms, doubted_ms + passed_ms))
+        if gap_ms > LEAP_MS:
+            log.warning(
+                "the clock has leapt ahead: for a day, retention does not count that time",
+                extra={"seconds": gap_ms // 1000},
+            )
+            kept.append((gap_ms, 0))
+        self._leaps = kept
 
     def doubt_ms(self) -> int:
         """Return how far the wall clock is ahead of `now_ms`."""

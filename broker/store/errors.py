@@ -24,6 +24,7 @@ __all__ = [
     "StoreRefused",
     "TierDamaged",
     "TierError",
+    "is_disk_error",
 ]
 
 
@@ -58,6 +59,11 @@ class EntryDamaged(StoreError):
 
 class LogUnusable(StoreError):
     """The log cannot accept this call in its current state. The message gives the state and its cause."""
+
+
+def is_disk_error(error: Exception) -> bool:
+    """Return whether the local disk has failed, as opposed to the tier or a limit of the process."""
+    return isinstance(error, OSError) and error.errno == errno.EIO and not isinstance(error, TierError)
 
 
 class TierError(OSError):

@@ -58,11 +58,14 @@ async def test_a_new_store_starts_from_the_time_of_the_log_that_it_has_copied():
 
 
 @pytest.mark.trio
-async def test_a_second_leap_is_doubted_for_a_day_of_its_own():
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_each_leap_is_doubted_for_a_day_of_its_own(restarts):
     machine = Machine()
-    clock = await machine.start()
-    for _ in range(2):
-        machine.error_ms += 100 * HOUR_MS
-        for _ in range(23):
-            assert clock.now_ms() == machine.true_ms
-            machine.true_ms += HOUR_MS
+    await (clock := await machine.start()).save(machine.fs)
+    for hour in range(100):
+        if hour % 10 == 0:
+            machine.error_ms += 100 * HOUR_MS
+        clock = await machine.start() if restarts else clock
+        assert clock.doubt_ms() == 100 * HOUR_MS * sum(0 <= hour - leapt < 24 for leapt in range(0, 100, 10))
+        machine.true_ms += HOUR_MS
+        await clock.save(machine.fs)

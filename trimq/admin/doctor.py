@@ -33,7 +33,7 @@ from trimq.admin.machine_checks import Machine, of_hosts, of_machines
 from trimq.admin.placement import reopened_topics, unclear_owners
 from trimq.admin.replica_groups import LAG_BYTES, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
-from trimq.admin.session import Session, all_groups, in_parallel, leader_of, open_session
+from trimq.admin.session import Session, all_groups, in_parallel, leader_of, open_session, read_config
 from trimq.admin.topics import counted
 from trimq.client.routes import PERM_WRITE
 from trimq.env import Clock
@@ -217,6 +217,9 @@ async def _of_write_permission(session: Session, group: str, leader: str) -> lis
         return []
     response = await session.request(leader, RequestCode.GET_TOPIC_CONFIG, {"topic": group})
     if not TopicConfig.from_json(response.body).perm & PERM_WRITE:  # it is drained
+        return []
+    config = read_config((await session.request(leader, RequestCode.GET_BROKER_CONFIG)).body)
+    if not int(config.get("brokerPermission", PERM_WRITE)) & PERM_WRITE:  # it is about to be removed
         return []
     seen = "a name server lists all its topics as read-only"
     return [Finding(f"{group} gets no sends", seen, f"trimq admin addWritePerm -b {group}")]

@@ -141,7 +141,8 @@ def age_basis(record: Buffer, now_ms: int | None) -> int:
     if now_ms is None or not 0 < found.born_ms <= now_ms < found.store_ms - AHEAD_MS:
         return found.store_ms
     due = get(found.properties, b"TIMER_OUT_MS") or b""
-    return max(found.born_ms, min(int(due), now_ms)) if due.isdigit() and len(due) < 20 else found.born_ms
+    is_past = due.isdigit() and len(due) < 20 and found.born_ms < int(due) <= now_ms
+    return int(due) if is_past else found.born_ms
 
 
 def body_crc(body: Buffer) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 import anyio
@@ -61,7 +62,8 @@ class DeclaredTopic:
             try:
                 await self.declare()
             except TrimqError as error:
-                self._failure = error
+                if anyio.current_effective_deadline() == inf:  # otherwise this caller's own limit may be the cause
+                    self._failure = error
                 raise
 
     def doubt(self) -> None:

@@ -33,7 +33,7 @@ from broker.server.request import QueueElsewhere, Refused, Request
 from broker.server.routes import Needs, route
 from broker.server.worker_pool import WorkerPools
 from broker.slices import Sliced
-from broker.store.errors import StoreError, TierError
+from broker.store.errors import StoreError, is_disk_error
 from trimq.env import Clock
 from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -189,7 +189,7 @@ class PopServer(Component):
             case Overloaded():
                 self._respond(wait, ResponseCode.SYSTEM_BUSY, "[OVERLOAD]system busy, try again later")
             case OSError() | StoreError():
-                self._counters.read_failures += not isinstance(error, TierError)
+                self._counters.read_failures += is_disk_error(error)
                 self._respond(wait, ResponseCode.SYSTEM_ERROR, f"cannot read the message: {error}")
             case _:
                 log.error("request failed", exc_info=error, extra={"topic": wait.topic, "peer": wait.reply.peer})

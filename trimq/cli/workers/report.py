@@ -149,19 +149,19 @@ class Reporter:
                 consumer.stop()
 
     async def run(self) -> None:
+        self.write()
         while not self.report.is_done:
-            self.write()
             if self._has_lost_thread:
                 self._reach("timeout")
             if self._has_worked and self.report.resident > self._max_bytes:  # so that every worker makes progress
                 self._reach("memory")
             await anyio.sleep(REPORT_S)
-            popping = [each for each in self._consumers if isinstance(each, PopConsumer)]
-            self.report.is_settling = any(each._outstanding.in_process.held for each in popping)
             self.report.is_overdue = anyio.current_time() >= self._exit_at
-        self.write()
+            self.write()
 
     def write(self) -> None:
+        popping = [each for each in self._consumers if isinstance(each, PopConsumer)]
+        self.report.is_settling = any(each._outstanding.in_process.held for each in popping)
         self.report.resident = resident_bytes() or 0
         with suppress(OSError):  # on Windows while it is being read; a lasting failure makes the worker unhealthy
             (new := self._path.with_suffix(".new")).write_bytes(msgspec.json.encode(self.report))
