@@ -91,10 +91,7 @@ class Peers(Component):
         """Allow the leader to write the ops of a feature level. Raises `Refused` unless every replica supports them."""
         if self._admission.view.tables.settings.feature_level >= level:
             return
-        members = self._replicator.replicas
-        for node, address in (*members.voters, *members.learners):
-            if node == self._replicator.node_id:
-                continue
+        for node, address in self.others():
             response = await self.hello(address)
             if response is None or FEATURE_OF_LEVEL[level] not in Hello.from_json(response.body).features:
                 raise Refused(
@@ -115,6 +112,11 @@ class Peers(Component):
             f"feature level 7 is needed for {feature}: start and upgrade all replicas, and remove maxFeatureLevel",
             Reason.LEVEL_TOO_LOW.ext,
         )
+
+    def others(self) -> list[tuple[str, str]]:
+        """Return the node id and client address of each other member."""
+        members = self._replicator.replicas
+        return [each for each in (*members.voters, *members.learners) if each[0] != self._replicator.node_id]
 
     async def hello(self, address: str) -> Command | None:
         """Return a replica's response to HELLO, or None if the request fails."""

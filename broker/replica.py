@@ -36,7 +36,7 @@ from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
 from broker.replication.base import ReplicatorError
 from broker.replication.fence import store_fence
-from broker.replication.recovery import possible_rivals
+from broker.replication.recovery import unused_recovery
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore, open_message_store
 from broker.wiring import Wired, Wiring
@@ -204,8 +204,8 @@ async def open_replica(
                 await nursery.start(admission.run)
                 replicator.may_found &= not looks_before_founding(config)
                 joining = Joining(config, replicator, client, address, lambda: registration.name_servers)
-                rivals = await possible_rivals(store.log, fs)
-                if rivals is not None and await joining.finds_leader(rivals, store.log.lineage):
+                unused = await unused_recovery(store.log, fs)
+                if unused is not None and await joining.finds_rival(unused):
                     await store_fence(fs, store.log.last.term)  # it would hide what the others have acknowledged
                 await nursery.start(replicator.run)
                 if config.master_slave:

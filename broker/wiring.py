@@ -34,6 +34,7 @@ from broker.cluster.catalog.reconciling import LoginGuard, Reconciler
 from broker.cluster.catalog.requests import CatalogRequests
 from broker.cluster.catalog.sources import CatalogSources
 from broker.cluster.catalog.topic_kinds import TopicKinds
+from broker.cluster.clock_check import ClockCheck
 from broker.cluster.forgetting import ForgetRelay
 from broker.cluster.idempotency.keys import Keys
 from broker.cluster.idempotency.placement import Placements
@@ -684,6 +685,7 @@ class Wiring:
             )
         )
         add(DiskReserve(config, store, replicator, peers))
+        add(ClockCheck(store, peers))
         add(GroupAdmin(state, admission, replicator, clients, access, consuming.members))
         add(
             ProgressAdmin(

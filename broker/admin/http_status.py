@@ -421,6 +421,8 @@ def _of_followers(replicator: Replicator, configured: int) -> list[Family]:
         ),
     ]
     if status.strategy == "raft":
+        learners = sum(peer.node_id not in voters for peer in status.peers)
+        families.append(gauge("trimq_learners", "Number of members that copy the log and do not vote.", learners))
         spare = 1 + following - (len(voters) // 2 + 1)
         families.append(
             gauge("trimq_spare_voters", "Number of further voters that can fail before writes stop.", spare)

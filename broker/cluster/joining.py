@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +25,7 @@ from broker.hooks import Component, leader_task
 from broker.metadata.ops import InSyncPut
 from broker.replication.base import StorageHealth
 from broker.replication.membership import member_of
+from broker.replication.recovery import UnusedRecovery
 from broker.replication.replicator import RaftReplicator
 from trimq.errors import TrimqError
 from trimq.wire.body.group import Hello
@@ -116,25 +117,29 @@ class Joining:
                     self._follow(status["node"], status["peer"])
             await trio.sleep(POLL_MAX_S if members or replicator.may_found else POLL_MAX_S / 2)
 
-    async def finds_leader(self, addresses: Sequence[str], lineage: int) -> bool:
-        """Return whether a replica of this log has a leader, among the registered ones and those at `addresses`."""
-        others = {*addresses, *(await self._others() or ())} - {self._address}
-        return ("led", str(lineage)) in (await self._states(sorted(others))).values()
+    async def finds_rival(self, unused: UnusedRecovery) -> bool:
+        """Return whether the group has continued on a former member or a registered replica that is running."""
+        others = {*unused.former_members, *(await self._others() or ())} - {self._address}
+        return any(
+            state["lineage"] == str(unused.lineage)
+            and (state["state"] == "led" or unused.has_missed(int(state.get("recovered", 0))))
+            for state in (await self._states(sorted(others))).values()
+        )
 
-    async def _states(self, addresses: Sequence[str]) -> dict[str, tuple[str, str]]:
-        """Return the state and lineage of the replicas that have data. Unlike their status, this needs no login."""
-        states: dict[str, tuple[str, str]] = {}
+    async def _states(self, addresses: Sequence[str]) -> dict[str, Mapping[str, str]]:
+        """Return the HELLO fields of the replicas that have data. Unlike their status, this needs no login."""
+        states: dict[str, Mapping[str, str]] = {}
 
         async def ask(address: str) -> None:
             response = await self._request(address, Command(code=RequestCode.HELLO))
             with suppress(TrimqError):
                 if response is not None and Hello.from_json(response.body).group == self._config.broker_name:
-                    states[address] = response.ext.get("state", ""), response.ext.get("lineage", "")
+                    states[address] = response.ext
 
         async with trio.open_nursery() as nursery:
             for address in addresses:
                 nursery.start_soon(ask, address)
-        return {address: state for address, state in states.items() if all(state)}
+        return {address: state for address, state in states.items() if "lineage" in state}
 
     def _follow(self, node: str, peer_address: str) -> None:
         self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))

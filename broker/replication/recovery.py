@@ -35,7 +35,7 @@ from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
 from trimq.message.record import AHEAD_MS, unpack_record
 
-__all__ = ["Survivor", "open_survivor", "possible_rivals"]
+__all__ = ["Survivor", "UnusedRecovery", "open_survivor", "unused_recovery"]
 
 FORMER_PATH: Final = "former-members"
 TERM_STEP: Final = 1 << 24
@@ -54,17 +54,40 @@ def recovery_term(wall_ms: int, seen: int, place: int) -> int:
     return (now if now > max(seen, TERM_STEP) else seen + TERM_STEP) + place % PLACES
 
 
-async def possible_rivals(log: CommitLog, fs: FileSystem) -> list[str] | None:
-    """Return the client addresses of a store's former members if it is unused since its recovery, and else None."""
-    if log.last.term < TERM_STEP or log.last.index < log.first_index or log.fault is not None:
+@dataclass(frozen=True, slots=True)
+class UnusedRecovery:
+    """A store that has been recovered, and has not served since."""
+
+    lineage: int
+    former_members: list[str]
+    """Their client addresses."""
+    used_term: int
+    """The term of its last entry from before the recovery."""
+    term: int
+
+    def has_missed(self, recovered: int) -> bool:
+        """Return whether the recovery in that term is another store's, and began after this one was last used."""
+        return self.used_term < recovered != self.term
+
+
+async def unused_recovery(log: CommitLog, fs: FileSystem) -> UnusedRecovery | None:
+    if log.last.term < TERM_STEP or log.fault is not None:
         return None
-    entry = await log.load(log.last.index)
-    if entry.kind != EntryKind.MEMBERSHIP or decode_membership(entry.control).recovered != log.last.term:
+    index = log.last.index
+    while index >= log.first_index and await _is_recovery(log, index):  # the command may have been repeated
+        index -= 1
+    if index == log.last.index or (used := log.entry_id(index)) is None:
         return None
     try:
-        return (await read_whole(fs, FORMER_PATH)).decode(errors="replace").split()
+        former = (await read_whole(fs, FORMER_PATH)).decode(errors="replace").split()
     except FileNotFoundError:  # it has copied that entry, or never had other members
         return None
+    return UnusedRecovery(log.lineage, former, used.term, log.last.term)
+
+
+async def _is_recovery(log: CommitLog, index: int) -> bool:
+    entry = await log.load(index)
+    return entry.kind == EntryKind.MEMBERSHIP and decode_membership(entry.control).recovered == entry.term
 
 
 @dataclass(slots=True)

@@ -2,19 +2,20 @@
 
 It is the wall clock, except that a leap forward is not believed for a day, because a deletion cannot be undone. A leap
 shows against the monotonic clock, or at a start against the time that the store last saved. A long outage looks the
-same as a leap, and so postpones deletions too.
+same as a leap, and so postpones deletions too. The day does not pass while the other replicas' clocks disagree.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from statistics import median_low
+from typing import Final, NamedTuple
 
 from broker.store.fs import FileSystem, read_whole, write_whole
 
-__all__ = ["AgeClock"]
+__all__ = ["AgeClock", "Reading"]
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,24 @@ REPORT_MS: Final = 15 * 60_000
 """How long `moved_ms` reports a step of the clock."""
 
 
+class Reading(NamedTuple):
+    """What a replica tells the others about its clock."""
+
+    wall_ms: int
+    believed_ms: int
+
+    def to_ext(self) -> dict[str, str]:
+        return {"clockMs": str(self.wall_ms), "believedMs": str(self.believed_ms)}
+
+    @classmethod
+    def from_ext(cls, ext: Mapping[str, str]) -> Reading | None:
+        """Return the reading in a response, or None for an earlier version's."""
+        try:
+            return cls(int(ext["clockMs"]), int(ext["believedMs"]))
+        except (KeyError, ValueError):
+            return None
+
+
 class AgeClock:
     def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
         self._wall_ms = wall_ms
@@ -40,6 +59,7 @@ class AgeClock:
         self._saved: int | None = None
         self._is_anchored = False
         self._moved_ms = self._moved_at_ms = 0
+        self.awaits_comparison = False
 
     def _monotonic_ms(self) -> int:
         return round(self._monotonic_s() * 1000)
@@ -55,18 +75,34 @@ class AgeClock:
 
     def anchor(self, log_ms: int) -> None:
         """Let a store without a saved time start from its log's time, before it adds its own clock's to the log."""
-        if self._saved is None and not self._is_anchored and log_ms and self.now_ms() - log_ms > OUTAGE_MS:
+        if self._saved is None and not self._is_anchored and log_ms and self.read().believed_ms - log_ms > OUTAGE_MS:
             self._believed_ms = log_ms
         self._is_anchored |= bool(log_ms)
+
+    def await_comparison(self) -> None:
+        """Let a store without a saved time count nothing as old until `compare`: its log may have a leap in it."""
+        self.awaits_comparison = self._saved is None
+
+    def compare(self, others: Sequence[Reading]) -> None:
+        """Take on the other replicas' doubt if this store is new, and renew its own while their clocks are behind."""
+        own = self.read()
+        if self.awaits_comparison:
+            self._believed_ms = min(own.believed_ms, median_low(each.believed_ms for each in (own, *others)))
+            self.awaits_comparison = False
+        if own.wall_ms - median_low(each.wall_ms for each in (own, *others)) > LEAP_MS:
+            self._leaps = [(size_ms, 0) for size_ms, _ in self._leaps]
 
     async def save(self, fs: FileSystem) -> None:
         """Store the time, if the stored one is old. Raises `OSError`."""
         now_ms = self.now_ms()
-        if self._saved is None or abs(now_ms - self._saved) >= SAVE_MS:
+        if not self.awaits_comparison and (self._saved is None or abs(now_ms - self._saved) >= SAVE_MS):
             await write_whole(fs, PATH, [b"%d\n" % now_ms, *(b"%d %d\n" % leap for leap in self._leaps)])
             self._saved = now_ms
 
     def now_ms(self) -> int:
+        return 0 if self.awaits_comparison else self.read().believed_ms
+
+    def read(self) -> Reading:
         wall_ms, read_ms = self._wall_ms(), self._monotonic_ms()
         passed_ms = read_ms - self._read_ms
         if abs(step_ms := wall_ms - self._wall_was_ms - passed_ms) >= STEP_MS:
@@ -78,7 +114,7 @@ class AgeClock:
         self._update_leaps(wall_ms - self._believed_ms, passed_ms)
         if wall_ms - self._believed_ms <= LEAP_MS:
             self._believed_ms, self._leaps = wall_ms, []
-        return self._believed_ms
+        return Reading(wall_ms, self._believed_ms)
 
     def _update_leaps(self, gap_ms: int, passed_ms: int) -> None:
         """Believe the leaps that have had their day, and make the others add up to the gap to the wall clock."""
@@ -100,10 +136,10 @@ class AgeClock:
 
     def doubt_ms(self) -> int:
         """Return how far the wall clock is ahead of `now_ms`."""
-        believed_ms = self.now_ms()
-        return self._wall_was_ms - believed_ms
+        wall_ms, believed_ms = self.read()
+        return wall_ms if self.awaits_comparison else wall_ms - believed_ms
 
     def moved_ms(self) -> int:
         """Return by how much the wall clock was set recently, which is 0 again once it has been set back."""
-        self.now_ms()
+        self.read()
         return self._moved_ms

@@ -1487,7 +1487,10 @@ class RaftCore:
             self._send(CampaignNow(self.term, self.id, peer.id))
 
     def _best_successor(self) -> Progress | None:
-        """Return the healthy, responsive voter with the highest match index, preferring the lower rank on a tie."""
+        """Return the healthy, responsive voter with the highest match index, preferring the lower rank on a tie.
+
+        One whose link is down comes last: it may have just stopped.
+        """
         membership = self.membership
         assert membership is not None, "a leader has a membership"
         horizon = self._clock_ms - self.config.election_ms
@@ -1496,7 +1499,7 @@ class RaftCore:
             peer = self.peers.get(member.id)
             if peer is None or peer.health != Health.OK or peer.last_contact_ms <= horizon:
                 continue
-            if best is None or peer.match > best.match:
+            if best is None or (peer.id not in self.gone, peer.match) > (best.id not in self.gone, best.match):
                 best = peer
         return best
 

@@ -30,6 +30,7 @@ from tests.broker.support import SLOW_TIMERS, LoopClock
 from tests.cli.helpers.clocks import TieredMachines
 from tests.cli.site import OPERATOR, Site, login, run_commands_in
 from tests.support.world import START_MS
+from trimq import Start
 from trimq.client.client import open_client
 from trimq.console.dashboard import Dashboard
 from trimq.console.drills import Drills
@@ -181,6 +182,48 @@ async def _(p):
     await p.nodes[2].start()
     await p.site.succeed(f"broker add-replica broker-a {p.nodes[2].ip}:10911")
     await p.site.succeed("broker promote-learner broker-a n2")
+
+
+@fault(
+    "a learner is forgotten",
+    "n2 of broker-a is a learner",
+    {"TrimqLearnerNotPromoted", "TrimqNextFailureStopsWrites"},
+    minutes=6,
+)
+async def _(p):
+    await p.site.succeed("broker remove-replica broker-a n2 --maintenance --yes")
+    await p.nodes[2].stop()
+    p.nodes[2].wipe()
+    await p.nodes[2].start()
+    await p.site.succeed(f"broker add-replica broker-a {p.nodes[2].ip}:10911")
+    yield
+    await p.follow("broker promote-learner broker-a n2")
+
+
+@fault("a disk cannot be read", "the disk of n0 .* cannot be read", {"TrimqDiskUnreadable"}, minutes=1)
+async def _(p):
+    async def consume() -> None:
+        async with p.site.connect() as mq, mq.pop("T", group="reader", start=Start.FIRST) as messages:
+            while p.disk(0).faults:
+                await messages.receive(wait=1)
+
+    await p.nodes[0].replica().store.snapshot()
+    await p.nodes[0].stop()  # empties its cache
+    await p.nodes[0].start()
+    await trio.sleep(45)
+    p.disk(0).fail("pread")
+    p.site.a.nursery.start_soon(consume)
+    yield
+    await p.follow("broker transfer broker-a")
+    p.disk(0).heal()
+    await trio.sleep(120)  # the alert looks back that far
+
+
+@fault("a write permission is wiped", "broker-a gets no sends", set())
+async def _(p):
+    await p.site.succeed("admin wipeWritePerm -b broker-a")
+    yield
+    await p.follow("admin addWritePerm -b broker-a")
 
 
 @fault("a disk is full", "the disk of n1 .* is nearly full", {"TrimqDiskFills"})

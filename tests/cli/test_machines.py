@@ -323,36 +323,22 @@ async def test_a_removal_does_not_count_on_such_a_disk_either(monkeypatch, autoj
         await site.succeed("topic create still-writable")
 
 
-async def test_doctor_names_a_wiped_permission_and_a_disk_that_cannot_be_read(monkeypatch, autojump_clock, tmp_path):
+async def test_doctor_names_a_permission_that_one_name_server_has_wiped(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
-        await site.succeed("admin wipeWritePerm -b broker-a")
+        await site.succeed(f"admin wipeWritePerm -b broker-a -n {SERVERS[2]}")
         assert "trimq admin addWritePerm -b broker-a" in await refusal(site, "doctor")
         await site.succeed("admin addWritePerm -b broker-a")
         assert "gets no sends" not in (await site.run("doctor")).output
-        for node in site.a.nodes:
-            for replica in node.broker.replicas:
-                await replica.store.snapshot()
-            await node.stop()
-            await node.start()
-            await trio.sleep(8)
-        disks = [disk for node in site.a.nodes for disk in node.disks.values()]
-        for disk in disks:
-            disk.fail("pread")
-        await refusal(site, "consume jobs --no-follow")
-        await trio.sleep(15)
-        assert "cannot be read" in await refusal(site, "doctor")
-        for disk in disks:
-            disk.heal()
 
 
-async def test_doctor_names_a_learner_that_was_never_promoted(monkeypatch, autojump_clock, tmp_path):
+async def test_leadership_is_not_transferred_to_a_node_that_has_just_stopped(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
-        await start_another(site)
-        await site.succeed("broker add-replica broker-a 10.0.0.4:10911")
-        await trio.sleep(5)
-        assert "trimq broker promote-learner broker-a n3" in await refusal(site, "doctor")
-        await site.succeed("broker promote-learner broker-a n3")
-        assert "learner" not in (await site.run("doctor")).output
+        await trio.sleep(1)
+        assert site.a.leader().name == "n0"
+        await site.a.nodes[1].kill()
+        await trio.sleep(0.1)
+        await site.succeed("broker transfer broker-a")
+        assert site.a.leader().name == "n2"
 
 
 async def test_a_preferred_leader_that_has_left_is_dropped_from_the_files(monkeypatch, autojump_clock, tmp_path):

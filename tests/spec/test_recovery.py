@@ -99,6 +99,28 @@ async def test_a_recovered_store_that_serves_is_not_displaced_by_an_unused_one(s
 
 
 @in_cluster
+async def test_nor_is_one_that_has_served_and_lacks_a_leader(sim):
+    used, unused, added = sim.nodes
+    await kill_all(sim)
+    for node in used, unused, unused:
+        await recover(node)
+        await trio.sleep(1)
+    await used.start()
+    async with sim.client() as mq:
+        await mq.send("jobs", "first")
+        await add_again(mq, added)
+        await added.kill()
+        await trio.sleep(5)
+        assert sim.leader(GROUP) is None
+        await unused.start()
+        await trio.sleep(5)
+        await added.start()
+        await trio.sleep(5)
+        assert [is_fenced(node) for node in sim.nodes] == [False, True, False]
+        assert await stored(mq) == ["first"]
+
+
+@in_cluster
 async def test_nor_is_a_majority_that_has_returned_first_and_requires_a_login(sim):
     unused, *others = sim.nodes
     async with sim.client() as mq:

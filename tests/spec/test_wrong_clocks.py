@@ -10,6 +10,7 @@ import trio
 
 from broker.admin.http_status import make_pages
 from tests.spec.deployment import Deployment, Setup, simulated_tools
+from tests.spec.recovery import add_again
 from tests.support.seeds import further
 from trimq import Message, Outcome, Retry, Start
 from trimq.admin.consumers import progress_at
@@ -182,6 +183,24 @@ async def test_a_leap_deletes_nothing(clocks, mq):
     await trio.sleep(100)
     assert [(await mq.admin.topic_queues(topic))[0].messages for topic in ("jobs", "other")] == [20, 41]
     assert [node.replicas()[0].store.log.first_index for node in clocks.sim.nodes] == [1, 1, 1]
+
+
+@with_clocks
+async def test_nor_does_a_new_store_whose_log_has_the_leap_in_it(clocks, mq):
+    await mq.admin.set_retention("jobs", age="1d")
+    await mq.send("jobs", "x")
+    await trio.sleep(15)
+    await clocks.set(MONTH_MS)
+    await mq.send("other", "stamped in the future")
+    node = clocks.sim.leader("broker-a") if len(clocks.nodes) > 1 else clocks.nodes[0]
+    await node.kill()
+    assert await clocks.sim.until(lambda: bool(clocks.sim.leader("broker-a")), 60)
+    await mq.admin.remove_replica("broker-a", node.name, maintenance=True)
+    await add_again(mq, node)
+    await mq.admin.transfer_leader("broker-a", node.name)
+    await trio.sleep(25)
+    assert clocks.sim.leader("broker-a") is node
+    assert (await mq.admin.topic_queues("jobs"))[0].messages == 1
 
 
 @with_clocks

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.store.age_clock import DOUBT_MS, REPORT_MS, AgeClock
+from broker.store.age_clock import DOUBT_MS, REPORT_MS, AgeClock, Reading
 from broker.store.fs_memory import MemoryFileSystem
 
 HOUR_MS = 3_600_000
@@ -69,3 +69,28 @@ async def test_each_leap_is_doubted_for_a_day_of_its_own(restarts):
         assert clock.doubt_ms() == 100 * HOUR_MS * sum(0 <= hour - leapt < 24 for leapt in range(0, 100, 10))
         machine.true_ms += HOUR_MS
         await clock.save(machine.fs)
+
+
+@pytest.mark.trio
+async def test_a_new_store_counts_nothing_as_old_until_it_has_the_others_doubt():
+    machine = Machine()
+    machine.error_ms = 100 * HOUR_MS
+    clock = await machine.start()
+    clock.await_comparison()
+    await clock.save(machine.fs)
+    assert clock.now_ms() == 0
+    clock.compare([Reading(machine.true_ms + machine.error_ms, machine.true_ms)] * 2)
+    await clock.save(machine.fs)
+    assert (await machine.start()).now_ms() == machine.true_ms
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("agreeing", "is_believed"), [(0, False), (1, True), (2, True)])
+async def test_a_leap_is_believed_only_with_a_majority(agreeing, is_believed):
+    machine = Machine()
+    clock = await machine.start()
+    machine.error_ms = 100 * HOUR_MS
+    for _ in range(50):
+        clock.compare([Reading(machine.true_ms + machine.error_ms * (n < agreeing), machine.true_ms) for n in (0, 1)])
+        machine.true_ms += HOUR_MS
+    assert (clock.doubt_ms() == 0) == is_believed

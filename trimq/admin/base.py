@@ -19,7 +19,7 @@ __all__ = ["AdminBase", "ClientSession"]
 T = TypeVar("T")
 
 
-class _InvalidParameter(BrokerError, BadRequest):
+class InvalidParameter(BrokerError, BadRequest):
     """A broker rejected an argument. Callers may catch it as either base class."""
 
     def __init__(self, code: int, remark: str, *, address: str, reason: str = "") -> None:
@@ -55,7 +55,7 @@ class ClientSession(Session):
         if response.code in ok:
             return response
         if response.code == ResponseCode.INVALID_PARAMETER:
-            raise _InvalidParameter(response.code, response.remark, address=group, reason=reason_of(response))
+            raise InvalidParameter(response.code, response.remark, address=group, reason=reason_of(response))
         raise refusal(response, group)
 
     async def request_namesrv(

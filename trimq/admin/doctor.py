@@ -103,12 +103,12 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     try:
         info = await session.cluster()
     except NoRoute:
-        tables = await _tables(session)
+        tables = await session.cluster_at_each()
         refused = [untrusted(address, each) for address, each in tables.items() if isinstance(each, TrimqError)]
         if not any(refused):
             raise
         return [replace(each, state="unknown") for each in refused if each is not None]
-    found = await _of_name_servers(session, info)
+    found, name_servers = await _of_name_servers(session, info)
     found += map(_down, info.missing.values())
     brokers = [broker for broker in all_groups(info) if broker.brokerName in info.brokerAddrTable]
     if not brokers:
@@ -126,7 +126,9 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
         found += await _checked("dead letters", _of_dead_letters(session, clock, leaders))
     if trimq_groups := [group for group in groups if group.leader is not None]:
         for group in trimq_groups:
-            found += await _checked(group.name, _of_write_permission(session, group.name, group.addresses[0]))
+            found += await _checked(
+                group.name, _of_write_permission(session, name_servers, group.name, group.addresses[0])
+            )
         for cluster in sorted({group.cluster for group in trimq_groups}):
             members = {group.name: group.addresses[0] for group in trimq_groups if group.cluster == cluster}
             found += await _checked("rights", _of_grants(session, members))
@@ -153,28 +155,19 @@ def _down(group: BrokerData) -> Finding:
     return Finding(f"{name} is down", seen, advice)
 
 
-async def _tables(session: Session) -> dict[str, ClusterInfo | TrimqError]:
-    async def ask(address: str) -> ClusterInfo | TrimqError:
-        try:
-            return await session.cluster_at(address)
-        except TrimqError as error:
-            return error
+async def _of_name_servers(session: Session, first: ClusterInfo) -> tuple[list[Finding], list[str]]:
+    """Check that the name servers agree, since clients may pick any. Also return those that respond."""
 
-    return dict(zip(session.namesrvs, await in_parallel(session.namesrvs, ask), strict=True))
+    async def check() -> tuple[list[Finding], list[str]]:
+        tables = await session.cluster_at_each()
+        found = [finding for address in tables for finding in _of_name_server(address, tables, first)]
+        return found, [address for address, table in tables.items() if isinstance(table, ClusterInfo)]
 
-
-async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding]:
-    """Check that every name server responds and agrees with the others, since clients may pick any of them."""
-
-    async def check() -> list[Finding]:
-        tables = await _tables(session)
-        return [finding for address in tables for finding in _of_name_server(address, tables, first)]
-
-    found = await check()
+    found, responding = await check()
     if any("has no leader for" in finding.what for finding in found):
         await anyio.sleep(MOVE_S)  # a new leader registers with one after the other
         return await check()
-    return found
+    return found, responding
 
 
 def _of_name_server(
@@ -210,10 +203,10 @@ def _of_name_server(
         yield Finding(f"name server {address} has no leader for {unled}", seen, advice)
 
 
-async def _of_write_permission(session: Session, group: str, leader: str) -> list[Finding]:
+async def _of_write_permission(session: Session, name_servers: Sequence[str], group: str, leader: str) -> list[Finding]:
     """Check for a `wipeWritePerm` that was not undone. It shows in the route of the group's own topic."""
-    route = await session.route(group)
-    if route is None or any(each.perm & PERM_WRITE for each in route.queueDatas):
+    routes = await in_parallel(name_servers, partial(session.route, group))
+    if all(route is None or any(each.perm & PERM_WRITE for each in route.queueDatas) for route in routes):
         return []
     response = await session.request(leader, RequestCode.GET_TOPIC_CONFIG, {"topic": group})
     if not TopicConfig.from_json(response.body).perm & PERM_WRITE:  # it is drained

@@ -6,14 +6,13 @@ Each step first looks at the cluster and does only what is missing, so an interr
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 import anyio
 
 from trimq.admin.replica_groups import LAG_BYTES, BrokerAdmin, GroupReport, own_status
-from trimq.admin.session import ChangeFailed, in_parallel, leader_of
+from trimq.admin.session import ChangeFailed, leader_of
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.wire.body.group import ReplicaStatus
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -78,14 +77,11 @@ class Machines:
         """Wait until the name server in use lists every replica group that another does. It may have just started."""
         session, known, led = self._admin.session, set[str](), dict[str, int]()
 
-        async def ask(address: str) -> None:
+        for address, table in (await session.cluster_at_each()).items():
             led[address] = -1
-            with suppress(TrimqError):
-                groups = (await session.cluster_at(address)).brokerAddrTable
-                known.update(groups)
-                led[address] = sum(leader_of(group) is not None for group in groups.values())
-
-        await in_parallel(session.namesrvs, ask)
+            if not isinstance(table, TrimqError):
+                known.update(table.brokerAddrTable)
+                led[address] = sum(leader_of(group) is not None for group in table.brokerAddrTable.values())
         session.avoid(address for address, count in led.items() if count < max(led.values()))  # it may be cut off
         deadline = anyio.current_time() + SETTLE_S
         while lacking := ", ".join(sorted(known.difference((await session.cluster()).brokerAddrTable))):

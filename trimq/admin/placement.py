@@ -464,13 +464,14 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
 async def _tables(session: Session, *, of_all: bool = True) -> dict[str, ClusterInfo]:
     """Return each name server's view of the cluster. Unless `of_all` is false, every one must respond."""
     tables = {}
-    for address in session.namesrvs:
-        try:
-            tables[address] = await session.cluster_at(address)
-        except Disconnected as error:
-            if of_all:
-                advice = "start it, or leave it out of NAMESRV_ADDR if its process is not running"
-                raise NoRoute(f"name server {address} must take part: {error.message}", advice=advice) from error
+    for address, table in (await session.cluster_at_each()).items():
+        if isinstance(table, ClusterInfo):
+            tables[address] = table
+        elif not isinstance(table, Disconnected):
+            raise table
+        elif of_all:
+            advice = "start it, or leave it out of NAMESRV_ADDR if its process is not running"
+            raise NoRoute(f"name server {address} must take part: {table.message}", advice=advice) from table
     return tables
 
 

@@ -299,6 +299,17 @@ class Session:
         ext = ClusterInfoHeader(missing=True).to_ext()
         return ClusterInfo.from_json((await self.request(address, RequestCode.GET_BROKER_CLUSTER_INFO, ext)).body)
 
+    async def cluster_at_each(self) -> dict[str, ClusterInfo | TrimqError]:
+        """Return each name server's `cluster_at`, or the error of that request."""
+
+        async def ask(address: str) -> ClusterInfo | TrimqError:
+            try:
+                return await self.cluster_at(address)
+            except TrimqError as error:
+                return error
+
+        return dict(zip(self.namesrvs, await in_parallel(self.namesrvs, ask), strict=True))
+
     async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
         """Return all replica groups and their addresses. Raises `NoRoute` if the named cluster does not exist.
 
