@@ -84,6 +84,7 @@ from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
+from trimq.tasks.schedule import TaskSchedule
 from trimq.tasks.task import Definition, RelayedJobs
 
 if TYPE_CHECKING:
@@ -451,6 +452,10 @@ class App:
             steps: list[_SetupStep] = [worker.set_up for worker in workers.values()]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(steps))
+            background = await stack.enter_async_context(open_background())
+            for schedule in (TaskSchedule(task.settings, client) for task in self._tasks):
+                await schedule.set_up()
+                background.start_soon(schedule.keep)
             handlers = {
                 name: (self._dispatcher(group, readers[name], run, workers), group.concurrency)
                 for name, group in self._groups.items()
@@ -507,6 +512,8 @@ class App:
 
         async def run(consumer: PopConsumer | PushConsumer, done: anyio.Event) -> None:
             handler, concurrency = handlers[consumer.group]
+            if isinstance(consumer, PopConsumer):
+                consumer._outstanding.is_supervised = True
             try:
                 await consumer.run(handler, concurrency=concurrency)
                 if isinstance(consumer, PushConsumer):  # its queues must not wait for the jobs of other groups

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -227,18 +228,43 @@ async def test_delays_and_priorities(cluster, mq):
 @in_cluster()
 async def test_a_cron_task_runs_once_for_all_workers_until_its_schedule_is_removed(cluster, mq):
     runs = []
-
-    def service(**options):
-        app = App(cluster.connect)
-        app.task(topic="report", **options)(lambda: runs.append(trio.current_time()))
-        return app
-
-    async with service(cron="* * * * *").open(), service(cron="* * * * *").open():
+    async with reporting(cluster, runs, cron="* * * * *").open(), reporting(cluster, runs, cron="* * * * *").open():
         await trio.sleep(180)
     assert len(runs) == 3
-    async with service().open():
+    async with reporting(cluster, runs).open():
         await trio.sleep(120)
     assert len(runs) == 3
+
+
+def reporting(cluster, runs=(), **options):
+    app = App(cluster.connect)
+    app.task(topic="report", **options)(lambda: runs.append(1))
+    return app
+
+
+@in_cluster(groups=1)
+async def test_the_schedule_is_that_of_the_version_that_keeps_running(cluster, mq):
+    for old, new in pairwise([None, "0 3 * * *", "0 4 * * *", None]):
+        old_app, new_app = (reporting(cluster, **{"cron": cron} if cron else {}) for cron in (old, new))
+        async with new_app.open():
+            async with old_app.open():  # it is restarted during the deployment
+                pass
+            await trio.sleep(61)
+            assert [each.cron for each in await mq.admin.schedules("report")] == [new] * bool(new)
+
+
+@in_cluster()
+async def test_a_worker_makes_no_second_schedule_while_the_first_is_down(cluster, mq):
+    app = reporting(cluster, cron="0 3 * * *")
+    async with app.open():
+        (first,) = await mq.admin.schedules("report")
+    await restart_with(cluster.sim, *{"broker-a", "broker-b"} - {first.group})
+    await trio.sleep(5)
+    async with app.open():
+        await restart_with(cluster.sim, "broker-a", "broker-b")
+        await trio.sleep(1)
+    await trio.sleep(5)
+    assert await mq.admin.schedules("report") == [first]
 
 
 @in_cluster()
@@ -606,7 +632,7 @@ async def test_a_worker_at_its_limit_stays_until_its_acknowledgement_is_confirme
             await once.send()
             await trio.sleep(1)
             await cluster.sim.nodes[0].kill()
-            with trio.move_on_after(10) as outage:
+            with trio.move_on_after(40) as outage:  # longer than the timeout of a request
                 await reporter.run()
             assert outage.cancelled_caught
             await cluster.sim.heal()

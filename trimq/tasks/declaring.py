@@ -14,15 +14,15 @@ from trimq.client.client import Client
 from trimq.client.model import Received, Start
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.pop_lease import owner_of
-from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
+from trimq.errors import BadRequest, BrokerError, TrimqError
 from trimq.logs import library_log
 from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
 from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
+from trimq.tasks.schedule import SCHEDULE
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 from trimq.wire.codes import RequestCode
-from trimq.wire.reasons import Reason
 
 __all__ = ["TaskDecorator", "TaskOptions", "TaskWorker", "settings_of"]
 
@@ -33,8 +33,6 @@ R = TypeVar("R")
 
 PRIORITIES_MAX: Final = 64
 REPORT_AGAIN: Final = timedelta(seconds=10)
-SCHEDULE: Final = "task"
-"""The name of a task's cron schedule."""
 
 
 class TaskOptions(TypedDict, total=False):
@@ -120,7 +118,7 @@ class TaskWorker:
             yield "use", task.settings.results_group
 
     async def set_up(self) -> bool:
-        """Set up the task's topics and schedule. Return False if that must be repeated. Raises `TrimqError`."""
+        """Set up the task's topics. Return False if that must be repeated. Raises `TrimqError`."""
         task = self._task
         if task.settings.cron is not None and task.arguments.required:
             missing = task.arguments.required[0]
@@ -129,14 +127,6 @@ class TaskWorker:
         if task.has_results:
             await task.results_topic_in(self._client).declare()
             await self._require_right_to_send(task.settings.results_topic)
-        try:
-            await self._set_schedule()
-        except TrimqError as error:
-            if error.reason in (Reason.DISK_FULL, Reason.READ_ONLY):  # it must start, since only it can free the disk
-                log.warning("cannot set a task's schedule, will retry", extra={"task": task.name, "error": error})
-            elif not isinstance(error, NoRoute | Disconnected):
-                raise
-            return False
         return is_complete
 
     async def _require_right_to_send(self, topic: str) -> None:
@@ -145,15 +135,6 @@ class TaskWorker:
         for group in [group for group in route.groups if group.leader is not None][: session.logged_in]:
             with suppress(BrokerError):
                 await session.request(group.name, RequestCode.DELETE_SCHEDULE, {"topic": topic, "name": SCHEDULE})
-
-    async def _set_schedule(self) -> None:
-        settings = self._task.settings
-        if settings.cron is not None:
-            await self._client.repeat(settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone)
-            return
-        with suppress(Denied, BrokerError):  # a worker need not have the right to send, nor a broker have schedules
-            if await self._client.admin.cancel_schedule(settings.topic, SCHEDULE):
-                log.warning("cancelled the schedule of a task that no longer has one", extra={"task": self._task.name})
 
     async def store_result(self, job: Received, result: object) -> None:
         if WANTS_RESULT not in job.properties or not self._task.has_results:
