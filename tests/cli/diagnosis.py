@@ -95,6 +95,14 @@ def fault(name, cause, alerts, minutes=3, **settings):
     return add
 
 
+async def _avoid_until_healed(p: Patient) -> None:
+    await p.follow("machine maintenance n0")
+    await trio.sleep(60)
+    assert p.site.a.leader().name != "n0"
+    p.disk(0).heal()
+    await p.site.succeed("machine maintenance n0 --end")
+
+
 @fault("a node crashes", "n0 of broker-a is not responding", DOWN)
 async def _(p):
     await p.nodes[0].kill()
@@ -214,9 +222,9 @@ async def _(p):
     p.disk(0).fail("pread")
     p.site.a.nursery.start_soon(consume)
     yield
-    await p.follow("broker transfer broker-a")
-    p.disk(0).heal()
-    await trio.sleep(120)  # the alert looks back that far
+    await _avoid_until_healed(p)
+    await trio.sleep(720)  # so that the restart and the maintenance are not four elections in 15 minutes
+    await p.site.succeed("group delete reader --yes")
 
 
 @fault("a write permission is wiped", "broker-a gets no sends", set())
@@ -267,8 +275,7 @@ async def _(p):
     p.disk(0).stall("sync", 0.3)
     p.site.a.nursery.start_soon(load)
     yield
-    await p.follow("broker transfer broker-a")
-    p.disk(0).heal()
+    await _avoid_until_healed(p)
     await trio.sleep(300)  # the alert looks back that far
 
 

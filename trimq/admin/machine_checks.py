@@ -49,6 +49,10 @@ class Machine:
     host: str = ""
     """The name or address at which clients reach it."""
 
+    @property
+    def node(self) -> str:
+        return self.name.removesuffix(f" ({self.group})")
+
 
 async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
     async def invoke(place: tuple[str, str, str]) -> Machine | Finding:
@@ -107,7 +111,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             yield Finding(
                 f"the disk of {machine.name} cannot be read",
                 "consumers have failed to read from it in the last minute",
-                f"check that disk; meanwhile, move leadership with trimq broker transfer {machine.group}",
+                f"check that disk; meanwhile, keep leadership off it with trimq machine maintenance {machine.node}",
             )
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
@@ -130,8 +134,8 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             yield Finding(
                 f"the disk of {machine.name} is slow",
                 f"median write latency exceeded {SLOW_MS} ms in the last minute",
-                "run iostat -x 1 on that machine; meanwhile, move leadership with trimq broker transfer "
-                f"{machine.group}",
+                "run iostat -x 1 on that machine; meanwhile, keep leadership off it with trimq machine maintenance "
+                f"{machine.node}",
             )
         if float(machine.figures.get("commitLogDiskRatio", 0)) > FULL:
             yield _full_disk(machine.name, machine.figures)
