@@ -1,7 +1,6 @@
 """A message that kills its consumer becomes a dead letter, and its neighbours do not."""
 
 from collections import Counter
-from contextlib import AsyncExitStack
 from datetime import timedelta
 from math import inf
 
@@ -10,7 +9,7 @@ import trio
 
 from tests.client.helpers.jobs import ADMIN
 from tests.client.helpers.workers import Worker, Workers, fill
-from trimq import Message, PopConsumer, Queue, Received, RetryPolicy, Start, Suspend
+from trimq import Message, PopConsumer, Queue, Received, RetryPolicy, Suspend
 from trimq.client.lease import Lease
 from trimq.sim import SimSettings, Simulation, run_simulation, simulate
 
@@ -83,43 +82,6 @@ async def test_a_backlog_runs_concurrently_after_ordinary_kills(sim: Simulation,
     assert {attempt for _, attempt in finished} == {1}
     alone = sum(not others for others in beside.values())
     assert alone <= (0 if kills == 1 else 80)
-
-
-@pytest.mark.parametrize(("poison_attempts", "other_attempts"), [(1, 1), (3, 1), (1, 2)])
-@one_node
-async def test_nor_does_a_poison_message_bury_those_of_another_consumer(sim, poison_attempts, other_attempts) -> None:
-    finished = []
-
-    async def live(number: int) -> None:
-        host, client = sim.worker(number)
-
-        async def crash(message: Received) -> None:
-            await trio.sleep(1)
-            sim.net.kill(host, dark=False)
-            life.cancel()
-
-        async def work(message: Received) -> None:
-            await trio.sleep(3)
-            finished.append(message.text)
-
-        with trio.move_on_after(20) as life:
-            async with client as mq, AsyncExitStack() as stack:
-                consumers = {
-                    handler: await stack.enter_async_context(mq.pop(name, group=name, start=Start.FIRST, invisible=6))
-                    for name, handler in (("poison", crash), ("g", work))
-                }
-                async with trio.open_nursery() as nursery:
-                    for handler, consumer in consumers.items():
-                        nursery.start_soon(consumer.run, handler)
-
-    async with sim.client() as mq:
-        for name, attempts in ("poison", poison_attempts), ("g", other_attempts):
-            await mq.send(name, name)
-            await mq.admin.set_retry_policy(name, RetryPolicy(max_attempts=attempts))
-        for number in range(1, poison_attempts + 3):
-            await live(number)
-            await trio.sleep(10)
-        assert (finished, await dead_letters(mq)) == (["g"], [])
 
 
 @simulate(seeds=1, settings=SimSettings(nodes=1))

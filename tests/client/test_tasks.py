@@ -253,6 +253,24 @@ async def test_the_schedule_is_that_of_the_version_that_keeps_running(cluster, m
             assert [each.cron for each in await mq.admin.schedules("report")] == [new] * bool(new)
 
 
+@in_cluster(groups=1)
+async def test_the_schedule_of_a_withdrawn_version_ends_with_its_first_job(cluster, mq):
+    runs = []
+    async with reporting(cluster, runs).open():
+        async with reporting(cluster, runs, cron="* * * * *").open():
+            pass
+        await trio.sleep(200)
+    assert (runs, await mq.admin.schedules("report")) == ([1], [])
+
+
+@in_cluster(groups=1)
+async def test_a_schedule_returns_after_its_topic_is_deleted(cluster, mq):
+    async with reporting(cluster, cron="0 3 * * *").open():
+        await mq.admin.delete_topic("report")
+        await trio.sleep(65)
+    assert len(await mq.admin.schedules("report")) == 1
+
+
 @in_cluster()
 async def test_a_worker_makes_no_second_schedule_while_the_first_is_down(cluster, mq):
     app = reporting(cluster, cron="0 3 * * *")
@@ -476,7 +494,7 @@ async def test_a_worker_with_a_schedule_starts_on_a_full_disk_and_sets_it_later(
 
 
 @in_cluster()
-async def test_a_restart_moves_the_schedule_of_a_drained_group_whose_dead_letters_stay(cluster, mq):
+async def test_a_worker_moves_the_schedule_of_a_drained_group_whose_dead_letters_stay(cluster, mq):
     app, ticks = App(cluster.connect), []
 
     @app.task(cron="*/10 * * * * *", retry=QUICK)
@@ -489,11 +507,10 @@ async def test_a_restart_moves_the_schedule_of_a_drained_group_whose_dead_letter
             await tick.send(True)
         await trio.sleep(5)
         (before,) = await mq.admin.schedules("tick")
-        drained = await mq.admin.drain_replica_group(before.group, wait_s=60)
-    assert any("declare it again" in line for line in drained.left)
-    ticks.clear()
-    async with app.open():
-        await trio.sleep(20)
+        drained = await mq.admin.drain_replica_group(before.group, wait_s=30)
+        assert any("declare it again" in line for line in drained.left)
+        ticks.clear()
+        await trio.sleep(45)
     assert len(ticks) >= 2
     assert [each.group != before.group for each in await mq.admin.schedules("tick")] == [True]
     assert any("dead letters not redriven" in line for line in drained.left), drained.left

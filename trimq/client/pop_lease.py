@@ -84,18 +84,6 @@ class ReceivedBatch:
         return rest[::-1], unclear
 
 
-class _StartedSuspects(dict["Outstanding", "PopLease"]):
-    """The suspect that each consumer of one client has started last. A crash would count against all that still run."""
-
-    def __init__(self, _: Instance) -> None:
-        super().__init__()
-
-    def excludes(self, suspect: PopLease) -> bool:
-        """Return whether a suspect must wait, because its attempt or that of a running one is the last."""
-        running = [lease for consumer, lease in self.items() if lease is consumer.suspects.running]
-        return any(lease is not suspect and (lease.is_last or suspect.is_last) for lease in running)
-
-
 class Outstanding(Leases):
     """The unfinished messages of one pop consumer."""
 
@@ -124,7 +112,6 @@ class Outstanding(Leases):
         """For each call of `run`, the tasks that report outcomes."""
         self.is_supervised = False
         """Whether its owner cancels `run` some time after `stop`, so that outcomes can be repeated until then."""
-        self._started = instance.feature(_StartedSuspects)
         self._extending = 0
         """The number of tasks that extend the leases of messages in handlers."""
         self._batches: dict[tuple[str, str, int], deque[Received]] = {}
@@ -288,10 +275,8 @@ class Outstanding(Leases):
         try:
             if await self.note_last_attempt(message):
                 self.alone = lease
-            with anyio.move_on_after(ALONE_WAIT_S):
-                await self._wait_for_other_handlers(lease)
-            if self._may_start(lease):
-                self._started[self] = lease
+                with anyio.move_on_after(ALONE_WAIT_S):
+                    await self._wait_for_other_handlers(lease)
         except anyio.get_cancelled_exc_class():
             self.put_back([message])
             raise
@@ -309,10 +294,8 @@ class Outstanding(Leases):
         return lease.is_last
 
     async def _wait_for_other_handlers(self, suspect: PopLease) -> None:
-        def is_busy() -> bool:
-            return any(lease is not suspect and not lease.is_reporting for lease in self.in_process.held)
-
-        while self._may_start(suspect) and ((suspect.is_last and is_busy()) or self._started.excludes(suspect)):
+        held = self.in_process.held
+        while self._may_start(suspect) and any(lease is not suspect and not lease.is_reporting for lease in held):
             if not self.has_time(suspect):
                 await suspect.prolong()
             await anyio.sleep(0.05)
@@ -427,7 +410,6 @@ class Outstanding(Leases):
     async def close(self) -> None:
         """Release the unseen messages and those that `run` has cancelled. The others time out as attempts."""
         self.withdraw()
-        self._started.pop(self, None)
         batches = [batch.unstarted() for batch in self._received]
         not_reached = [message for rest, _ in batches for message in rest]
         unclear = [lease for _, some in batches for lease in map(owner_of, some) if lease.can_become_suspect]

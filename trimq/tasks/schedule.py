@@ -1,7 +1,7 @@
 """Keeps the cron schedule on the brokers as a task declares it.
 
-During a deployment, old and new workers disagree, and either may start last. So each goes on checking, and the version
-that keeps running prevails.
+During a deployment, old and new workers disagree, and either may start last. So each repeats its declaration, and the
+version that keeps running prevails. A version without a schedule does that only once it has met one.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from typing import Final
 import anyio
 
 from trimq.client.client import Client
+from trimq.client.model import Received
 from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
-from trimq.tasks.task import TaskSettings
+from trimq.tasks.task import Definition
 from trimq.wire.reasons import Reason
 
 __all__ = ["SCHEDULE", "TaskSchedule"]
@@ -24,19 +25,21 @@ log = library_log(__name__)
 SCHEDULE: Final = "task"
 """The name of a task's cron schedule."""
 RETRY_S: Final = 5.0
-CHECK_S: Final = 60.0
+REPEAT_S: Final = 60.0
 
 
 class TaskSchedule:
     """The schedule of one task, or its lack of one, in one worker."""
 
-    def __init__(self, settings: TaskSettings, client: Client) -> None:
-        self._settings = settings
+    def __init__(self, task: Definition, client: Client) -> None:
+        self._settings = task.settings
+        self._topic = task.topic_in(client)
         self._client = client
-        self._stored: list[tuple[str, str]] | None = None
-        """The expression and zone in the brokers' spelling, once this worker has declared them."""
-        self._is_scheduled = settings.cron is not None
-        """Whether some version of the task has a schedule."""
+        self._is_declared = False
+        self._in_use = anyio.Event()
+        """Set if some version of the task has a schedule."""
+        if task.settings.cron is not None:
+            self._in_use.set()
 
     async def set_up(self) -> None:
         """Raise `TrimqError` if it is refused for good. A worker must start in an outage, or to free a full disk."""
@@ -48,37 +51,42 @@ class TaskSchedule:
                 raise
             self._warn(error)
 
+    def note(self, job: Received) -> None:
+        if job.all_properties.get("SCHEDULE") == SCHEDULE:
+            self._in_use.set()
+
     async def keep(self) -> None:
-        """Repeat a setup that has failed, and undo the changes of other versions."""
-        while self._stored is None or self._is_scheduled:
-            await anyio.sleep(RETRY_S if self._stored is None else CHECK_S)
+        """Repeat the declaration until cancelled."""
+        while True:
+            if self._is_declared and not self._in_use.is_set():
+                await self._in_use.wait()
+            else:
+                await anyio.sleep(REPEAT_S if self._is_declared else RETRY_S)
             try:
-                if self._stored is None or await self._on_brokers() != self._stored:
-                    await self._declare()
+                await self._declare()
             except TrimqError as error:
-                if not isinstance(error, NoRoute | Disconnected):
-                    self._warn(error)
+                self._warn(error)
 
     def _warn(self, error: TrimqError) -> None:
-        if self._is_scheduled:
-            log.warning(
-                "cannot set a task's schedule, will retry", extra={"topic": self._settings.topic, "error": error}
-            )
-
-    async def _on_brokers(self) -> list[tuple[str, str]]:
-        found = await self._client.admin.schedules(self._settings.topic)
-        return [(each.cron, each.zone) for each in found if each.name == SCHEDULE]
+        if self._in_use.is_set():
+            facts = {"topic": self._settings.topic, "error": error}
+            log.warning("cannot set a task's schedule, will retry", extra=facts)
 
     async def _declare(self) -> None:
-        settings, client = self._settings, self._client
+        settings, client, namesrv = self._settings, self._client, self._client.instance.namesrv
         if settings.cron is not None:
-            await client.instance.namesrv.require_all(settings.topic)  # one that is down may have the schedule
-            stored = await client.repeat(settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone)
-            self._stored = [(stored.cron, stored.zone)]
-            return
-        with suppress(Denied, BrokerError):  # a worker need not have the right to send, nor a broker have schedules
-            if await client.admin.cancel_schedule(settings.topic, SCHEDULE):
-                self._is_scheduled = True
-                log.warning("cancelled the schedule of a task that no longer has one", extra={"topic": settings.topic})
-            await client.instance.namesrv.require_all(settings.topic)
-        self._stored = []
+            await namesrv.require_all(settings.topic)  # one that is down may have the schedule
+            if await namesrv.route(settings.topic) is None:
+                await self._topic.declare()
+            await client.repeat(settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone)
+        else:
+            with suppress(Denied, BrokerError):  # it need not have the right to send, nor a broker have schedules
+                await self._cancel()
+        self._is_declared = True
+
+    async def _cancel(self) -> None:
+        topic = self._settings.topic
+        if await self._client.admin.cancel_schedule(topic, SCHEDULE):
+            self._in_use.set()
+            log.warning("cancelled the schedule of a task that no longer has one", extra={"topic": topic})
+        await self._client.instance.namesrv.require_all(topic)
