@@ -2,7 +2,7 @@
 
 It is the wall clock, except that a leap forward is not believed for a day, because a deletion cannot be undone. A leap
 shows against the monotonic clock, or at a start against the time that the store last saved. A long outage looks the
-same as a leap, and so postpones deletions too. The day does not pass while the other replicas' clocks disagree.
+same as a leap, and so postpones deletions too. The day passes only while the other replicas' clocks agree.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from statistics import median_low
 from typing import Final, NamedTuple
 
 from broker.store.fs import FileSystem, read_whole, write_whole
@@ -83,13 +82,18 @@ class AgeClock:
         """Let a store without a saved time count nothing as old until `compare`: its log may have a leap in it."""
         self.awaits_comparison = self._saved is None
 
-    def compare(self, others: Sequence[Reading]) -> None:
-        """Take on the other replicas' doubt if this store is new, and renew its own while their clocks are behind."""
-        own = self.read()
-        if self.awaits_comparison:
-            self._believed_ms = min(own.believed_ms, median_low(each.believed_ms for each in (own, *others)))
-            self.awaits_comparison = False
-        if own.wall_ms - median_low(each.wall_ms for each in (own, *others)) > LEAP_MS:
+    def compare(self, members: Sequence[Reading | None], *, is_log_behind: bool = False) -> None:
+        """Take account of the other members' clocks. None stands for one that is silent.
+
+        The earliest time holds for a new store, and while new messages look old. A leap's day begins again unless a
+        majority confirms it.
+        """
+        own, others = self.read(), [each for each in members if each is not None]
+        if self.awaits_comparison or is_log_behind:
+            self._believed_ms = min(each.believed_ms for each in (own, *others))
+        self.awaits_comparison &= bool(members) and not others
+        agreeing = sum(own.wall_ms - each.wall_ms <= LEAP_MS for each in others)
+        if 2 * (1 + agreeing) <= 1 + len(members) or (is_log_behind and agreeing < len(others)):
             self._leaps = [(size_ms, 0) for size_ms, _ in self._leaps]
 
     async def save(self, fs: FileSystem) -> None:

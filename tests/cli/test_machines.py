@@ -339,6 +339,17 @@ async def test_leadership_is_not_transferred_to_a_node_that_has_just_stopped(mon
         await trio.sleep(0.1)
         await site.succeed("broker transfer broker-a")
         assert site.a.leader().name == "n2"
+        await trio.sleep(2)  # the name server of that machine has lost its connections
+
+
+async def test_a_new_machine_joins_all_groups_by_either_advice(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        site.a.groups, both = 1, site.a.groups
+        await start_another(site)
+        site.a.groups = both
+        await trio.sleep(5)
+        await site.succeed("machine replace n3")
+        assert await voters(site) == ["n0", "n1", "n2", "n3"]
 
 
 async def test_a_preferred_leader_that_has_left_is_dropped_from_the_files(monkeypatch, autojump_clock, tmp_path):

@@ -204,6 +204,18 @@ async def test_nor_does_a_new_store_whose_log_has_the_leap_in_it(clocks, mq):
 
 
 @with_clocks
+async def test_a_clock_that_is_behind_shortens_no_retention(clocks, mq):
+    await mq.admin.set_retention("jobs", age="30s")
+    await clocks.set(-3_600_000)
+    await trio.sleep(40)
+    await mq.send("jobs", "x")
+    await clocks.set(0)
+    await clocks.fail_over()
+    await trio.sleep(22)
+    assert (await mq.admin.topic_queues("jobs"))[0].messages == 1
+
+
+@with_clocks
 async def test_a_leap_expires_no_lite_topic(clocks, mq):
     await mq.admin.create_topic("chat", queues=1, lite=True)
     await clocks.cluster.command("admin", "updateTopic", "-t", "chat", "-a", "+lite.topic.expiration=1440")

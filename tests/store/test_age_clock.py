@@ -85,12 +85,15 @@ async def test_a_new_store_counts_nothing_as_old_until_it_has_the_others_doubt()
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize(("agreeing", "is_believed"), [(0, False), (1, True), (2, True)])
-async def test_a_leap_is_believed_only_with_a_majority(agreeing, is_believed):
+@pytest.mark.parametrize(
+    ("errors", "is_believed"),
+    [((0, 0), False), ((None, None), False), ((100, 0), True), ((100, None), True), ((), True)],
+)
+async def test_a_leap_is_believed_only_with_a_majority(errors, is_believed):
     machine = Machine()
     clock = await machine.start()
     machine.error_ms = 100 * HOUR_MS
     for _ in range(50):
-        clock.compare([Reading(machine.true_ms + machine.error_ms * (n < agreeing), machine.true_ms) for n in (0, 1)])
+        clock.compare([None if hours is None else Reading(machine.true_ms + hours * HOUR_MS, 0) for hours in errors])
         machine.true_ms += HOUR_MS
     assert (clock.doubt_ms() == 0) == is_believed

@@ -48,15 +48,14 @@ class Machine:
     """How far the machine's clock is ahead of the local clock."""
     host: str = ""
     """The name or address at which clients reach it."""
-
-    @property
-    def node(self) -> str:
-        return self.name.removesuffix(f" ({self.group})")
+    hand_over: str = ""
+    """The command that takes leadership off it for good, if it leads and the others can do without it."""
 
 
 async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
-    async def invoke(place: tuple[str, str, str]) -> Machine | Finding:
-        group, node, address = place
+    async def invoke(place: tuple[GroupReport, str, str]) -> Machine | Finding:
+        report, node, address = place
+        group = report.name
         started_ms = clock.wall_ms()
         try:
             response = await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)
@@ -65,10 +64,17 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
         figures = KVTable.from_json(response.body).table
         here_ms = (started_ms + clock.wall_ms()) // 2
         ahead_ms = int(figures.get("clockMs", here_ms)) - here_ms
-        return Machine(f"{node} ({group})", group, figures, ahead_ms, address.rpartition(":")[0].strip("[]"))
+        return Machine(
+            f"{node} ({group})",
+            group,
+            figures,
+            ahead_ms,
+            address.rpartition(":")[0].strip("[]"),
+            _hand_over(report, node),
+        )
 
     places = [
-        (group.name, node, replica.addr)
+        (group, node, replica.addr)
         for group in groups
         for node, replica in sorted((group.replicas or {}).items())
         if replica.pid and replica.addr and not (replica.is_empty and group.has_data)
@@ -76,6 +82,12 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
     results = await in_parallel(places, invoke)
     machines = [each for each in results if isinstance(each, Machine)]
     return [*(each for each in results if isinstance(each, Finding)), *of_machines(machines)]
+
+
+def _hand_over(group: GroupReport, node: str) -> str:
+    up = [name for name, replica in (group.replicas or {}).items() if replica.pid and name in group.voters]
+    can_leave = group.strategy == "raft" and not group.maintenance and len(up) - 1 > len(group.voters) // 2
+    return f"trimq machine maintenance {node}" if can_leave and group.leader == node else ""
 
 
 def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
@@ -111,7 +123,9 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             yield Finding(
                 f"the disk of {machine.name} cannot be read",
                 "consumers have failed to read from it in the last minute",
-                f"check that disk; meanwhile, keep leadership off it with trimq machine maintenance {machine.node}",
+                f"check that disk; meanwhile, keep leadership off it with {machine.hand_over}"
+                if machine.hand_over
+                else "check that disk",
             )
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
@@ -134,8 +148,9 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             yield Finding(
                 f"the disk of {machine.name} is slow",
                 f"median write latency exceeded {SLOW_MS} ms in the last minute",
-                "run iostat -x 1 on that machine; meanwhile, keep leadership off it with trimq machine maintenance "
-                f"{machine.node}",
+                f"run iostat -x 1 on that machine; meanwhile, keep leadership off it with {machine.hand_over}"
+                if machine.hand_over
+                else "run iostat -x 1 on that machine",
             )
         if float(machine.figures.get("commitLogDiskRatio", 0)) > FULL:
             yield _full_disk(machine.name, machine.figures)

@@ -18,7 +18,7 @@ from trimq.wire.body.group import ReplicaStatus
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
 
-__all__ = ["VOTERS_MIN", "Machine", "Machines"]
+__all__ = ["VOTERS_MIN", "Machine", "Machines", "groups_on_all"]
 
 POLL_S: Final = 0.5
 PROGRESS_S: Final = 5.0
@@ -153,6 +153,7 @@ class Machines:
         """Wait for a machine that has lost stores to start, and make it a voter of its replica groups again.
 
         These include the groups that an interrupted call has removed it from, where its empty replica is waiting.
+        One that is a member of none also joins those that all machines have.
         """
         machine, places = await self.find(name), dict[str, str]()
         if machine is not None:
@@ -163,10 +164,11 @@ class Machines:
                 f"{name} is not a machine of this cluster",
                 advice="see trimq machine list; if its replacement was interrupted, start its node first",
             )
+        groups = {*places, *(groups_on_all(await self.all()) if machine is None else ())}
         self._report(f"waiting for {machine or name}")
         addresses = [*filter(None, places.values())]
         address = await self.wait_for_start(*sorted(addresses, key=_port_of))
-        await self.join(address, list(places))
+        await self.join(address, sorted(groups))
 
     async def _waiting(self, *names: str) -> dict[str, str]:
         """Return the addresses of a machine's empty replicas that are not members, by replica group.
@@ -353,6 +355,10 @@ class Machines:
                 self._report(f"{name}: {reason}")
                 report_at += PROGRESS_S
             await anyio.sleep(POLL_S)
+
+
+def groups_on_all(machines: Sequence[Machine]) -> set[str]:
+    return set.intersection(*({group.name for group in machine.groups} for machine in machines))
 
 
 def _host_of(replica: ReplicaStatus) -> str:

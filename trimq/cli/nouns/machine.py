@@ -79,15 +79,19 @@ class _Change:
 
     async def shared_groups(self, but: Sequence[str]) -> list[str]:
         """Return the replica groups that are on all machines, except perhaps these hosts, or that lack voters."""
-        from trimq.admin.machines import VOTERS_MIN
+        from trimq.admin.machines import VOTERS_MIN, groups_on_all
 
         machines = await self.machines.all()
         others = [machine for machine in machines if machine.host not in but] or machines
-        if not (shared := set.intersection(*({group.name for group in machine.groups} for machine in others))):
+        if not (shared := groups_on_all(others)):
             raise BadRequest("no replica group is on all machines: use trimq broker add-replica for each one")
         # A recovery leaves a group with one voter, and the others may have grown again since.
         groups = [group for machine in others for group in machine.groups]
-        return sorted(shared | {each.name for each in groups if len(each.voters) < VOTERS_MIN <= each.configured})
+        shared |= {each.name for each in groups if len(each.voters) < VOTERS_MIN <= each.configured}
+        for name in sorted({each.name for each in groups} - shared):
+            lacking = " ".join(machine.host for machine in others if not machine.is_in(name))
+            echo(f"{name} is left out, because it is not on {lacking}: to put it on all, add those hosts too")
+        return sorted(shared)
 
     async def existing(self, name: str) -> Machine:
         if (machine := await self.machines.find(name)) is None:
