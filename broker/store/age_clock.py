@@ -132,7 +132,7 @@ class AgeClock:
                 kept.append((size_ms, doubted_ms + passed_ms))
         if gap_ms > LEAP_MS:
             log.warning(
-                "the clock has leapt ahead: for a day, retention does not count that time",
+                "the clock has leapt ahead, or another replica's is behind: for a day, retention ignores that time",
                 extra={"seconds": gap_ms // 1000},
             )
             kept.append((gap_ms, 0))
