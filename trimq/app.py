@@ -532,6 +532,9 @@ class App:
                 with anyio.move_on_after(self._shutdown_timeout, shield=True):
                     for done in idle:
                         await done.wait()
+                for consumer in consumers:
+                    if isinstance(consumer, PopConsumer):
+                        consumer._outstanding.warn_of_unreported_outcomes()
 
     @asynccontextmanager
     async def lifespan(self, _: object = None) -> AsyncIterator[None]:

@@ -222,8 +222,17 @@ def test_a_finished_worker_that_does_not_exit_is_killed(tmp_path: Path, monkeypa
     with worker.process:
         for report in Report(), Report({"g": Jobs(running=1)}, limit="jobs"), Report(limit="jobs"):
             assert worker.poll() is None
-            worker.report.write_bytes(msgspec.json.encode(report))
+            worker.path.write_bytes(msgspec.json.encode(report))
         assert worker.poll()
+
+
+def test_a_worker_whose_report_is_removed_does_not_count_as_starting(tmp_path: Path) -> None:
+    worker = supervisor._Worker([sys.executable, "-c", "pass"], "app", tmp_path / "report.json")
+    with worker.process:
+        worker.path.write_bytes(msgspec.json.encode(Report()))
+        assert worker.report == Report()
+        worker.path.unlink()
+        assert WorkerStatus(1, worker.report, 31).is_stalled
 
 
 def test_a_worker_without_brokers_is_alive_but_not_ready(project: Path) -> None:

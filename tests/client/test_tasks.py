@@ -249,18 +249,19 @@ async def test_the_schedule_is_that_of_the_version_that_keeps_running(cluster, m
         async with new_app.open():
             async with old_app.open():  # it is restarted during the deployment
                 pass
-            await trio.sleep(61)
+            await trio.sleep(61 if new else 190)
             assert [each.cron for each in await mq.admin.schedules("report")] == [new] * bool(new)
 
 
 @in_cluster(groups=1)
-async def test_the_schedule_of_a_withdrawn_version_ends_with_its_first_job(cluster, mq):
+async def test_the_schedule_of_another_version_lasts_as_long_as_that_runs(cluster, mq):
     runs = []
     async with reporting(cluster, runs).open():
         async with reporting(cluster, runs, cron="* * * * *").open():
-            pass
-        await trio.sleep(200)
-    assert (runs, await mq.admin.schedules("report")) == ([1], [])
+            await trio.sleep(360)
+            assert len(runs) == 6
+        await trio.sleep(60 + 190)  # the other worker may have had all its jobs so far
+    assert await mq.admin.schedules("report") == []
 
 
 @in_cluster(groups=1)

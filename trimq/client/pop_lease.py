@@ -407,6 +407,13 @@ class Outstanding(Leases):
             lease: message for lease, message in self._interrupted.items() if lease.is_open and lease.expires > now
         }
 
+    def warn_of_unreported_outcomes(self) -> None:
+        if count := sum(lease.has_outcome and not lease.done for lease in self.in_process.held):
+            log.warning(
+                "stopping before the brokers have confirmed some outcomes, so those messages may be redelivered",
+                extra={"group": self.group, "count": count},
+            )
+
     async def close(self) -> None:
         """Release the unseen messages and those that `run` has cancelled. The others time out as attempts."""
         self.withdraw()

@@ -1,7 +1,7 @@
 """Keeps the cron schedule on the brokers as a task declares it.
 
-During a deployment, old and new workers disagree, and either may start last. So each repeats its declaration, and the
-version that keeps running prevails. A version without a schedule does that only once it has met one.
+During a deployment, old and new workers disagree, and either may start last. So a worker repeats its declaration, each
+time with a new mark. A worker without a schedule cancels it at its start, and later only if the mark stops changing.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ SCHEDULE: Final = "task"
 """The name of a task's cron schedule."""
 RETRY_S: Final = 5.0
 REPEAT_S: Final = 60.0
+ABANDONED_S: Final = 2 * REPEAT_S
+MARK: Final = "declaration"
 
 
 class TaskSchedule:
@@ -36,6 +38,8 @@ class TaskSchedule:
         self._topic = task.topic_in(client)
         self._client = client
         self._is_declared = False
+        self._seen: object = None
+        self._seen_at = 0.0
         self._in_use = anyio.Event()
         """Set if some version of the task has a schedule."""
         if task.settings.cron is not None:
@@ -46,8 +50,7 @@ class TaskSchedule:
         try:
             await self._declare()
         except TrimqError as error:
-            is_outage = isinstance(error, NoRoute | Disconnected)
-            if not is_outage and error.reason not in (Reason.DISK_FULL, Reason.READ_ONLY):
+            if not _is_temporary(error):
                 raise
             self._warn(error)
 
@@ -56,21 +59,24 @@ class TaskSchedule:
             self._in_use.set()
 
     async def keep(self) -> None:
-        """Repeat the declaration until cancelled."""
+        """Repeat the declaration, or watch for an abandoned one, until cancelled."""
+        pause_s = REPEAT_S if self._is_declared else RETRY_S
         while True:
-            if self._is_declared and not self._in_use.is_set():
+            if self._is_declared:
                 await self._in_use.wait()
-            else:
-                await anyio.sleep(REPEAT_S if self._is_declared else RETRY_S)
+            await anyio.sleep(pause_s)
             try:
                 await self._declare()
+                pause_s = REPEAT_S
             except TrimqError as error:
                 self._warn(error)
+                self._seen = None  # the other version may have failed too
+                pause_s = RETRY_S if _is_temporary(error) else REPEAT_S
 
     def _warn(self, error: TrimqError) -> None:
         if self._in_use.is_set():
             facts = {"topic": self._settings.topic, "error": error}
-            log.warning("cannot set a task's schedule, will retry", extra=facts)
+            log.warning("cannot set or cancel a task's schedule, will retry", extra=facts)
 
     async def _declare(self) -> None:
         settings, client, namesrv = self._settings, self._client, self._client.instance.namesrv
@@ -78,15 +84,34 @@ class TaskSchedule:
             await namesrv.require_all(settings.topic)  # one that is down may have the schedule
             if await namesrv.route(settings.topic) is None:
                 await self._topic.declare()
-            await client.repeat(settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone)
-        else:
+            mark = {MARK: f"{client.instance.rng.getrandbits(32):08x}"}
+            await client.repeat(
+                settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone, properties=mark
+            )
+        elif not self._is_declared:
             with suppress(Denied, BrokerError):  # it need not have the right to send, nor a broker have schedules
                 await self._cancel()
+            await namesrv.require_all(settings.topic)
+        elif await self._is_abandoned():
+            await self._cancel()
         self._is_declared = True
+
+    async def _is_abandoned(self) -> bool:
+        from trimq.admin.history import get_schedule  # only a program with tasks loads the admin library
+
+        admin, now = self._client.admin, anyio.current_time()
+        found = [each for each in await admin.schedules(self._settings.topic) if each.name == SCHEDULE]
+        stored = [await get_schedule(admin.session, each) for each in found]
+        if stored != self._seen:
+            self._seen, self._seen_at = stored, now
+        return bool(stored) and now - self._seen_at >= ABANDONED_S
 
     async def _cancel(self) -> None:
         topic = self._settings.topic
         if await self._client.admin.cancel_schedule(topic, SCHEDULE):
             self._in_use.set()
             log.warning("cancelled the schedule of a task that no longer has one", extra={"topic": topic})
-        await self._client.instance.namesrv.require_all(topic)
+
+
+def _is_temporary(error: TrimqError) -> bool:
+    return isinstance(error, NoRoute | Disconnected) or error.reason in (Reason.DISK_FULL, Reason.READ_ONLY)

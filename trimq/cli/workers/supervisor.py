@@ -36,9 +36,10 @@ UNWATCHED: Final = {"__pycache__", "node_modules", "site-packages"}
 
 
 class _Worker:
-    def __init__(self, command: Sequence[str], target: str, report: Path) -> None:
-        self.report = report
-        arguments = [*command, "--supervised", str(report), "--", target]
+    def __init__(self, command: Sequence[str], target: str, path: Path) -> None:
+        self.path = path
+        self._report: Report | None = None
+        arguments = [*command, "--supervised", str(path), "--", target]
         self.process = subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (runs this same program)
         self.is_replaced = False
         """Whether it has reached a limit, and has a successor."""
@@ -46,11 +47,18 @@ class _Worker:
         self._seen = 0, time.monotonic()  # noqa: TID251  (the supervisor has no event loop)
         """The report's modification time, and when that was first noticed. The wall clock may jump."""
 
+    @property
+    def report(self) -> Report | None:
+        """Its last report, even if temporary files have been cleaned up since."""
+        self._report = read_report(self.path) or self._report
+        return self._report
+
     def age_s(self) -> float:
         """Return for how long its report has not changed. Called at every poll."""
         now = time.monotonic()  # noqa: TID251
-        if self.report.exists() and (modified := self.report.stat().st_mtime_ns) != self._seen[0]:
-            self._seen = modified, now
+        with suppress(OSError):
+            if (modified := self.path.stat().st_mtime_ns) != self._seen[0]:
+                self._seen = modified, now
         return now - self._seen[1]
 
     def needs_successor(self, report: Report) -> bool:
@@ -63,7 +71,7 @@ class _Worker:
 
     def poll(self) -> int | None:
         """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
-        report = read_report(self.report) if self.age_s() > EXIT_S else None
+        report = self.report if self.age_s() > EXIT_S else None
         if report is not None and report.is_done and self.process.poll() is None:
             echo(f"trimq: worker {self.process.pid} does not exit, killing it", err=True)
             self.process.kill()
@@ -86,7 +94,7 @@ class Supervisor:
 
     def status(self) -> Status:
         with self._lock:
-            workers = [WorkerStatus(each.process.pid, read_report(each.report), each.age_s()) for each in self._workers]
+            workers = [WorkerStatus(each.process.pid, each.report, each.age_s()) for each in self._workers]
             jobs: dict[str, Jobs] = {}
             for groups in (self._ended, *(worker.report.groups for worker in workers if worker.report is not None)):
                 for name, more in groups.items():
@@ -108,7 +116,7 @@ class Supervisor:
                     self._stop(self._workers)
                     self._start(wanted)
                 for worker in list(self._workers):
-                    code, report = worker.poll(), read_report(worker.report)
+                    code, report = worker.poll(), worker.report
                     if report is not None and not code and worker.needs_successor(report):
                         self._replace(worker.process, report.leaves_for)
                         worker.is_replaced = has_replaced = True
@@ -133,9 +141,10 @@ class Supervisor:
 
     def _limit_overlap(self, most: int) -> None:
         """Suspend the limits while `most` replaced workers have jobs. Those may wait for jobs that others must run."""
-        reports = [read_report(worker.report) for worker in self._workers if worker.is_replaced]
+        reports = [worker.report for worker in self._workers if worker.is_replaced]
         if sum(report is not None and report.is_busy and report.leaves_for != "exit" for report in reports) >= most:
-            self._crowded.touch()
+            with suppress(FileNotFoundError):  # a worker's next report creates the folder again
+                self._crowded.touch()
         else:
             self._crowded.unlink(missing_ok=True)
 
@@ -174,10 +183,10 @@ class Supervisor:
                     worker.process.wait(POLL_S)
             with self._lock:
                 self._workers.remove(worker)
-                for name, jobs in report.groups.items() if (report := read_report(worker.report)) else ():
+                for name, jobs in report.groups.items() if (report := worker.report) else ():
                     jobs.running = 0
                     self._ended.setdefault(name, Jobs()).add(jobs)
-            worker.report.unlink(missing_ok=True)
+            worker.path.unlink(missing_ok=True)
         return not any(worker.process.returncode for worker in workers)
 
 
