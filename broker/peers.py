@@ -97,7 +97,7 @@ class Peers(Component):
                 raise Refused(
                     ResponseCode.SYSTEM_ERROR,
                     f"{node} ({address or 'address unknown'}) is down or runs a version without {brings}: start "
-                    "or upgrade it first",
+                    "or upgrade it first, or let the brokers reach that address",
                 )
         await self._admission.apply([ops.FeatureLevel(level)])
 

@@ -685,7 +685,7 @@ class Wiring:
             )
         )
         add(DiskReserve(config, store, replicator, peers))
-        add(ClockCheck(state, store, peers))
+        add(ClockCheck(store, replicator, peers))
         add(GroupAdmin(state, admission, replicator, clients, access, consuming.members))
         add(
             ProgressAdmin(

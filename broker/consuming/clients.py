@@ -323,14 +323,13 @@ class ClientProcessor(Component):
             group=self._config.broker_name,
             nodeId=self._replicator.node_id,
         )
-        ext = {"features": ",".join((*_HELLO_WORDS, *own.features))}
+        ext = {"features": ",".join((*_HELLO_WORDS, *own.features))} | self._store.ages.read().to_ext()
         if self._store.on_reserve:
             ext["onReserve"] = "true"
         if self._store.log.formed:  # for a replica of the same group that has no account to log in with
             ext["state"] = "led" if self._replicator.leader.leader_id else "formed"
             ext["lineage"] = str(self._store.log.lineage)
             ext["recovered"] = str(self._replicator.identity.recovered)
-            ext |= self._store.ages.read().to_ext()
         return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=own.to_json())
 
     def _evict_unauthorised(self) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from statistics import median_low
 from typing import Final, NamedTuple
 
 from broker.store.fs import FileSystem, read_whole, write_whole
@@ -82,18 +83,17 @@ class AgeClock:
         """Let a store without a saved time count nothing as old until `compare`: its log may have a leap in it."""
         self.awaits_comparison = self._saved is None
 
-    def compare(self, members: Sequence[Reading | None], *, is_log_behind: bool = False) -> None:
-        """Take account of the other members' clocks. None stands for one that is silent.
+    def compare(self, members: Sequence[Reading | None]) -> None:
+        """Let a new store take on the others' doubt. A leap's day begins again unless a majority confirms it.
 
-        The earliest time holds for a new store, and while new messages look old. A leap's day begins again unless a
-        majority confirms it.
+        None stands for a member that is silent.
         """
         own, others = self.read(), [each for each in members if each is not None]
-        if self.awaits_comparison or is_log_behind:
-            self._believed_ms = min(each.believed_ms for each in (own, *others))
-        self.awaits_comparison &= bool(members) and not others
-        agreeing = sum(own.wall_ms - each.wall_ms <= LEAP_MS for each in others)
-        if 2 * (1 + agreeing) <= 1 + len(members) or (is_log_behind and agreeing < len(others)):
+        if self.awaits_comparison and (others or not members):
+            self._believed_ms = min(own.believed_ms, median_low(each.believed_ms for each in (own, *others)))
+            self.awaits_comparison = False
+        agreeing = 1 + sum(own.wall_ms - each.wall_ms <= LEAP_MS for each in others)
+        if 2 * agreeing <= 1 + len(members):
             self._leaps = [(size_ms, 0) for size_ms, _ in self._leaps]
 
     async def save(self, fs: FileSystem) -> None:
@@ -132,7 +132,7 @@ class AgeClock:
                 kept.append((size_ms, doubted_ms + passed_ms))
         if gap_ms > LEAP_MS:
             log.warning(
-                "the clock has leapt ahead, or another replica's is behind: for a day, retention ignores that time",
+                "the clock has leapt ahead: for a day, retention does not count that time",
                 extra={"seconds": gap_ms // 1000},
             )
             kept.append((gap_ms, 0))

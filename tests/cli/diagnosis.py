@@ -128,6 +128,9 @@ async def _(p):
     p.nodes[1].wipe()
     await p.nodes[1].start()
     yield
+    refused = await p.site.run("doctor", login("root", "a-wrong-secret"))
+    assert "could not be checked" in refused.output
+    assert "no leader" not in refused.output
     await p.follow("machine replace n1")
 
 

@@ -15,6 +15,7 @@ from msgspec import structs
 
 from broker.admin.http_status import make_pages
 from broker.config import Peer
+from broker.peers import Peers
 from broker.replication.readiness import why_not_ready
 from broker.stopped_stores import open_stopped
 from namesrv.config import NamesrvConfig
@@ -342,14 +343,26 @@ async def test_leadership_is_not_transferred_to_a_node_that_has_just_stopped(mon
         await trio.sleep(2)  # the name server of that machine has lost its connections
 
 
-async def test_a_new_machine_joins_all_groups_by_either_advice(monkeypatch, autojump_clock, tmp_path):
+async def test_a_new_machine_is_told_of_the_groups_that_it_lacks(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await refusal(site, "machine add 10.0.0.4 --wait 1")
         site.a.groups, both = 1, site.a.groups
         await start_another(site)
         site.a.groups = both
         await trio.sleep(5)
-        await site.succeed("machine replace n3")
+        assert "broker-b is left out: to join it too, run trimq machine add 10.0.0.4" in await site.succeed(
+            "machine replace n3"
+        )
+        await site.succeed("machine add 10.0.0.4")
         assert await voters(site) == ["n0", "n1", "n2", "n3"]
+
+
+async def test_retention_runs_although_the_brokers_cannot_compare_clocks(monkeypatch, autojump_clock, tmp_path, caplog):
+    monkeypatch.setattr(Peers, "others", lambda _: [("n9", "10.0.0.9:10911")])
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await trio.sleep(30)
+        assert all(replica.store.ages.now_ms() for node in site.a.nodes for replica in node.broker.replicas)
+        assert "relies on this clock alone" in caplog.text
 
 
 async def test_a_preferred_leader_that_has_left_is_dropped_from_the_files(monkeypatch, autojump_clock, tmp_path):

@@ -213,6 +213,10 @@ async def test_a_clock_that_is_behind_shortens_no_retention(clocks, mq):
     await clocks.fail_over()
     await trio.sleep(22)
     assert (await mq.admin.topic_queues("jobs"))[0].messages == 1
+    if len(clocks.nodes) == 1:  # otherwise the correction is a leap of all clocks
+        await clocks.sim.nodes[0].kill()
+        await trio.sleep(25)
+        assert (await mq.admin.topic_queues("jobs"))[0].messages == 0
 
 
 @with_clocks

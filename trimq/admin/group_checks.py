@@ -161,7 +161,8 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
         causes.append(f"{len(silent)} of {total} replicas not responding: {', '.join(silent)}")
     if emptied:
         causes.append(f"{len(emptied)} of {total} stores lost: {', '.join(emptied)}")
-    intact = [node for node in group.voters if node not in (*silent, *emptied)]
+    empty = [node for node, replica in (group.replicas or {}).items() if replica.is_empty]
+    intact = [node for node in group.voters if node not in (*silent, *empty)]
     if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
         ends = {node: (each.lastTerm, each.last) for node, each in (group.replicas or {}).items() if node in intact}
         best = [node for node in intact if ends[node] == max(ends.values())]

@@ -55,7 +55,7 @@ class Machine:
 async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
     async def invoke(place: tuple[GroupReport, str, str]) -> Machine | Finding:
         report, node, address = place
-        group = report.name
+        group, host = report.name, _host_of(address)
         started_ms = clock.wall_ms()
         try:
             response = await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)
@@ -69,8 +69,8 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
             group,
             figures,
             ahead_ms,
-            address.rpartition(":")[0].strip("[]"),
-            _hand_over(report, node),
+            host,
+            _hand_over(report, node, host if len(hosts_of[node]) > 1 else node),
         )
 
     places = [
@@ -79,15 +79,22 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
         for node, replica in sorted((group.replicas or {}).items())
         if replica.pid and replica.addr and not (replica.is_empty and group.has_data)
     ]
+    hosts_of: dict[str, set[str]] = {}  # machines of different replica groups may have the same node id
+    for _, node, address in places:
+        hosts_of.setdefault(node, set()).add(_host_of(address))
     results = await in_parallel(places, invoke)
     machines = [each for each in results if isinstance(each, Machine)]
     return [*(each for each in results if isinstance(each, Finding)), *of_machines(machines)]
 
 
-def _hand_over(group: GroupReport, node: str) -> str:
+def _host_of(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
+def _hand_over(group: GroupReport, node: str, name: str) -> str:
     up = [name for name, replica in (group.replicas or {}).items() if replica.pid and name in group.voters]
     can_leave = group.strategy == "raft" and not group.maintenance and len(up) - 1 > len(group.voters) // 2
-    return f"trimq machine maintenance {node}" if can_leave and group.leader == node else ""
+    return f"trimq machine maintenance {quote(name)}" if can_leave and group.leader == node else ""
 
 
 def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:

@@ -64,7 +64,7 @@ class Machines:
         groups, hosts = await self._admin.replica_groups(), dict[str, set[str]]()
         for group in groups:
             if group.replicas is None:
-                raise next(iter(group.errors.values()))
+                raise group.errors[min(group.refusals or group.errors)]
             for node, replica in group.replicas.items():
                 hosts.setdefault(node, set()).add(_host_of(replica))
         return [
@@ -153,9 +153,8 @@ class Machines:
         """Wait for a machine that has lost stores to start, and make it a voter of its replica groups again.
 
         These include the groups that an interrupted call has removed it from, where its empty replica is waiting.
-        One that is a member of none also joins those that all machines have.
         """
-        machine, places = await self.find(name), dict[str, str]()
+        machine, others, places = await self.find(name), await self.all(), dict[str, str]()
         if machine is not None:
             places = {group.name: (group.replicas or {})[machine.node].addr for group in machine.groups}
         names = [name.strip("[]")] if machine is None else [machine.node, machine.host]
@@ -164,11 +163,12 @@ class Machines:
                 f"{name} is not a machine of this cluster",
                 advice="see trimq machine list; if its replacement was interrupted, start its node first",
             )
-        groups = {*places, *(groups_on_all(await self.all()) if machine is None else ())}
         self._report(f"waiting for {machine or name}")
         addresses = [*filter(None, places.values())]
         address = await self.wait_for_start(*sorted(addresses, key=_port_of))
-        await self.join(address, sorted(groups))
+        await self.join(address, list(places))
+        for group in sorted(groups_on_all(others).difference(places)) if machine is None else ():
+            self._report(f"{group} is left out: to join it too, run trimq machine add {address.rpartition(':')[0]}")
 
     async def _waiting(self, *names: str) -> dict[str, str]:
         """Return the addresses of a machine's empty replicas that are not members, by replica group.

@@ -511,8 +511,10 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     rivals = set(broker.rivalAddrs or ()).difference(members, addresses)
     reported += filter(None, await in_parallel(sorted(members | rivals), invoke))
     errors = {addr: error for addr, error in sorted(errors.items()) if addr not in rivals}
-    if not reported:
-        return GroupReport(broker.brokerName, broker.cluster, addresses, errors=errors)
+    unknown = GroupReport(broker.brokerName, broker.cluster, addresses, errors=errors)
+    # An empty replica has no accounts to refuse a login with, and knows nothing of those that do.
+    if not reported or (unknown.refusals and all(map(_is_empty, reported))):
+        return unknown
     routed = reported[0].lineage if LEADER_ID in broker.brokerAddrs and addresses[0] not in errors else ""
     main = max(reported, key=lambda each: (bool(each.lineage), each.lineage == routed, len(each.replicas), each.term))
     strays = _strays(main, reported)
@@ -521,7 +523,8 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     related = [each for each in reported if each.lineage in ("", main.lineage)]
     newest = max(related, key=lambda each: (each.term, each.leader == each.answeredBy, each.leader is not None))
     replicas = _members(newest, related)
-    addresses = (*addresses, *sorted(members.difference(strays)))
+    leader = replicas[newest.leader].addr if newest.leader in replicas else ""  # a name server may be out of date
+    addresses = tuple(sorted((*addresses, *sorted(members.difference(strays))), key=lambda addr: addr != leader))
     waiting, histories = dict[str, ReplicaStatus](), {main.lineage: list[str]()} if main.lineage else {}
     for declared in sorted(reported, key=lambda each: each.answeredBy):
         node = declared.answeredBy
@@ -557,6 +560,10 @@ def _members(newest: GroupStatus, related: Sequence[GroupStatus]) -> dict[str, R
         elif own is not None and newest.strategy != "raft":  # a slave that is about to join
             replicas[declared.answeredBy] = own
     return replicas
+
+
+def _is_empty(declared: GroupStatus) -> bool:
+    return (own := declared.replicas.get(declared.answeredBy)) is not None and own.is_empty
 
 
 def _address_of(declared: GroupStatus) -> str:
