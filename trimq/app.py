@@ -84,6 +84,7 @@ from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
+from trimq.tasks.schedule import TaskSchedule
 from trimq.tasks.task import Definition, RelayedJobs
 
 if TYPE_CHECKING:
@@ -449,10 +450,9 @@ class App:
                 reader.require_resources(run.resources)
             workers = {task: TaskWorker(task, client) for task in self._tasks}
             steps: list[_SetupStep] = [worker.set_up for worker in workers.values()]
+            steps += [TaskSchedule(task.settings, client).set_up for task in self._tasks]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(steps))
-            for worker in workers.values():
-                await worker.schedule.set_up()
             handlers = {
                 name: (self._dispatcher(group, readers[name], run, workers), group.concurrency)
                 for name, group in self._groups.items()
@@ -469,9 +469,6 @@ class App:
                     run.consumers.append(consumer := await stack.enter_async_context(letters))
                     handlers[consumer.group] = worker.store_failure, 4
             await stack.enter_async_context(self._handling(run.consumers, handlers))
-            until_stop = await stack.enter_async_context(open_background())
-            for worker in workers.values():
-                until_stop.start_soon(worker.schedule.keep)
             yield self
 
     @asynccontextmanager
@@ -625,8 +622,6 @@ class App:
         async def call_handler(message: Received) -> object:
             topic = _declared_topic(group, message)
             function = group.handlers[topic].function
-            if (task := group.handlers[topic].task) is not None:
-                workers[task].schedule.note(message)
             arguments, named = readers[topic].read(message, supply)
             if not inspect.iscoroutinefunction(function):
                 async with checking_calls(message):

@@ -43,7 +43,7 @@ from broker.store.segment import LOG_DIR, segment_path
 from broker.store.snapshot import Snapshot, list_snapshots, read_snapshot, remove_old, write_snapshot
 from broker.store.tier import TierConfig, TieredFiles
 from trimq.env import Clock
-from trimq.message.record import Buffer, age_basis, kept_from
+from trimq.message.record import age_basis, unpack_record
 
 __all__ = [
     "Found",
@@ -295,17 +295,17 @@ class MessageStore:
         With `sure`, a `TierError` is raised instead of returning 0. For `now_ms`, see `age_basis`.
         """
         try:
-            return age_basis(await self.record_at(key, offset), now_ms)
+            if key in self.queues.compacted:  # within a gap, use the next message
+                found = await self._pulls.get_from_disk(key, offset, 1, 0, None)
+                return age_basis(found.parts[0], now_ms)
+            words = await self.queues.units(key, offset, 1)
+            if not words:
+                return 0
+            return age_basis(await self.log.read_record(words[0]), now_ms)
         except (LookupError, StoreError, OSError) as error:
             if sure and isinstance(error, TierError):
                 raise
             return 0
-
-    async def record_at(self, key: int, offset: int) -> Buffer:
-        """Return the record at a queue offset. Raises `LookupError`, `StoreError` or `OSError`."""
-        if key in self.queues.compacted:  # within a gap, use the next message
-            return (await self._pulls.get_from_disk(key, offset, 1, 0, None)).parts[0]
-        return await self.log.read_record((await self.queues.units(key, offset, 1))[0])
 
     async def earliest_store_time(self, key: int, *, sure: bool = True) -> int:
         """Return the store time of a queue's oldest message, or -1 if it has none."""
@@ -600,7 +600,7 @@ class MessageStore:
         return self.clock.wall_ms()
 
     async def _newest_ms(self, last_index: int) -> int:
-        """Return `kept_from` of the newest message at or before an entry. Cached per sealed segment."""
+        """Return the store time of the newest message at or before an entry. Cached per sealed segment."""
         known = self._segment_times.get(last_index)
         if known is not None:
             return known
@@ -611,7 +611,8 @@ class MessageStore:
                 records = bytes(entry.records)
                 at = 0
                 while at < len(records):
-                    found = max(found, kept_from(records, self.clock.wall_ms(), at))
+                    record = unpack_record(records, at)
+                    found = max(found, record.store_ms)
                     at += int.from_bytes(records[at : at + 4], "big")
             index -= 1
         self._segment_times[last_index] = found

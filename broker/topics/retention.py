@@ -40,7 +40,6 @@ from broker.store.message_store import MessageStore
 from trimq import typed_values
 from trimq.env import Clock
 from trimq.message import names
-from trimq.message.record import kept_from
 from trimq.wire.body.topic_config import KEEP_TIME
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import PurgeTopicHeader
@@ -154,25 +153,11 @@ class TopicRetention(Component):
             await trio.lowlevel.checkpoint()
             key = key_of(info.tid, queue)
             firsts[key] = max(
-                await self._first_younger(key, age_ms) if age_ms else 0,
+                await self._since(key, self._store.ages.now_ms() - age_ms) if age_ms else 0,
                 await self._store.queues.offset_by_size(key, size) if size else 0,
             )
         if self._admission.view.topic(info.name.encode()) == info:  # the limits have not changed in the meantime
             await self._trim(info, firsts)
-
-    async def _first_younger(self, key: int, age_ms: int) -> int:
-        """Return the first offset that has not reached an age, by its store time and by `kept_from`."""
-        store = self._store
-        oldest_ms, low = store.ages.now_ms() - age_ms, store.queues.first_offset(key)
-        high = await self._since(key, oldest_ms)
-        middle = high - 1  # if that one is old, as it usually is, so are those before it
-        while low < high:
-            if kept_from(await store.record_at(key, middle), self._clock.wall_ms()) < oldest_ms:
-                low = middle + 1
-            else:
-                high = middle
-            middle = (low + high) // 2
-        return high
 
     async def _since(self, key: int, time_ms: int) -> int:
         """Return the first offset that was stored at or after a time. Raises `StoreError`."""

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -242,34 +241,18 @@ def reporting(cluster, runs=(), **options):
     return app
 
 
-@in_cluster(groups=1)
-async def test_the_schedule_is_that_of_the_version_that_keeps_running(cluster, mq):
-    for old, new in pairwise([None, "0 3 * * *", "0 4 * * *", None]):
-        old_app, new_app = (reporting(cluster, **{"cron": cron} if cron else {}) for cron in (old, new))
-        async with new_app.open():
-            async with old_app.open():  # it is restarted during the deployment
-                pass
-            await trio.sleep(61 if new else 190)
-            assert [each.cron for each in await mq.admin.schedules("report")] == [new] * bool(new)
-
-
-@in_cluster(groups=1)
-async def test_the_schedule_of_another_version_lasts_as_long_as_that_runs(cluster, mq):
-    runs = []
-    async with reporting(cluster, runs).open():
-        async with reporting(cluster, runs, cron="* * * * *").open():
-            await trio.sleep(360)
-            assert len(runs) == 6
-        await trio.sleep(60 + 190)  # the other worker may have had all its jobs so far
-    assert await mq.admin.schedules("report") == []
-
-
-@in_cluster(groups=1)
-async def test_a_schedule_returns_after_its_topic_is_deleted(cluster, mq):
-    async with reporting(cluster, cron="0 3 * * *").open():
-        await mq.admin.delete_topic("report")
-        await trio.sleep(65)
-    assert len(await mq.admin.schedules("report")) == 1
+@in_cluster()
+async def test_a_setup_that_an_outage_has_delayed_undoes_no_newer_schedule(cluster, mq):
+    for old in {}, {"cron": "0 3 * * *"}:
+        async with reporting(cluster, **old).open():
+            await restart_with(cluster.sim, "broker-a")
+        async with reporting(cluster, **old).open():
+            await trio.sleep(3)
+            async with reporting(cluster, cron="0 4 * * *").open():
+                await trio.sleep(2.5)  # so that the old one's next attempt comes last
+                await restart_with(cluster.sim, "broker-a", "broker-b")
+                await trio.sleep(20)
+        assert [each.cron for each in await mq.admin.schedules("report")] == ["0 4 * * *"]
 
 
 @in_cluster()
@@ -495,7 +478,7 @@ async def test_a_worker_with_a_schedule_starts_on_a_full_disk_and_sets_it_later(
 
 
 @in_cluster()
-async def test_a_worker_moves_the_schedule_of_a_drained_group_whose_dead_letters_stay(cluster, mq):
+async def test_a_restart_moves_the_schedule_of_a_drained_group_whose_dead_letters_stay(cluster, mq):
     app, ticks = App(cluster.connect), []
 
     @app.task(cron="*/10 * * * * *", retry=QUICK)
@@ -508,10 +491,11 @@ async def test_a_worker_moves_the_schedule_of_a_drained_group_whose_dead_letters
             await tick.send(True)
         await trio.sleep(5)
         (before,) = await mq.admin.schedules("tick")
-        drained = await mq.admin.drain_replica_group(before.group, wait_s=30)
-        assert any("declare it again" in line for line in drained.left)
-        ticks.clear()
-        await trio.sleep(45)
+        drained = await mq.admin.drain_replica_group(before.group, wait_s=60)
+    assert any("declare it again" in line for line in drained.left)
+    ticks.clear()
+    async with app.open():
+        await trio.sleep(20)
     assert len(ticks) >= 2
     assert [each.group != before.group for each in await mq.admin.schedules("tick")] == [True]
     assert any("dead letters not redriven" in line for line in drained.left), drained.left

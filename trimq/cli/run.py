@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sys
 import threading
@@ -161,6 +162,8 @@ def _configure(app: App, options: _WorkerOptions) -> None:
     app.namesrv = connection.namesrv
     os.environ.update(connection.exports, NAMESRV_ADDR=connection.namesrv)  # for the handlers' own clients
     if options.shutdown_timeout is not None:
+        if math.isnan(options.shutdown_timeout):  # click's range lets it pass
+            fail("--shutdown-timeout must be a number of seconds", 2)
         app._shutdown_timeout = options.shutdown_timeout
     if not logging.getLogger().handlers:
         setup(logging.INFO)

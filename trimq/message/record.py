@@ -53,7 +53,6 @@ __all__ = [
     "age_basis",
     "body_crc",
     "iter_records",
-    "kept_from",
     "pack_record",
     "properties_of",
     "record_size",
@@ -144,12 +143,6 @@ def age_basis(record: Buffer, now_ms: int | None) -> int:
     due = get(found.properties, b"TIMER_OUT_MS") or b""
     is_past = due.isdigit() and len(due) < 20 and found.born_ms < int(due) <= now_ms
     return int(due) if is_past else found.born_ms
-
-
-def kept_from(record: Buffer, now_ms: int, at: int = 0) -> int:
-    """Return when a record's retention began. If it was sent after its store time, the leader's clock was behind."""
-    found = unpack_record(record, at)
-    return found.born_ms if found.store_ms + AHEAD_MS < found.born_ms <= now_ms + AHEAD_MS else found.store_ms
 
 
 def body_crc(body: Buffer) -> int:

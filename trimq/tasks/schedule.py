@@ -1,7 +1,7 @@
-"""Keeps the cron schedule on the brokers as a task declares it.
+"""Sets or cancels a task's cron schedule when a worker starts, so that the worker which starts last decides.
 
-During a deployment, old and new workers disagree, and either may start last. So a worker repeats its declaration, each
-time with a new mark. A worker without a schedule cancels it at its start, and later only if the mark stops changing.
+In an outage or on a full disk, that happens later. A schedule holds the time at which its worker started, so that such
+a late declaration does not undo a newer one.
 """
 
 from __future__ import annotations
@@ -9,13 +9,11 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-import anyio
-
 from trimq.client.client import Client
-from trimq.client.model import Received
 from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
-from trimq.tasks.task import Definition
+from trimq.message import properties
+from trimq.tasks.task import TaskSettings
 from trimq.wire.reasons import Reason
 
 __all__ = ["SCHEDULE", "TaskSchedule"]
@@ -24,94 +22,52 @@ log = library_log(__name__)
 
 SCHEDULE: Final = "task"
 """The name of a task's cron schedule."""
-RETRY_S: Final = 5.0
-REPEAT_S: Final = 60.0
-ABANDONED_S: Final = 2 * REPEAT_S
-MARK: Final = "declaration"
+DECLARED_AT: Final = "declaredAt"
 
 
 class TaskSchedule:
     """The schedule of one task, or its lack of one, in one worker."""
 
-    def __init__(self, task: Definition, client: Client) -> None:
-        self._settings = task.settings
-        self._topic = task.topic_in(client)
+    def __init__(self, settings: TaskSettings, client: Client) -> None:
+        self._settings = settings
         self._client = client
-        self._is_declared = False
-        self._seen: object = None
-        self._seen_at = 0.0
-        self._in_use = anyio.Event()
-        """Set if some version of the task has a schedule."""
-        if task.settings.cron is not None:
-            self._in_use.set()
+        self._started_ms = client.instance.clock.wall_ms()
+        self._is_late = False
 
-    async def set_up(self) -> None:
-        """Raise `TrimqError` if it is refused for good. A worker must start in an outage, or to free a full disk."""
+    async def set_up(self) -> bool:
+        """Return False if it must be repeated. Raises `TrimqError`."""
+        topic = self._settings.topic
         try:
-            await self._declare()
-        except TrimqError as error:
-            if not _is_temporary(error):
-                raise
-            self._warn(error)
-
-    def note(self, job: Received) -> None:
-        if job.all_properties.get("SCHEDULE") == SCHEDULE:
-            self._in_use.set()
-
-    async def keep(self) -> None:
-        """Repeat the declaration, or watch for an abandoned one, until cancelled."""
-        pause_s = REPEAT_S if self._is_declared else RETRY_S
-        while True:
-            if self._is_declared:
-                await self._in_use.wait()
-            await anyio.sleep(pause_s)
-            try:
+            await self._client.instance.namesrv.require_all(topic)  # one that is down may have the schedule
+            if not (self._is_late and await self._is_superseded()):
                 await self._declare()
-                pause_s = REPEAT_S
-            except TrimqError as error:
-                self._warn(error)
-                self._seen = None  # the other version may have failed too
-                pause_s = RETRY_S if _is_temporary(error) else REPEAT_S
-
-    def _warn(self, error: TrimqError) -> None:
-        if self._in_use.is_set():
-            facts = {"topic": self._settings.topic, "error": error}
-            log.warning("cannot set or cancel a task's schedule, will retry", extra=facts)
+        except TrimqError as error:
+            is_refused = error.reason in (Reason.DISK_FULL, Reason.READ_ONLY)  # only a worker can free the disk
+            if not is_refused and not isinstance(error, NoRoute | Disconnected):
+                raise
+            if self._settings.cron is not None:
+                log.warning("cannot set a task's schedule, will retry", extra={"topic": topic, "error": error})
+            self._is_late = True
+            return False
+        return True
 
     async def _declare(self) -> None:
-        settings, client, namesrv = self._settings, self._client, self._client.instance.namesrv
-        if settings.cron is not None:
-            await namesrv.require_all(settings.topic)  # one that is down may have the schedule
-            if await namesrv.route(settings.topic) is None:
-                await self._topic.declare()
-            mark = {MARK: f"{client.instance.rng.getrandbits(32):08x}"}
-            await client.repeat(
-                settings.topic, {}, name=SCHEDULE, cron=settings.cron, zone=settings.zone, properties=mark
-            )
-        elif not self._is_declared:
-            with suppress(Denied, BrokerError):  # it need not have the right to send, nor a broker have schedules
-                await self._cancel()
-            await namesrv.require_all(settings.topic)
-        elif await self._is_abandoned():
-            await self._cancel()
-        self._is_declared = True
+        client, topic, cron = self._client, self._settings.topic, self._settings.cron
+        if cron is not None:
+            mark = {DECLARED_AT: str(self._started_ms)}
+            await client.repeat(topic, {}, name=SCHEDULE, cron=cron, zone=self._settings.zone, properties=mark)
+            return
+        with suppress(Denied, BrokerError):  # a worker need not have the right to send, nor a broker have schedules
+            if await client.admin.cancel_schedule(topic, SCHEDULE):
+                log.warning("cancelled the schedule of a task that no longer has one", extra={"topic": topic})
 
-    async def _is_abandoned(self) -> bool:
+    async def _is_superseded(self) -> bool:
         from trimq.admin.history import get_schedule  # only a program with tasks loads the admin library
 
-        admin, now = self._client.admin, anyio.current_time()
-        found = [each for each in await admin.schedules(self._settings.topic) if each.name == SCHEDULE]
-        stored = [await get_schedule(admin.session, each) for each in found]
-        if stored != self._seen:
-            self._seen, self._seen_at = stored, now
-        return bool(stored) and now - self._seen_at >= ABANDONED_S
-
-    async def _cancel(self) -> None:
-        topic = self._settings.topic
-        if await self._client.admin.cancel_schedule(topic, SCHEDULE):
-            self._in_use.set()
-            log.warning("cancelled the schedule of a task that no longer has one", extra={"topic": topic})
-
-
-def _is_temporary(error: TrimqError) -> bool:
-    return isinstance(error, NoRoute | Disconnected) or error.reason in (Reason.DISK_FULL, Reason.READ_ONLY)
+        admin = self._client.admin
+        with suppress(Denied, BrokerError):
+            for schedule in await admin.schedules(self._settings.topic):
+                if schedule.name == SCHEDULE and (stored := await get_schedule(admin.session, schedule)):
+                    mark = (properties.get(stored.properties.encode(), DECLARED_AT.encode()) or b"").decode()
+                    return mark.isdecimal() and int(mark) > self._started_ms
+        return False

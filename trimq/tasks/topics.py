@@ -75,6 +75,7 @@ class DeclaredTopic:
         spec, instance = self._spec, self._client.instance
         with self._explained():
             if (route := await instance.namesrv.route(spec.name)) is None:  # the cached route outlives a deletion
+                await self._client.admin.session.leaders()  # a name server that has just started has no routes at all
                 await instance.routes.confirm_missing(spec.name)
                 route = await instance.namesrv.route(spec.name)
             if route is None:

@@ -165,7 +165,7 @@ class Reporter:
         self.report.resident = resident_bytes() or 0
         with suppress(OSError):  # on Windows while it is being read; a lasting failure makes the worker unhealthy
             if not self._path.parent.exists():  # temporary files have been cleaned up
-                self._path.parent.mkdir(mode=0o700)
+                self._path.parent.mkdir(mode=0o700, parents=True)
             (new := self._path.with_suffix(".new")).write_bytes(msgspec.json.encode(self.report))
             new.replace(self._path)
 
