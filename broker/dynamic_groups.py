@@ -151,7 +151,8 @@ class DynamicGroups:
         if header.group in self._configured:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
-                f"replica group {header.group} is already configured in a -c file of this process",
+                f"replica group {header.group} is already configured in a -c file of this process, but is not running: "
+                "see its log, and if its store is fenced, move that away and restart it",
             )
         try:
             names.check_group(header.group)

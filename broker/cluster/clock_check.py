@@ -1,29 +1,34 @@
-"""Compares a replica's clock with those of its group, when its own past cannot show that it is right.
+"""Compares the clocks of a replica group, so that a minority of wrong ones deletes nothing early.
 
-That is so for a new store, which has no past, and after a leap, which would otherwise be believed after a day
-(`broker.store.age_clock`).
+A clock that is ahead would make messages look old to its own store. So a store asks the others if it is new, or has
+seen a leap (`broker.store.age_clock`). A clock that is behind would give messages early store times, which are wrong in
+every store. So the leader asks too, and such a replica does not lead.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import Final
 
 import trio
 
-from broker.hooks import Component, background_task
+from broker.hooks import Component, background_task, leader_task
 from broker.peers import Peers
 from broker.replication.replicator import RaftReplicator
-from broker.store.age_clock import Reading
+from broker.store.age_clock import LEAP_MS, Reading
 from broker.store.message_store import MessageStore
 
 __all__ = ["ClockCheck"]
 
 log = logging.getLogger(__name__)
 
-RETRY_S: Final = 1.0
+POLL_S: Final = 1.0
 ATTEMPTS: Final = 10
+BEHIND_PAUSE_S: Final = 10.0
 PAUSE_S: Final = 600.0
+BEHIND_MS: Final = LEAP_MS // 2
+"""The most by which a leader's clock may be behind. It allows for the time that a comparison takes."""
 
 
 class ClockCheck(Component):
@@ -33,22 +38,54 @@ class ClockCheck(Component):
         self._peers = peers
 
     @background_task
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def confirm_leaps(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         ages = self._store.ages
         ages.await_comparison()
         task_status.started()
         while True:
             if self._store.log.formed and ages.doubt_ms():
-                ages.compare(await self._readings())
-            await trio.sleep(RETRY_S if ages.awaits_comparison else PAUSE_S)
+                ages.compare(list((await self._readings()).values()))
+            await trio.sleep(POLL_S if ages.awaits_comparison else PAUSE_S)
 
-    async def _readings(self) -> list[Reading | None]:
+    @leader_task
+    async def avoid_slow_clocks(self) -> None:
+        """Compare when the term begins, when this clock is set, and from time to time."""
+        ages, replicator = self._store.ages, self._replicator
+        while True:
+            moved_ms = ages.moved_ms()
+            behind = _behind({**await self._readings(), replicator.node_id: ages.read()})
+            if new := behind - replicator.slow_clocks:
+                log.warning("the clocks of some replicas are behind", extra={"nodes": ", ".join(sorted(new))})
+            replicator.slow_clocks = behind
+            with trio.move_on_after(BEHIND_PAUSE_S if behind or moved_ms else PAUSE_S):
+                while ages.moved_ms() == moved_ms:  # noqa: ASYNC110  (nothing announces a step of the clock)
+                    await trio.sleep(POLL_S)
+
+    async def _readings(self) -> dict[str, Reading | None]:
         """Return each other member's reading, or None for a silent one. An earlier version counts as agreeing."""
+        readings: dict[str, Reading | None] = {}
+
+        async def ask(node: str, address: str) -> None:
+            response = await self._peers.hello(address)
+            readings[node] = None if response is None else Reading.from_ext(response.ext) or self._store.ages.read()
+
         for _ in range(ATTEMPTS):
-            responses = [await self._peers.hello(address) for _, address in self._peers.others()]
-            if any(responses) or not responses or not self._replicator.leader.leader_id:
-                own = self._store.ages.read()
-                return [None if each is None else Reading.from_ext(each.ext) or own for each in responses]
-            await trio.sleep(RETRY_S)
+            readings.clear()
+            async with trio.open_nursery() as nursery:
+                for node, address in self._peers.others():
+                    nursery.start_soon(ask, node, address)
+            if any(readings.values()) or not readings or not self._replicator.leader.leader_id:
+                return readings
+            await trio.sleep(POLL_S)
         log.warning("no other replica responds at its client address, so retention relies on this clock alone")
-        return []
+        return {}
+
+
+def _behind(members: Mapping[str, Reading | None]) -> frozenset[str]:
+    """Return the members whose clocks are behind the time that half of all believe, which excludes their leaps."""
+    known = {node: reading for node, reading in members.items() if reading is not None}
+    return frozenset(
+        node
+        for node, own in known.items()
+        if 2 * sum(other.believed_ms - own.wall_ms > BEHIND_MS for other in known.values()) >= len(known)
+    )

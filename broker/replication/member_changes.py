@@ -73,6 +73,8 @@ FRESH_TERM: Final = 2
 FRESH_STEADY_MS: Final = 500
 FRESH_JITTER_S: Final = 0.5
 
+SLOW_CLOCK_RANK: Final = 1 << 62
+
 FLUSH_S = 0.2
 BALANCE_S = 1.0
 
@@ -262,6 +264,17 @@ class Balance:
         self._target: NodeId = ""
         self.avoided: NodeId = ""
         """A node in maintenance. It ranks last, and hands over without delay."""
+        self.slow_clocks: frozenset[NodeId] = frozenset()
+        """The nodes whose clocks are behind, which are avoided likewise."""
+
+    def _is_avoided(self, node: NodeId) -> bool:
+        return node == self.avoided or node in self.slow_clocks
+
+    def _rank(self, member: Member) -> float:
+        """Maintenance counts for more than a slow clock, because that node is about to stop."""
+        return (
+            math.inf if member.id == self.avoided else SLOW_CLOCK_RANK if member.id in self.slow_clocks else member.rank
+        )
 
     def tried(self, now: float) -> None:
         """Record an attempted transfer, and delay the next one by `PAUSE_S`."""
@@ -275,7 +288,7 @@ class Balance:
             if self._target:
                 self._target, self._due = "", None
             return ""
-        if core.id == self.avoided:
+        if self._is_avoided(core.id):
             return best
         if self._due is None:
             self._due = now + self._rng.uniform(0, FRESH_JITTER_S if core.term <= FRESH_TERM else JITTER_S)
@@ -287,11 +300,11 @@ class Balance:
         membership = core.membership
         if core.role is not CoreRole.LEADER or core.transferring or membership is None:
             return ""
-        ranks = {member.id: math.inf if member.id == self.avoided else member.rank for member in membership.voters}
+        ranks = {member.id: self._rank(member) for member in membership.voters}
         own = ranks.get(core.id)
         if own is None:
             return ""
-        enough_ms = FRESH_STEADY_MS if core.term <= FRESH_TERM or core.id == self.avoided else STEADY_MS
+        enough_ms = FRESH_STEADY_MS if core.term <= FRESH_TERM or self._is_avoided(core.id) else STEADY_MS
         steady = [
             (ranks[peer.id], peer.id)
             for peer in core.status().peers

@@ -296,6 +296,15 @@ class RaftReplicator:
         self._turns.hand_over.balance.avoided = node
 
     @property
+    def slow_clocks(self) -> frozenset[str]:
+        """The nodes that lead only if no other can, because their clocks are behind."""
+        return self._turns.hand_over.balance.slow_clocks
+
+    @slow_clocks.setter
+    def slow_clocks(self, nodes: frozenset[str]) -> None:
+        self._turns.hand_over.balance.slow_clocks = nodes
+
+    @property
     def identity(self) -> Introduction:
         return self._group.introduction if self._group is not None else Introduction(self.node_id, "", "", 0, 0)
 

@@ -14,7 +14,7 @@ from tests.spec.recovery import add_again
 from tests.support.seeds import further
 from trimq import Message, Outcome, Retry, Start
 from trimq.admin.consumers import progress_at
-from trimq.sim import run_simulation
+from trimq.sim import SimSettings, run_simulation, simulate
 from trimq.sim.cluster import SimClock
 from trimq.wire.body.stats import TimeSpans
 from trimq.wire.codes import RequestCode
@@ -203,20 +203,24 @@ async def test_nor_does_a_new_store_whose_log_has_the_leap_in_it(clocks, mq):
     assert (await mq.admin.topic_queues("jobs"))[0].messages == 1
 
 
-@with_clocks
-async def test_a_clock_that_is_behind_shortens_no_retention(clocks, mq):
-    await mq.admin.set_retention("jobs", age="30s")
-    await clocks.set(-3_600_000)
-    await trio.sleep(40)
-    await mq.send("jobs", "x")
-    await clocks.set(0)
-    await clocks.fail_over()
-    await trio.sleep(22)
-    assert (await mq.admin.topic_queues("jobs"))[0].messages == 1
-    if len(clocks.nodes) == 1:  # otherwise the correction is a leap of all clocks
-        await clocks.sim.nodes[0].kill()
-        await trio.sleep(25)
-        assert (await mq.admin.topic_queues("jobs"))[0].messages == 0
+@pytest.mark.parametrize("is_restarted", [False, further(True)])
+@simulate(seeds=1, settings=SimSettings())
+async def test_a_replica_whose_clock_is_behind_does_not_lead(sim, is_restarted):
+    slow = sim.nodes[0]
+    async with sim.client() as mq:
+        await mq.send("jobs", "x")
+        assert await sim.until(lambda: sim.leader("broker-a") is slow, 60)
+        if is_restarted:
+            await slow.kill()
+        slow.clock.jump_ms = -3_600_000
+        await sim.heal() if is_restarted else await trio.sleep(3)
+        led_s = 0
+        for _ in range(90):
+            await trio.sleep(1)
+            led_s += sim.leader("broker-a") is slow
+        assert led_s <= 2 * is_restarted
+        slow.clock.jump_ms = 0
+        assert await sim.until(lambda: sim.leader("broker-a") is slow, 60)
 
 
 @with_clocks

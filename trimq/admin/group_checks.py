@@ -98,7 +98,7 @@ def _of_waiting(group: GroupReport) -> Iterator[Finding]:
 def _of_absent(group: GroupReport, replicas: Mapping[str, ReplicaStatus], silent: Sequence[str]) -> Iterator[Finding]:
     if group.maintenance:
         seen = "it is down" if group.maintenance in silent else "it is up"
-        advice = f"when it is running again, run trimq machine maintenance {group.maintenance} --end"
+        advice = f"when it is repaired and running, run trimq machine maintenance {group.maintenance} --end"
         yield Finding(f"{group.maintenance} of {group.name} is in maintenance", seen, advice)
     for node in silent:
         if node != group.maintenance:
@@ -175,7 +175,7 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
 
 def _for_silent(group: GroupReport, node: str) -> str:
     if group.strategy != "raft" or group.leader is None:
-        return "start it"
+        return "start it; if its node is running, this store is lost, fenced or failing: see its log"
     flag = " --maintenance" if node in group.voters and len(group.voters) <= 3 else ""
     return (
         f"start it; if its process is running, look for disk errors in its log. If its disk is lost, start it and run "

@@ -11,6 +11,7 @@ from statistics import median_high, median_low
 
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.inner_account import REMEDY, stranded_groups
+from trimq.admin.machines import can_do_without
 from trimq.admin.replica_groups import GroupReport
 from trimq.admin.session import Session, in_parallel
 from trimq.admin.times import utc
@@ -92,9 +93,7 @@ def _host_of(address: str) -> str:
 
 
 def _hand_over(group: GroupReport, node: str, name: str) -> str:
-    up = [name for name, replica in (group.replicas or {}).items() if replica.pid and name in group.voters]
-    can_leave = group.strategy == "raft" and not group.maintenance and len(up) - 1 > len(group.voters) // 2
-    return f"trimq machine maintenance {quote(name)}" if can_leave and group.leader == node else ""
+    return f"trimq machine maintenance {quote(name)}" if group.leader == node and can_do_without(group, node) else ""
 
 
 def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:

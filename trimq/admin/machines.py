@@ -18,7 +18,7 @@ from trimq.wire.body.group import ReplicaStatus
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
 
-__all__ = ["VOTERS_MIN", "Machine", "Machines", "groups_on_all"]
+__all__ = ["VOTERS_MIN", "Machine", "Machines", "can_do_without", "groups_on_all"]
 
 POLL_S: Final = 0.5
 PROGRESS_S: Final = 5.0
@@ -355,6 +355,16 @@ class Machines:
                 self._report(f"{name}: {reason}")
                 report_at += PROGRESS_S
             await anyio.sleep(POLL_S)
+
+
+def can_do_without(group: GroupReport, node: str) -> bool:
+    """Return whether a replica group would let a node enter maintenance now."""
+    try:
+        _require_leader(group)
+        _require_majority(group, Machine(node, "", [group]), set(group.voters) - {node}, len(group.voters))
+    except TrimqError:
+        return False
+    return group.maintenance in ("", node)
 
 
 def groups_on_all(machines: Sequence[Machine]) -> set[str]:

@@ -83,11 +83,12 @@ class _Change:
 
         machines = await self.machines.all()
         others = [machine for machine in machines if machine.host not in but] or machines
-        if not (shared := groups_on_all(others)):
-            raise BadRequest("no replica group is on all machines: use trimq broker add-replica for each one")
+        shared = groups_on_all(others)
         # A recovery leaves a group with one voter, and the others may have grown again since.
         groups = [group for machine in others for group in machine.groups]
         shared |= {each.name for each in groups if len(each.voters) < VOTERS_MIN <= each.configured}
+        if not shared:
+            raise BadRequest("no replica group is on all machines: use trimq broker add-replica for each one")
         for name in sorted({each.name for each in groups} - shared):
             lacking = " ".join(machine.host for machine in others if not machine.is_in(name))
             echo(f"{name} is left out, because it is not on {lacking}: to put it on all, add those hosts too")
