@@ -21,14 +21,14 @@ import inspect
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     AsyncExitStack,
     asynccontextmanager,
-    contextmanager,
     nullcontext,
+    suppress,
 )
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -70,7 +70,7 @@ from trimq.client.request_reply import refuse_late_retry
 from trimq.client.signals import stopping_at_signals
 from trimq.client.time_limit import until_given_up
 from trimq.client.timing import deadline_for, open_background
-from trimq.client.unawaited import Calls, checking_calls, is_in_handler, noted, noting, recording, require_awaited
+from trimq.client.unawaited import Calls, call_checked, is_in_handler, noted, noting, recording, require_awaited
 from trimq.errors import BadRequest, TrimqError
 from trimq.escape import escape
 from trimq.logs import library_log
@@ -84,7 +84,6 @@ from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
-from trimq.tasks.schedule import TaskSchedule
 from trimq.tasks.task import Definition, RelayedJobs
 
 if TYPE_CHECKING:
@@ -450,7 +449,7 @@ class App:
                 reader.require_resources(run.resources)
             workers = {task: TaskWorker(task, client) for task in self._tasks}
             steps: list[_SetupStep] = [worker.set_up for worker in workers.values()]
-            steps += [TaskSchedule(task.settings, client).set_up for task in self._tasks]
+            steps += [worker.schedule.set_up for worker in workers.values()]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(steps))
             handlers = {
@@ -592,7 +591,8 @@ class App:
             groups = "; ".join(f"{', '.join(each.handlers)} (group {name})" for name, each in self._groups.items())
             where = address if isinstance(address, str) else ";".join(address)
             line = f"trimq: consuming {groups or 'nothing'} from {where}"
-            sys.stderr.write(f"{escape(line)} [{sniffio.current_async_library()}, pid {os.getpid()}]\n")
+            with suppress(OSError):  # its reader has gone
+                sys.stderr.write(f"{escape(line)} [{sniffio.current_async_library()}, pid {os.getpid()}]\n")
             started()
             while not stop.is_set():  # noqa: ASYNC110  (asyncio cannot wait for signals on Windows)
                 await anyio.sleep(STOP_POLL_S)
@@ -622,11 +622,12 @@ class App:
         async def call_handler(message: Received) -> object:
             topic = _declared_topic(group, message)
             function = group.handlers[topic].function
+            if (task := group.handlers[topic].task) is not None:
+                workers[task].schedule.note(message)
             arguments, named = readers[topic].read(message, supply)
             if not inspect.iscoroutinefunction(function):
-                async with checking_calls(message):
-                    with _letting_finish(_message_scope.get() or anyio.CancelScope()):
-                        return await _call_plain(partial(function, *arguments, **named), in_thread)
+                call = partial(_call_plain, partial(function, *arguments, **named), in_thread)
+                return await call_checked(partial(_let_finish, call), message)
             result = await function(*arguments, **named)
             return await result if inspect.iscoroutine(result) else result
 
@@ -662,9 +663,11 @@ class App:
                 await self.mq.send(handler.to, result)
 
         async def handle_in_scope(message: Received) -> None:
-            with anyio.fail_after(None) as scope:
+            with anyio.CancelScope() as scope:  # no generator's context manager: that would alter a frozen exception
                 _message_scope.set(scope)
                 await handle(message)
+            if scope.cancelled_caught:
+                raise TimeoutError
 
         if not has_threads:
             return handle
@@ -690,13 +693,13 @@ class App:
         raise TimeoutError("its thread is still running")
 
 
-@contextmanager
-def _letting_finish(scope: anyio.CancelScope) -> Iterator[None]:
+async def _let_finish(call: Callable[[], Awaitable[object]]) -> object:
     """If a thread ends after its cancellation, its work is done. So its middleware and its result get some time."""
+    scope = _message_scope.get() or anyio.CancelScope()
     scope.shield = False  # but not for calling the handler again
     was_cancelled = anyio.current_effective_deadline() == -inf
     try:
-        yield
+        return await call()
     finally:
         if not was_cancelled and anyio.current_effective_deadline() == -inf:
             scope.shield = True

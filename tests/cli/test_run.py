@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,8 +19,8 @@ import trio
 
 from tests.cli.helpers.run import ready, running
 from tests.support.ports import free_port
-from trimq import blocking
-from trimq.app import JobFailed
+from trimq import RetryPolicy, Start, blocking
+from trimq.app import App, JobFailed
 from trimq.cli.workers import supervisor
 from trimq.cli.workers.pages import PAGES, Status, WorkerStatus
 from trimq.cli.workers.report import Jobs, Report, Reporter, read_report
@@ -67,6 +68,20 @@ def test_a_worker_that_dies_is_replaced_and_none_outlives_the_supervisor(mq, pro
         assert len(first | {ready(process)}) == 3
         process.kill()
         assert process.stderr.read() == "", "the workers have closed it"
+
+
+def test_a_worker_is_replaced_although_nobody_reads_the_log(mq, project: Path) -> None:
+    with (
+        blocking.connect(mq.namesrv) as client,
+        running(project, "billing", "-n", mq.namesrv, "--max-jobs=1") as process,
+    ):
+        (project / "billing.py").write_text(SERVICE.replace('print("begun", file=sys.stderr)', "pass"))
+        first = ready(process)
+        process.stderr.close()
+        os.kill(first, signal.SIGKILL)
+        with client.pop("bills", group="reader", start=Start.FIRST) as bills:
+            client.send("orders", {"seconds": 0})
+            assert bills.receive(wait=20)
 
 
 def test_a_handler_that_exits_gets_its_worker_replaced(mq, project: Path) -> None:
@@ -312,3 +327,20 @@ def test_a_startup_failure_exits_with_a_one_line_error(
         assert process.wait() == status
     assert 1 <= len(lines) <= 2
     assert all(text in line for line in lines), lines
+
+
+def test_odd_exceptions_of_a_plain_task_fail_only_its_job(mq_app) -> None:
+    app = App()
+
+    @dataclass(frozen=True)
+    class Frozen(Exception): ...
+
+    @app.task(retry=RetryPolicy(max_attempts=1))
+    def odd(is_frozen: bool) -> int:
+        raise Frozen if is_frozen else GeneratorExit
+
+    mq_app(app)
+    for is_frozen, name in (False, "RuntimeError"), (True, "Frozen"):
+        with pytest.raises(JobFailed) as failed:
+            odd.blocking.send(is_frozen).result(timeout=10)
+        assert failed.value.error_type.endswith(name)

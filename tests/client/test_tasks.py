@@ -255,6 +255,37 @@ async def test_a_setup_that_an_outage_has_delayed_undoes_no_newer_schedule(clust
         assert [each.cron for each in await mq.admin.schedules("report")] == ["0 4 * * *"]
 
 
+@in_cluster(groups=1)
+async def test_a_cancelled_schedule_that_a_delayed_setup_brings_back_ends_with_its_first_job(cluster, mq):
+    runs = []
+    async with reporting(cluster, runs, cron="* * * * *").open():
+        await mq.admin.update_topic("report", perm=4)
+
+    async def run_for(app, seconds):
+        async with app.open():
+            await trio.sleep(seconds)
+
+    old = reporting(cluster, runs, cron="* * * * *")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run_for, old, 12)
+        await trio.sleep(2)
+        nursery.start_soon(run_for, reporting(cluster, runs), 150)
+        await trio.sleep(2)
+        await mq.admin.update_topic("report", perm=6)
+        await trio.sleep(7)
+        assert len(await mq.admin.schedules("report")) == 1
+    assert (runs, await mq.admin.schedules("report")) == ([1], [])
+
+
+@in_cluster(groups=1)
+async def test_the_first_send_of_a_process_waits_for_a_restart(cluster, mq):
+    app, bill, _ = shop(cluster.connect)
+    async with app.sending(), trio.open_nursery() as nursery:
+        nursery.start_soon(partial(restart_with, cluster.sim, "broker-a", down_s=3))
+        await trio.sleep(1)
+        await bill.send(1)
+
+
 @in_cluster()
 async def test_a_worker_makes_no_second_schedule_while_the_first_is_down(cluster, mq):
     app = reporting(cluster, cron="0 3 * * *")

@@ -101,8 +101,15 @@ def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Cal
 
 async def call_in_thread(function: Callable[[], R], threads: anyio.CapacityLimiter, *, abandon: bool = False) -> R:
     """Call a function in a worker thread. Its result may be a coroutine, which Trio only accepts inside a list."""
+
+    def call() -> list[R]:
+        try:
+            return [function()]
+        except GeneratorExit as error:  # asyncio would close the waiting task's coroutine with it
+            raise RuntimeError("the function raised GeneratorExit") from error
+
     try:
-        (result,) = await anyio.to_thread.run_sync(lambda: [function()], limiter=threads, abandon_on_cancel=abandon)
+        (result,) = await anyio.to_thread.run_sync(call, limiter=threads, abandon_on_cancel=abandon)
     except BaseException as error:
         if type(error).__name__ == "CancelledError" and not isinstance(
             error, anyio.get_cancelled_exc_class() | Exception

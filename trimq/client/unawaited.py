@@ -7,9 +7,9 @@ acknowledged. The mistake is easiest to make in a plain `def` handler, which can
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import anyio.lowlevel
@@ -17,7 +17,7 @@ import anyio.lowlevel
 from trimq.client.callbacks import as_async, is_async
 from trimq.client.model import Received
 
-__all__ = ["Calls", "as_handler", "checking_calls", "is_in_handler", "noted", "noting", "recording", "require_awaited"]
+__all__ = ["Calls", "as_handler", "call_checked", "is_in_handler", "noted", "noting", "recording", "require_awaited"]
 
 Calls: TypeAlias = list[Coroutine[Any, Any, object]]
 
@@ -102,15 +102,14 @@ class _RecordingMessage(Received):
     reply = _recorded(Received.reply)
 
 
-@asynccontextmanager
-async def checking_calls(message: Received) -> AsyncIterator[None]:
-    """Raise `TypeError` at the end of the block if it called an async method of `message` without awaiting it."""
+async def call_checked(call: Callable[[], Awaitable[object]], message: Received) -> object:
+    """Raise `TypeError` after a call that has called an async method of `message` without awaiting it."""
     # Changing the class for the duration keeps the message's identity, and costs async handlers nothing.
     calls: Calls = []
     token = _message_calls.set(calls)
     object.__setattr__(message, "__class__", _RecordingMessage)
     try:
-        yield
+        result = await call()
     finally:
         object.__setattr__(message, "__class__", Received)
         _message_calls.reset(token)
@@ -119,6 +118,7 @@ async def checking_calls(message: Received) -> AsyncIterator[None]:
         "a plain `def` handler cannot await the message's methods: raise trimq.Retry, Suspend or DeadLetter, "
         "call anyio.from_thread.run(message.reply, body), or write `async def`",
     )
+    return result
 
 
 def as_handler(function: Callable[[Received], object], concurrency: int) -> Callable[[Received], Awaitable[object]]:
@@ -126,7 +126,6 @@ def as_handler(function: Callable[[Received], object], concurrency: int) -> Call
     call: Callable[[Received], Awaitable[object]] = as_async(function, concurrency)
 
     async def checked(message: Received) -> object:
-        async with checking_calls(message):
-            return await call(message)
+        return await call_checked(partial(call, message), message)
 
     return call if is_async(function) else checked

@@ -35,12 +35,17 @@ CANNOT_START: Final = 3
 UNWATCHED: Final = {"__pycache__", "node_modules", "site-packages"}
 
 
+def _say(text: str) -> None:
+    with suppress(OSError):  # a closed pipe or a full disk must not stop the workers
+        echo(f"trimq: {text}", err=True)
+
+
 class _Worker:
-    def __init__(self, command: Sequence[str], target: str, path: Path) -> None:
+    def __init__(self, command: Sequence[str], target: str, path: Path, cwd: Path | None = None) -> None:
         self.path = path
         self._report: Report | None = None
         arguments = [*command, "--supervised", str(path), "--", target]
-        self.process = subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (runs this same program)
+        self.process = subprocess.Popen(arguments, stdin=subprocess.PIPE, cwd=cwd)  # noqa: S603  (runs this same program)
         self.is_replaced = False
         """Whether it has reached a limit, and has a successor."""
         self._limited_at = math.inf
@@ -73,7 +78,7 @@ class _Worker:
         """Return the exit status, or None. Kill a worker that has reached its limit and finished, but does not exit."""
         report = self.report if self.age_s() > EXIT_S else None
         if report is not None and report.is_done and self.process.poll() is None:
-            echo(f"trimq: worker {self.process.pid} does not exit, killing it", err=True)
+            _say(f"worker {self.process.pid} does not exit, killing it")
             self.process.kill()
             self.process.wait()
         return self.process.poll()
@@ -83,6 +88,8 @@ class Supervisor:
     def __init__(self, command: Sequence[str], target: str, folder: Path) -> None:
         self._command = command
         self._target = target
+        self._cwd = Path.cwd()
+        """By name, because a deployment may replace the directory."""
         self._crowded = crowded_flag(folder)
         self._reports = (folder / f"{number}.json" for number in count())
         self._workers: list[_Worker] = []
@@ -111,7 +118,7 @@ class Supervisor:
             while self._pause():
                 if reload and (changed := _sources()) != sources:
                     path, _ = min(changed.items() ^ sources.items())
-                    echo(f"trimq: {path} changed, restarting", err=True)
+                    _say(f"{path} changed, restarting")
                     sources = changed
                     self._stop(self._workers)
                     self._start(wanted)
@@ -128,7 +135,7 @@ class Supervisor:
                     cannot_start = code == CANNOT_START and report is None  # else a handler has called sys.exit
                     if cannot_start and reload:
                         if not self._workers:
-                            echo("trimq: waiting for a file to change", err=True)
+                            _say("waiting for a file to change")
                     elif cannot_start and not has_replaced:  # a later failure must not stop healthy workers
                         return 1
                     else:
@@ -152,7 +159,7 @@ class Supervisor:
         if self._pause(0 if limit else RESTART_POLLS):
             event = f"has reached its limit on {limit}" if limit else f"exited with status {process.returncode}"
             event = "is slow to exit" if limit == "exit" else event
-            echo(f"trimq: worker {process.pid} {event}, restarting", err=True)
+            _say(f"worker {process.pid} {event}, restarting")
             self._restarts[limit or "exit"] += 1
             self._start(1)
 
@@ -169,7 +176,8 @@ class Supervisor:
 
     def _start(self, more: int) -> None:
         for _ in range(more):
-            self._workers.append(_Worker(self._command, self._target, next(self._reports)))
+            cwd = self._cwd if self._cwd.is_dir() else None
+            self._workers.append(_Worker(self._command, self._target, next(self._reports), cwd))
 
     def _stop(self, workers: Sequence[_Worker]) -> bool:
         """Wait for workers to end, and keep their counts. Return whether all have exited with status 0."""
