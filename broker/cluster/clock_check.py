@@ -39,13 +39,13 @@ class ClockCheck(Component):
 
     @background_task
     async def confirm_leaps(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        ages = self._store.ages
+        ages, pause_s = self._store.ages, POLL_S
         ages.await_comparison()
         task_status.started()
         while True:
             if self._store.log.formed and ages.doubt_ms():
                 ages.compare(list((await self._readings()).values()))
-            await trio.sleep(POLL_S if ages.awaits_comparison else PAUSE_S)
+            await trio.sleep(pause_s := POLL_S if ages.awaits_comparison else min(2 * pause_s, PAUSE_S))
 
     @leader_task
     async def avoid_slow_clocks(self) -> None:
@@ -82,10 +82,10 @@ class ClockCheck(Component):
 
 
 def _behind(members: Mapping[str, Reading | None]) -> frozenset[str]:
-    """Return the members whose clocks are behind the time that half of all believe, which excludes their leaps."""
+    """Return the members whose clocks are behind the time that a majority believes, which excludes their leaps."""
     known = {node: reading for node, reading in members.items() if reading is not None}
     return frozenset(
         node
         for node, own in known.items()
-        if 2 * sum(other.believed_ms - own.wall_ms > BEHIND_MS for other in known.values()) >= len(known)
+        if 2 * sum(other.believed_ms - own.wall_ms > BEHIND_MS for other in known.values()) > len(members)
     )

@@ -2,7 +2,7 @@
 
 It is the wall clock, except that a leap forward is not believed for a day, because a deletion cannot be undone. A leap
 shows against the monotonic clock, or at a start against the time that the store last saved. A long outage looks the
-same as a leap, and so postpones deletions too. The day passes only while the other replicas' clocks agree.
+same as a leap, unless another replica has kept running. The day passes only while the other replicas' clocks agree.
 """
 
 from __future__ import annotations
@@ -35,15 +35,23 @@ class Reading(NamedTuple):
 
     wall_ms: int
     believed_ms: int
+    is_new: bool = False
+    """Whether its store has no past yet, so that its belief is no evidence."""
+
+    @property
+    def is_sure(self) -> bool:
+        return self.believed_ms == self.wall_ms and not self.is_new
 
     def to_ext(self) -> dict[str, str]:
-        return {"clockMs": str(self.wall_ms), "believedMs": str(self.believed_ms)}
+        return {"clockMs": str(self.wall_ms), "believedMs": str(self.believed_ms)} | (
+            {"isNew": "true"} if self.is_new else {}
+        )
 
     @classmethod
     def from_ext(cls, ext: Mapping[str, str]) -> Reading | None:
         """Return the reading in a response, or None for an earlier version's."""
         try:
-            return cls(int(ext["clockMs"]), int(ext["believedMs"]))
+            return cls(int(ext["clockMs"]), int(ext["believedMs"]), "isNew" in ext)
         except (KeyError, ValueError):
             return None
 
@@ -84,17 +92,20 @@ class AgeClock:
         self.awaits_comparison = self._saved is None
 
     def compare(self, members: Sequence[Reading | None]) -> None:
-        """Let a new store take on the others' doubt. A leap's day begins again unless a majority confirms it.
+        """Take account of the other members' clocks. None stands for one that is silent.
 
-        None stands for a member that is silent.
+        A new store takes on their doubt. A leap's day begins again unless a majority agrees with this clock. If one of
+        those has seen no leap, it was only an outage.
         """
         own, others = self.read(), [each for each in members if each is not None]
         if self.awaits_comparison and (others or not members):
             self._believed_ms = min(own.believed_ms, median_low(each.believed_ms for each in (own, *others)))
             self.awaits_comparison = False
-        agreeing = 1 + sum(own.wall_ms - each.wall_ms <= LEAP_MS for each in others)
-        if 2 * agreeing <= 1 + len(members):
+        agreeing = [each for each in others if own.wall_ms - each.wall_ms <= LEAP_MS]
+        if 2 * (1 + len(agreeing)) <= 1 + len(members):
             self._leaps = [(size_ms, 0) for size_ms, _ in self._leaps]
+        elif any(each.is_sure and each.wall_ms - own.wall_ms <= LEAP_MS for each in agreeing):
+            self._believed_ms, self._leaps = own.wall_ms, []
 
     async def save(self, fs: FileSystem) -> None:
         """Store the time, if the stored one is old. Raises `OSError`."""
@@ -118,7 +129,7 @@ class AgeClock:
         self._update_leaps(wall_ms - self._believed_ms, passed_ms)
         if wall_ms - self._believed_ms <= LEAP_MS:
             self._believed_ms, self._leaps = wall_ms, []
-        return Reading(wall_ms, self._believed_ms)
+        return Reading(wall_ms, self._believed_ms, self.awaits_comparison)
 
     def _update_leaps(self, gap_ms: int, passed_ms: int) -> None:
         """Believe the leaps that have had their day, and make the others add up to the gap to the wall clock."""
@@ -140,8 +151,8 @@ class AgeClock:
 
     def doubt_ms(self) -> int:
         """Return how far the wall clock is ahead of `now_ms`."""
-        wall_ms, believed_ms = self.read()
-        return wall_ms if self.awaits_comparison else wall_ms - believed_ms
+        wall_ms, believed_ms, is_new = self.read()
+        return wall_ms if is_new else wall_ms - believed_ms
 
     def moved_ms(self) -> int:
         """Return by how much the wall clock was set recently, which is 0 again once it has been set back."""

@@ -223,6 +223,22 @@ async def test_a_replica_whose_clock_is_behind_does_not_lead(sim, is_restarted):
         assert await sim.until(lambda: sim.leader("broker-a") is slow, 60)
 
 
+@pytest.mark.parametrize("errors_ms", [(1_500_000, None), (MONTH_MS, MONTH_MS)])
+@simulate(seeds=1)
+async def test_clocks_that_are_ahead_do_not_take_leadership(sim, errors_ms):
+    right, *others = sim.nodes
+    await trio.sleep(15)  # until each has saved its time
+    for node, error_ms in zip(others, errors_ms, strict=True):
+        await node.kill()
+        if error_ms is not None:
+            node.clock.jump_ms = error_ms
+            await node.start()
+            await trio.sleep(3)
+    right.clock.jump_ms = 1_000  # so that it compares now
+    await trio.sleep(5)
+    assert sim.leader("broker-a") is right
+
+
 @with_clocks
 async def test_a_leap_expires_no_lite_topic(clocks, mq):
     await mq.admin.create_topic("chat", queues=1, lite=True)

@@ -85,6 +85,17 @@ async def test_a_new_store_counts_nothing_as_old_until_it_has_the_others_doubt()
 
 
 @pytest.mark.trio
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_an_outage_is_no_leap_if_another_replica_has_kept_running(is_new):
+    machine = Machine()
+    await (await machine.start()).save(machine.fs)
+    machine.true_ms += 100 * HOUR_MS
+    clock = await machine.start()
+    clock.compare([Reading.from_ext(Reading(machine.true_ms, machine.true_ms, is_new).to_ext()), None])
+    assert clock.doubt_ms() == 100 * HOUR_MS * is_new
+
+
+@pytest.mark.trio
 @pytest.mark.parametrize(
     ("errors", "is_believed"),
     [((0, 0), False), ((None, None), False), ((100, 0), True), ((100, None), True), ((), True)],

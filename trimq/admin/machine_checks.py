@@ -71,7 +71,7 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
             figures,
             ahead_ms,
             host,
-            _hand_over(report, node, host if len(hosts_of[node]) > 1 else node),
+            _hand_over(groups, report, node, host if len(hosts_of[node]) > 1 else node),
         )
 
     places = [
@@ -92,8 +92,12 @@ def _host_of(address: str) -> str:
     return address.rpartition(":")[0].strip("[]")
 
 
-def _hand_over(group: GroupReport, node: str, name: str) -> str:
-    return f"trimq machine maintenance {quote(name)}" if group.leader == node and can_do_without(group, node) else ""
+def _hand_over(groups: Sequence[GroupReport], group: GroupReport, node: str, name: str) -> str:
+    def hosts(report: GroupReport) -> set[str]:
+        return {_host_of(replica.addr) for each, replica in (report.replicas or {}).items() if each == node}
+
+    may_leave = all(can_do_without(each, node) for each in groups if hosts(each) == hosts(group))
+    return f"trimq machine maintenance {quote(name)}" if group.leader == node and may_leave else ""
 
 
 def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -17,7 +18,7 @@ from trimq.cli.nouns.common import call, common_options, confirm_on_cluster
 from trimq.cli.nouns.directory import directory_of, directory_option, update_targets
 from trimq.cli.output import echo, namesrv_option, print_json, print_table, yes_option
 from trimq.cli.shared.broker import require_observed
-from trimq.errors import BadRequest, NoRoute
+from trimq.errors import BadRequest, NoRoute, TrimqError
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -110,6 +111,10 @@ class _Change:
             is_member = any(member.host == host for member in members)
             if not is_member and await self.machines.error_at(directory.client_address(host)):
                 folder = shlex.quote(str(self._path / host))
+                if await self._responds(directory.name_servers_of([host])):
+                    echo(
+                        f"{host} is running, but has no broker yet: if its log says that a store is fenced, follow that"
+                    )
                 echo(f"copy {folder} to {host}, and start it there: trimq node {folder}")
         for host in hosts:
             echo(f"waiting for {host}")
@@ -121,6 +126,13 @@ class _Change:
                 )
             await self.machines.join(address, groups, instead_of)
             await self._record(directory, list(dict.fromkeys([*directory.hosts, host])))
+
+    async def _responds(self, name_servers: Sequence[str]) -> bool:
+        for address in name_servers:
+            with suppress(TrimqError):
+                await self.admin.session.cluster_at(address)
+                return True
+        return False
 
     async def remove(self, name: str) -> None:
         directory = self.directory()
