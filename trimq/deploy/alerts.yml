@@ -41,6 +41,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} lags {{ $value | humanize1024 }}B behind the leader of {{ $labels.node_id }}."
+      - alert: TrimqLearnerNotPromoted
+        expr: >-
+          max by (cluster, node_id) (trimq_learners) > 0
+          unless max by (cluster, node_id) (trimq_replica_lag_bytes) > 268435456
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member of {{ $labels.node_id }} copies the log but does not vote. See `trimq doctor`."
+      - alert: TrimqDiskUnreadable
+        expr: increase(trimq_read_failures_total[2m]) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "Consumers cannot read from the disk of {{ $labels.replica }} ({{ $labels.node_id }})."
       - alert: TrimqReplicaUnhealthy
         expr: trimq_replica_unhealthy > 0
         for: 2m
@@ -153,6 +166,11 @@ groups:
           summary: >-
             Account {{ $labels.account }} is being refused for its quota {{ $labels.quota }}.
             See `trimq account quota {{ $labels.account }}`.
+      - alert: TrimqKeysNeedAnAccount
+        expr: sum by (cluster, node_id) (increase(trimq_keys_without_account_total[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} refuses sends with idempotency keys. See `trimq doctor`."
       - alert: TrimqRegistrationFails
         expr: trimq_registrations_failing > 0
         for: 2m
