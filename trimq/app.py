@@ -84,6 +84,7 @@ from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
+from trimq.tasks.schedule import TaskSchedule
 from trimq.tasks.task import Definition, RelayedJobs
 
 if TYPE_CHECKING:
@@ -449,7 +450,7 @@ class App:
                 reader.require_resources(run.resources)
             workers = {task: TaskWorker(task, client) for task in self._tasks}
             steps: list[_SetupStep] = [worker.set_up for worker in workers.values()]
-            steps += [worker.schedule.set_up for worker in workers.values()]
+            steps += [TaskSchedule(task.settings, client).set_up for task in self._tasks]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(steps))
             handlers = {
@@ -467,6 +468,7 @@ class App:
                 if (letters := worker.open_dead_letters()) is not None:
                     run.consumers.append(consumer := await stack.enter_async_context(letters))
                     handlers[consumer.group] = worker.store_failure, 4
+            stack.push_async_callback(_leave_together, run.consumers)
             await stack.enter_async_context(self._handling(run.consumers, handlers))
             yield self
 
@@ -530,7 +532,7 @@ class App:
                         await done.wait()
                 for consumer in consumers:
                     if isinstance(consumer, PopConsumer):
-                        consumer._outstanding.warn_of_unreported_outcomes()
+                        consumer._outstanding.warn_of_unfinished()
 
     @asynccontextmanager
     async def lifespan(self, _: object = None) -> AsyncIterator[None]:
@@ -582,7 +584,23 @@ class App:
             await until.run()
             stop.set()
 
-        async with open_background() as until_closed, self.open(), open_background() as tasks:
+        async def abort_start() -> None:
+            await until_stop()
+            await anyio.sleep(max(self._shutdown_timeout, CLOSE_GRACE_S))
+            if not has_started:
+                log.warning("the application is still starting, and is stopped anyway")
+                starting.cancel()
+
+        async def until_stop() -> None:
+            while not stop.is_set():  # noqa: ASYNC110  (asyncio cannot wait for signals on Windows)
+                await anyio.sleep(STOP_POLL_S)
+
+        has_started = False
+        async with AsyncExitStack() as stack:
+            starting = stack.enter_context(anyio.CancelScope())
+            (until_closed := await stack.enter_async_context(open_background())).start_soon(abort_start)
+            await stack.enter_async_context(self.open())
+            tasks, has_started = await stack.enter_async_context(open_background()), True
             if self._monitor is not None:
                 until_closed.start_soon(monitor, self._monitor)
                 topics = [topic for group in self._groups.values() for topic in group.handlers]
@@ -594,8 +612,7 @@ class App:
             with suppress(OSError):  # its reader has gone
                 sys.stderr.write(f"{escape(line)} [{sniffio.current_async_library()}, pid {os.getpid()}]\n")
             started()
-            while not stop.is_set():  # noqa: ASYNC110  (asyncio cannot wait for signals on Windows)
-                await anyio.sleep(STOP_POLL_S)
+            await until_stop()
             if self._monitor is not None:
                 self._monitor.stopping()
 
@@ -622,8 +639,6 @@ class App:
         async def call_handler(message: Received) -> object:
             topic = _declared_topic(group, message)
             function = group.handlers[topic].function
-            if (task := group.handlers[topic].task) is not None:
-                workers[task].schedule.note(message)
             arguments, named = readers[topic].read(message, supply)
             if not inspect.iscoroutinefunction(function):
                 call = partial(_call_plain, partial(function, *arguments, **named), in_thread)
@@ -707,6 +722,15 @@ async def _let_finish(call: Callable[[], Awaitable[object]]) -> object:
                 scope.shield = False
             else:
                 scope.deadline = anyio.current_time() + CLOSE_GRACE_S
+
+
+async def _leave_together(consumers: Sequence[PopConsumer | PushConsumer]) -> None:
+    """If the brokers do not respond, each pop consumer waits for seconds. Those must not add up."""
+    with anyio.CancelScope(shield=True):  # each has its own time limits
+        async with anyio.create_task_group() as tasks:
+            for consumer in consumers:
+                if isinstance(consumer, PopConsumer):
+                    tasks.start_soon(consumer._leave)
 
 
 @asynccontextmanager

@@ -84,6 +84,21 @@ def test_a_worker_is_replaced_although_nobody_reads_the_log(mq, project: Path) -
             assert bills.receive(wait=20)
 
 
+def test_a_start_that_hangs_is_stopped_whatever_the_project_has_named_its_files(mq, project: Path) -> None:
+    (project / "queue.py").touch()
+    hanging = """
+@app.resource
+async def database():
+    print("waiting", file=sys.stderr)
+    yield await asyncio.sleep(99)
+"""
+    (project / "billing.py").write_text(SERVICE + hanging)
+    with running(project, "billing", "-n", mq.namesrv, "--max-jobs=1", "--shutdown-timeout=0") as process:
+        assert process.stderr.readline() == "waiting\n"
+        process.terminate()
+        assert "still starting" in process.stderr.read()
+
+
 def test_a_handler_that_exits_gets_its_worker_replaced(mq, project: Path) -> None:
     (project / "billing.py").write_text(
         SERVICE.replace("async def", "def").replace("await asyncio.sleep", "sys.exit").replace("seconds", "status")

@@ -241,40 +241,39 @@ def reporting(cluster, runs=(), **options):
     return app
 
 
-@in_cluster()
-async def test_a_setup_that_an_outage_has_delayed_undoes_no_newer_schedule(cluster, mq):
-    for old in {}, {"cron": "0 3 * * *"}:
-        async with reporting(cluster, **old).open():
-            await restart_with(cluster.sim, "broker-a")
-        async with reporting(cluster, **old).open():
-            await trio.sleep(3)
-            async with reporting(cluster, cron="0 4 * * *").open():
-                await trio.sleep(2.5)  # so that the old one's next attempt comes last
+def test_a_setup_that_an_outage_has_delayed_changes_no_schedule(caplog):
+    @in_cluster()
+    async def check(cluster, mq):
+        async with reporting(cluster, cron="0 4 * * *").open():
+            (newest,) = await mq.admin.schedules("report")
+        for old in {}, {"cron": "0 3 * * *"}:
+            await restart_with(cluster.sim, *{"broker-a", "broker-b"} - {newest.group})
+            await trio.sleep(5)
+            async with reporting(cluster, **old).open():
                 await restart_with(cluster.sim, "broker-a", "broker-b")
-                await trio.sleep(20)
-        assert [each.cron for each in await mq.admin.schedules("report")] == ["0 4 * * *"]
+                await trio.sleep(15)
+            assert await mq.admin.schedules("report") == [newest]
+        async with reporting(cluster).open():
+            assert await mq.admin.schedules("report") == []
+
+    check()
+    assert caplog.text.count("restart a worker") == 2
 
 
 @in_cluster(groups=1)
-async def test_a_cancelled_schedule_that_a_delayed_setup_brings_back_ends_with_its_first_job(cluster, mq):
-    runs = []
-    async with reporting(cluster, runs, cron="* * * * *").open():
-        await mq.admin.update_topic("report", perm=4)
+async def test_the_waits_of_many_tasks_for_a_silent_broker_do_not_add_up(cluster, mq):
+    async def work() -> None:
+        await trio.sleep(100)
 
-    async def run_for(app, seconds):
-        async with app.open():
-            await trio.sleep(seconds)
-
-    old = reporting(cluster, runs, cron="* * * * *")
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(run_for, old, 12)
-        await trio.sleep(2)
-        nursery.start_soon(run_for, reporting(cluster, runs), 150)
-        await trio.sleep(2)
-        await mq.admin.update_topic("report", perm=6)
-        await trio.sleep(7)
-        assert len(await mq.admin.schedules("report")) == 1
-    assert (runs, await mq.admin.schedules("report")) == ([1], [])
+    app = App(cluster.connect, shutdown_timeout=1)
+    tasks = [app.task(topic=f"t{number}")(work) for number in range(8)]
+    async with app.open():
+        for task in tasks:
+            await task.send()
+        await trio.sleep(1)
+        await cluster.sim.nodes[0].kill(power=True)
+        stopped_at = trio.current_time()
+    assert trio.current_time() - stopped_at < 1 + 15
 
 
 @in_cluster(groups=1)
@@ -452,7 +451,7 @@ async def test_a_topic_that_is_deleted_under_a_sender_is_kept_again(cluster, mq)
 @in_cluster()
 async def test_a_worker_starts_while_a_replica_group_is_down_and_sets_that_up_later(cluster, mq):
     async with shop(cluster.connect, until_done=False)[0].open():
-        await mq.repeat("bill", {"order_id": 0}, name="task", cron="0 0 1 1 *")
+        pass
     await restart_with(cluster.sim, "broker-a")
     app, bill, _ = shop(cluster.connect, retry=QUICK)
     async with app.open():
@@ -462,7 +461,6 @@ async def test_a_worker_starts_while_a_replica_group_is_down_and_sets_that_up_la
         await trio.sleep(15)
     assert await kept(mq) == {"broker-a": True, "broker-b": True}
     assert await mq.admin.retry_policy("bill") == QUICK
-    assert await mq.admin.schedules("bill") == []
 
 
 @in_cluster(groups=1)

@@ -106,7 +106,11 @@ def command(
         return
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="trimq-run-")))
-        supervisor = Supervisor([sys.executable, "-m", "trimq.cli", "run", *options.as_arguments()], target, folder)
+        # Without -P, a project's email.py or queue.py would replace the standard module in trimq's own imports.
+        safe_path = [] if Path(__file__).parents[2] == Path.cwd() else ["-P"]
+        supervisor = Supervisor(
+            [sys.executable, *safe_path, "-m", "trimq.cli", "run", *options.as_arguments()], target, folder
+        )
         try:
             if http is not None:
                 stack.enter_context(serving(*http, supervisor.status))

@@ -103,7 +103,7 @@ class PopConsumer:
         self._releasing_stale = self._resting = False
         self._attempts_max = inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
         self._loop = self._outstanding.loop
-        self._stopped = False
+        self._stopped = self._has_left = False
         self._since_ms = instance.clock.wall_ms()
         self._described = describe(options, options.topics, self._since_ms)
 
@@ -459,7 +459,10 @@ class PopConsumer:
         self._pollers.stop()
 
     async def _leave(self) -> None:
-        """Wait for handlers and prefetches to finish, then release the undelivered messages."""
+        """Wait for handlers and prefetches to finish, then release the undelivered messages. Only once."""
+        if self._has_left:
+            return
+        self._has_left = True
         await self._outstanding.in_process.wait_finished()
         await self._prefetching.wait_finished()
         await self._outstanding.close()

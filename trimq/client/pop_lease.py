@@ -407,10 +407,10 @@ class Outstanding(Leases):
             lease: message for lease, message in self._interrupted.items() if lease.is_open and lease.expires > now
         }
 
-    def warn_of_unreported_outcomes(self) -> None:
-        if count := sum(lease.has_outcome and not lease.done for lease in self.in_process.held):
+    def warn_of_unfinished(self) -> None:
+        if count := sum(not lease.done for lease in self.in_process.held):
             log.warning(
-                "stopping before the brokers have confirmed some outcomes, so those messages may be redelivered",
+                "the shutdown timeout has passed: messages that are running or unconfirmed may be redelivered",
                 extra={"group": self.group, "count": count},
             )
 

@@ -20,7 +20,7 @@ from trimq.message import properties
 from trimq.message.names import check_group, check_topic, dlq_topic
 from trimq.message.retry import RetryPolicy
 from trimq.tasks.results import Failed, Outcome, ResultWriter, result_message
-from trimq.tasks.schedule import SCHEDULE, TaskSchedule
+from trimq.tasks.schedule import SCHEDULE
 from trimq.tasks.task import WANTS_RESULT, Definition, Task, TaskSettings
 from trimq.wire.codes import RequestCode
 
@@ -107,7 +107,6 @@ class TaskWorker:
         self._task = task
         self._client = client
         self._results = ResultWriter(client, task.results_topic_in(client))
-        self.schedule = TaskSchedule(task.settings, client)
 
     @staticmethod
     def needed_rights(task: Definition) -> Iterator[tuple[str, str]]:
