@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0
 ATTEMPTS: Final = 10
-BEHIND_PAUSE_S: Final = 10.0
+SHORT_PAUSE_S: Final = 10.0
 PAUSE_S: Final = 600.0
 BEHIND_MS: Final = LEAP_MS // 2
 """The most by which a leader's clock may be behind. It allows for the time that a comparison takes."""
@@ -53,11 +53,13 @@ class ClockCheck(Component):
         ages, replicator = self._store.ages, self._replicator
         while True:
             moved_ms = ages.moved_ms()
-            behind = _behind({**await self._readings(), replicator.node_id: ages.read()})
+            readings = {**await self._readings(), replicator.node_id: ages.read()}
+            is_complete = all(each is not None and each.is_sure for each in readings.values())
+            behind = _behind(readings) | (replicator.slow_clocks if None in readings.values() else frozenset())
             if new := behind - replicator.slow_clocks:
                 log.warning("the clocks of some replicas are behind", extra={"nodes": ", ".join(sorted(new))})
             replicator.slow_clocks = behind
-            with trio.move_on_after(BEHIND_PAUSE_S if behind or moved_ms else PAUSE_S):
+            with trio.move_on_after(PAUSE_S if is_complete and not (behind or moved_ms) else SHORT_PAUSE_S):
                 while ages.moved_ms() == moved_ms:  # noqa: ASYNC110  (nothing announces a step of the clock)
                     await trio.sleep(POLL_S)
 

@@ -267,8 +267,9 @@ class Balance:
         self.slow_clocks: frozenset[NodeId] = frozenset()
         """The nodes whose clocks are behind, which are avoided likewise."""
 
-    def _is_avoided(self, node: NodeId) -> bool:
-        return node == self.avoided or node in self.slow_clocks
+    @property
+    def shunned(self) -> frozenset[NodeId]:
+        return self.slow_clocks | {self.avoided}
 
     def _rank(self, member: Member) -> float:
         """Maintenance counts for more than a slow clock, because that node is about to stop."""
@@ -288,7 +289,7 @@ class Balance:
             if self._target:
                 self._target, self._due = "", None
             return ""
-        if self._is_avoided(core.id):
+        if core.id in self.shunned:
             return best
         if self._due is None:
             self._due = now + self._rng.uniform(0, FRESH_JITTER_S if core.term <= FRESH_TERM else JITTER_S)
@@ -304,7 +305,7 @@ class Balance:
         own = ranks.get(core.id)
         if own is None:
             return ""
-        enough_ms = FRESH_STEADY_MS if core.term <= FRESH_TERM or self._is_avoided(core.id) else STEADY_MS
+        enough_ms = FRESH_STEADY_MS if core.term <= FRESH_TERM or core.id in self.shunned else STEADY_MS
         steady = [
             (ranks[peer.id], peer.id)
             for peer in core.status().peers
@@ -329,6 +330,8 @@ class LeadershipTransfer:
     async def transfer(self, group: RaftGroup, target: str | None, hint: KnownLeader) -> None:
         """Transfer leadership to `target`, or to the best replica. Raises NotLeading or TransferFailed."""
         await self._flush_source()
+        if group.core is not None:
+            group.core.shunned = self.balance.shunned
         try:
             ended = await group.transfer(target)
         except CoreNotLeader:
@@ -359,6 +362,7 @@ class LeadershipTransfer:
         """Transfer leadership to a preferred replica once it is reliably healthy. Polled on a ready leader."""
         if now < self._next_balance or group.core is None:
             return
+        group.core.shunned = self.balance.shunned  # for the core's own hand-overs
         self._next_balance = now + BALANCE_S
         target = self.balance.target(group.core, now)
         if target and group.members.connected(target):  # a replica that has just stopped still appears steady

@@ -117,6 +117,8 @@ class Survivor:
             return "fenced: the group has continued without this store, which lacks its later messages"
         if self.membership.recovered == self.log.last.term > 0:
             return "recovered, and never started since: its term does not mean that it is recent"
+        if self.membership.member(self.config.node_id) is None:
+            return "removed: it had left the group, and lacks whatever was stored since"
         if self.log.suspect or self._hard.state.suspect:
             return "suspect: it may lack entries that it had acknowledged"
         return "intact"

@@ -98,8 +98,10 @@ class AgeClock:
         those has seen no leap, it was only an outage.
         """
         own, others = self.read(), [each for each in members if each is not None]
-        if self.awaits_comparison and (others or not members):
-            self._believed_ms = min(own.believed_ms, median_low(each.believed_ms for each in (own, *others)))
+        established = [each for each in others if not each.is_new]
+        if self.awaits_comparison and (established or 2 * (1 + len(others)) > 1 + len(members)):
+            witnesses = (own, *(established or others))  # all are new when a group is formed
+            self._believed_ms = min(own.believed_ms, median_low(each.believed_ms for each in witnesses))
             self.awaits_comparison = False
         agreeing = [each for each in others if own.wall_ms - each.wall_ms <= LEAP_MS]
         if 2 * (1 + len(agreeing)) <= 1 + len(members):

@@ -232,6 +232,8 @@ class RaftCore:
         """Reason for the current campaign. Meaningful only on a candidate."""
         self.transfer_from: NodeId = NO_NODE
         """The leader that requested the campaign, in a leadership transfer."""
+        self.shunned: frozenset[NodeId] = frozenset()
+        """The voters that the driver does not want as a successor, unless there is no other."""
         self.gone: set[NodeId] = set()
         """Peers whose process is known to be dead (connection refused), so no response is expected from them."""
         self.unresponsive: frozenset[NodeId] = frozenset()
@@ -1495,11 +1497,15 @@ class RaftCore:
         assert membership is not None, "a leader has a membership"
         horizon = self._clock_ms - self.config.election_ms
         best: Progress | None = None
+
+        def fitness(peer: Progress) -> tuple[bool, bool, int]:
+            return peer.id not in self.gone, peer.id not in self.shunned, peer.match
+
         for member in sorted(membership.voters, key=lambda m: (m.rank, m.id)):
             peer = self.peers.get(member.id)
             if peer is None or peer.health != Health.OK or peer.last_contact_ms <= horizon:
                 continue
-            if best is None or (peer.id not in self.gone, peer.match) > (best.id not in self.gone, best.match):
+            if best is None or fitness(peer) > fitness(best):
                 best = peer
         return best
 

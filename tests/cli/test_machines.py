@@ -343,6 +343,12 @@ async def test_leadership_is_not_transferred_to_a_node_that_has_just_stopped(mon
         await trio.sleep(2)  # the name server of that machine has lost its connections
 
 
+async def test_nor_to_one_in_maintenance(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("machine maintenance n1")
+        assert "n2" in await site.succeed("broker transfer broker-a")
+
+
 async def test_a_new_machine_is_told_of_the_groups_that_it_lacks(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await refusal(site, "machine add 10.0.0.4 --wait 1")

@@ -79,7 +79,8 @@ async def test_a_new_store_counts_nothing_as_old_until_it_has_the_others_doubt()
     clock.await_comparison()
     await clock.save(machine.fs)
     assert clock.now_ms() == 0
-    clock.compare([Reading(machine.true_ms + machine.error_ms, machine.true_ms)] * 2)
+    wall_ms = machine.true_ms + machine.error_ms
+    clock.compare([Reading(wall_ms, machine.true_ms), Reading(wall_ms, wall_ms, is_new=True)])
     await clock.save(machine.fs)
     assert (await machine.start()).now_ms() == machine.true_ms
 

@@ -200,7 +200,9 @@ def _of_name_server(
     if unled := ", ".join(
         name for name, own in sorted(table.brokerAddrTable.items()) if name in led and not leader_of(own)
     ):
-        advice += ", and check that the leaders can reach this one"
+        advice = (
+            "list every name server in the namesrvAddr of every broker, and check that the leaders can reach this one"
+        )
         yield Finding(f"name server {address} has no leader for {unled}", seen, advice)
 
 
