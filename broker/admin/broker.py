@@ -252,6 +252,7 @@ class BrokerAdmin(Component):
             "logicalTopics": str(parts.logical_topics()),
             "registrationProblems": "; ".join(f"{at}: {why}" for at, why in parts.registration_problems().items()),
             "quotaRefusals": json.dumps(parts.access.throttle.recently_refused()[:REFUSALS_MAX]),
+            "unlinkedVoters": " ".join(parts.replicator.unlinked_voters),
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),

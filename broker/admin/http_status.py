@@ -399,10 +399,11 @@ def _latencies(timings: Timings, latencies: Latencies) -> list[Family]:
 
 
 def _of_followers(replicator: Replicator, configured: int) -> list[Family]:
-    """Return the followers' replication metrics, which only the leader has."""
+    """Return the followers' replication metrics, most of which only the leader has."""
     status = replicator.status()
     if not (status.peers or (status.ready and configured > 1)):
-        return []
+        unlinked = len(replicator.unlinked_voters)
+        return [gauge("trimq_unlinked_voters", "Number of voters to which a follower has no link.", unlinked)]
     voters = {node for node, _ in replicator.replicas.voters}
     others = [peer for peer in status.peers if peer.node_id in voters]
     following = sum(peer.connected and peer.lag_bytes <= CAUGHT_UP_BYTES for peer in others)

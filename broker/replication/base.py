@@ -485,6 +485,11 @@ class Replicator(Protocol):
     def status(self) -> ReplicatorStatus: ...
 
     @property
+    def unlinked_voters(self) -> Sequence[str]:
+        """The other Raft voters to which this replica has no link. An election may need any of those links."""
+        ...
+
+    @property
     def avoided(self) -> str:
         """The node that leads only while no other can, or ""."""
         ...

@@ -305,6 +305,13 @@ class RaftReplicator:
         self._turns.hand_over.balance.slow_clocks = nodes
 
     @property
+    def unlinked_voters(self) -> Sequence[str]:
+        if self._group is None or self.strategy != RAFT:
+            return ()
+        members = self._group.members
+        return [node for node in members.other_voters if not members.connected(node)]
+
+    @property
     def identity(self) -> Introduction:
         return self._group.introduction if self._group is not None else Introduction(self.node_id, "", "", 0, 0)
 

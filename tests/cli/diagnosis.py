@@ -143,6 +143,14 @@ async def _(p):
     p.site.world.network.heal()
 
 
+@fault("the followers cannot reach each other", "n1 and n2 of broker-a cannot reach", {"TrimqFollowersUnlinked"})
+async def _(p):
+    p.site.world.network.partition("10.0.0.3", ["10.0.0.2"])
+    yield
+    p.advises("check the network")
+    p.site.world.network.heal()
+
+
 @fault("a majority is down", "no leader.*2 of 3 replicas not responding", {"TrimqReplicaUnreachable", "TrimqNoLeader"})
 async def _(p):
     for node in p.nodes[:2]:

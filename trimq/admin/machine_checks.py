@@ -9,6 +9,8 @@ from functools import partial
 from shlex import quote
 from statistics import median_high, median_low
 
+import anyio
+
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.machines import can_do_without
@@ -32,6 +34,8 @@ SLOW_MS = 100
 """A disk is slow if its median write takes longer than this."""
 KEPT_SHARE = 0.1
 """Unfinished messages are blamed for a full disk if they take more of the log than this."""
+RECONNECT_S = 2.0
+"""Longer than a replica that has just started needs to reach all others."""
 FULL = 0.9
 RENEW_MS = 30 * 86_400_000
 """A certificate is reported this long before it expires. The alert uses the same period."""
@@ -84,8 +88,31 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
     for _, node, address in places:
         hosts_of.setdefault(node, set()).add(_host_of(address))
     results = await in_parallel(places, invoke)
+    if any(_of_links(places, results)):
+        await anyio.sleep(RECONNECT_S)
+        results = await in_parallel(places, invoke)
     machines = [each for each in results if isinstance(each, Machine)]
-    return [*(each for each in results if isinstance(each, Finding)), *of_machines(machines)]
+    failures = [each for each in results if isinstance(each, Finding)]
+    return [*failures, *_of_links(places, results), *of_machines(machines)]
+
+
+def _of_links(
+    places: Sequence[tuple[GroupReport, str, str]], results: Sequence[Machine | Finding]
+) -> Iterator[Finding]:
+    """Check the links between healthy followers. Those of the leader have their own findings."""
+    for (group, node, _), machine in zip(places, results, strict=True):
+        replicas = group.replicas or {}
+        healthy = {name for name, each in replicas.items() if each.pid and each.connected and not each.detail}
+        followers = healthy.intersection(group.voters) - {group.leader}
+        if group.leader is None or node not in followers or isinstance(machine, Finding):
+            continue
+        for other in sorted(followers.intersection(machine.figures.get("unlinkedVoters", "").split())):
+            if node < other:
+                yield Finding(
+                    f"{node} and {other} of {group.name} cannot reach each other",
+                    "both follow the leader, but without it they may be unable to elect another",
+                    f"check the network and the certificates between {replicas[node].peer} and {replicas[other].peer}",
+                )
 
 
 def _host_of(address: str) -> str:

@@ -41,6 +41,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} lags {{ $value | humanize1024 }}B behind the leader of {{ $labels.node_id }}."
+      - alert: TrimqFollowersUnlinked
+        expr: >-
+          max by (cluster, node_id) (trimq_unlinked_voters) > 0
+          and min by (cluster, node_id) (trimq_replica_connected) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Followers of {{ $labels.node_id }} cannot reach each other. See `trimq doctor`."
       - alert: TrimqLearnerNotPromoted
         expr: >-
           max by (cluster, node_id) (trimq_learners) > 0
