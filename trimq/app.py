@@ -609,7 +609,7 @@ class App:
             groups = "; ".join(f"{', '.join(each.handlers)} (group {name})" for name, each in self._groups.items())
             where = address if isinstance(address, str) else ";".join(address)
             line = f"trimq: consuming {groups or 'nothing'} from {where}"
-            with suppress(OSError):  # its reader has gone
+            with suppress(OSError, AttributeError):  # its reader has gone, or it was closed from the start
                 sys.stderr.write(f"{escape(line)} [{sniffio.current_async_library()}, pid {os.getpid()}]\n")
             started()
             await until_stop()

@@ -256,6 +256,17 @@ def test_a_finished_worker_that_does_not_exit_is_killed(tmp_path: Path, monkeypa
         assert worker.poll()
 
 
+def test_a_worker_that_cannot_be_spawned_is_started_later(tmp_path: Path, capsys) -> None:
+    python = tmp_path / "python"
+    workers = supervisor.Supervisor([str(python), "-c", "import sys; sys.stdin.read()"], "app", tmp_path)
+    workers._start(2)
+    assert "cannot start a worker, will retry" in capsys.readouterr().err
+    python.symlink_to(sys.executable)
+    workers._start(0)
+    assert len(workers.status().workers) == 2
+    assert workers._stop(workers._workers)
+
+
 def test_a_worker_whose_report_is_removed_does_not_count_as_starting(tmp_path: Path) -> None:
     worker = supervisor._Worker([sys.executable, "-c", "pass"], "app", tmp_path / "report.json")
     with worker.process:

@@ -53,11 +53,20 @@ class TaskSchedule:
                 await client.instance.namesrv.require_all(topic)  # one that is down may have it
             await self._declare(self._settings.cron)
             return
-        with suppress(Denied, BrokerError):  # a worker need not have the right to send, nor a broker have schedules
-            if await client.admin.cancel_schedule(topic, SCHEDULE):
-                log.warning("cancelled the schedule of a task that no longer has one", extra={"topic": topic})
+        with suppress(Denied, BrokerError):  # a broker need not have schedules
+            if await client.admin._schedule_copies(topic, SCHEDULE):
+                await self._cancel()
                 return
         await client.instance.namesrv.require_all(topic)
+
+    async def _cancel(self) -> None:
+        topic = self._settings.topic
+        try:
+            await self._client.admin.cancel_schedule(topic, SCHEDULE)
+        except (Denied, BrokerError) as error:  # a worker need not have the right to send
+            log.warning("cannot cancel the schedule of a task that has none", extra={"topic": topic, "error": error})
+        else:
+            log.warning("cancelled the schedule of a task that no longer has one", extra={"topic": topic})
 
     async def _catch_up(self) -> None:
         topic, cron, zone = self._settings.topic, self._settings.cron, self._settings.zone
@@ -66,7 +75,7 @@ class TaskSchedule:
             await self._declare(cron)
         elif found and (found[0].cron, found[0].zone) != (cron, zone):
             log.warning(
-                "a task's schedule was not changed when this worker started: if it should be, restart a worker",
+                "a task's schedule was not set when this worker started: if it should change, restart a worker",
                 extra={"topic": topic, "schedule": found[0].cron, "declared": cron},
             )
 

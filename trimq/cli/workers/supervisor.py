@@ -93,7 +93,7 @@ class Supervisor:
         self._crowded = crowded_flag(folder)
         self._reports = (folder / f"{number}.json" for number in count())
         self._workers: list[_Worker] = []
-        self._signals = 0
+        self._signals = self._missing = 0
         self._ended: dict[str, Jobs] = {}
         self._restarts = dict.fromkeys(("exit", "jobs", "memory", "timeout"), 0)
         self._lock = threading.Lock()
@@ -121,7 +121,7 @@ class Supervisor:
                     _say(f"{path} changed, restarting")
                     sources = changed
                     self._stop(self._workers)
-                    self._start(wanted)
+                    self._start(wanted - self._missing)
                 for worker in list(self._workers):
                     code, report = worker.poll(), worker.report
                     if report is not None and not code and worker.needs_successor(report):
@@ -141,7 +141,10 @@ class Supervisor:
                     else:
                         self._replace(worker.process, "")
                         has_replaced = True
-                self._limit_overlap(wanted)
+                if self._missing and self._pause(RESTART_POLLS):
+                    self._start(0)
+                with suppress(OSError):  # a worker's next report creates the folder again, if that is missing
+                    self._limit_overlap(wanted)
         finally:
             is_clean = self._stop(self._workers)
         return 0 if is_clean else 1
@@ -150,8 +153,7 @@ class Supervisor:
         """Suspend the limits while `most` replaced workers have jobs. Those may wait for jobs that others must run."""
         reports = [worker.report for worker in self._workers if worker.is_replaced]
         if sum(report is not None and report.is_busy and report.leaves_for != "exit" for report in reports) >= most:
-            with suppress(FileNotFoundError):  # a worker's next report creates the folder again
-                self._crowded.touch()
+            self._crowded.touch()
         else:
             self._crowded.unlink(missing_ok=True)
 
@@ -175,9 +177,16 @@ class Supervisor:
         return not self._signals
 
     def _start(self, more: int) -> None:
-        for _ in range(more):
-            cwd = self._cwd if self._cwd.is_dir() else None
-            self._workers.append(_Worker(self._command, self._target, next(self._reports), cwd))
+        """Start these workers, and those that could not be started before."""
+        self._missing += more
+        while self._missing:
+            cwd = self._cwd if os.path.isdir(self._cwd) else None
+            try:
+                self._workers.append(_Worker(self._command, self._target, next(self._reports), cwd))
+            except OSError as error:  # such as too little memory, or an environment that is being rebuilt
+                _say(f"cannot start a worker, will retry: {error}")
+                return
+            self._missing -= 1
 
     def _stop(self, workers: Sequence[_Worker]) -> bool:
         """Wait for workers to end, and keep their counts. Return whether all have exited with status 0."""
@@ -194,7 +203,8 @@ class Supervisor:
                 for name, jobs in report.groups.items() if (report := worker.report) else ():
                     jobs.running = 0
                     self._ended.setdefault(name, Jobs()).add(jobs)
-            worker.path.unlink(missing_ok=True)
+            with suppress(OSError):
+                worker.path.unlink()
         return not any(worker.process.returncode for worker in workers)
 
 
