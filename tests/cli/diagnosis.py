@@ -347,7 +347,7 @@ async def _(p):
 async def _(p):
     p.site.world.clocks["10.0.0.2"].ahead_ms = 3_600_000
     yield
-    p.advises("synchronize its clock")
+    p.advises("synchronize it with NTP")
     p.site.world.clocks["10.0.0.2"].ahead_ms = 0
 
 
