@@ -273,9 +273,9 @@ class Balance:
 
     def _rank(self, member: Member) -> float:
         """Maintenance counts for more than a slow clock, because that node is about to stop."""
-        return (
-            math.inf if member.id == self.avoided else SLOW_CLOCK_RANK if member.id in self.slow_clocks else member.rank
-        )
+        if member.id == self.avoided:
+            return math.inf
+        return SLOW_CLOCK_RANK if member.id in self.slow_clocks else member.rank
 
     def tried(self, now: float) -> None:
         """Record an attempted transfer, and delay the next one by `PAUSE_S`."""

@@ -120,6 +120,8 @@ def _host_of(address: str) -> str:
 
 
 def _hand_over(groups: Sequence[GroupReport], group: GroupReport, node: str, name: str) -> str:
+    """Return `Machine.hand_over` for a node, which that command knows as `name`."""
+
     def hosts(report: GroupReport) -> set[str]:
         return {_host_of(replica.addr) for each, replica in (report.replicas or {}).items() if each == node}
 
