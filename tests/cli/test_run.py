@@ -267,6 +267,28 @@ def test_a_worker_that_cannot_be_spawned_is_started_later(tmp_path: Path, capsys
     assert workers._stop(workers._workers)
 
 
+@pytest.mark.parametrize("is_consuming", [True, False])
+def test_a_late_worker_that_cannot_start_ends_only_a_startup(tmp_path: Path, monkeypatch, is_consuming) -> None:
+    healthy = "import sys; sys.stdin.read()"
+    programs, spawn = [healthy, None, f"raise SystemExit({supervisor.CANNOT_START})", healthy], supervisor._Worker
+    workers = supervisor.Supervisor([], "app", tmp_path)
+
+    def spawn_next(_, *arguments):
+        if (program := programs.pop(0)) is None:
+            raise OSError("out of memory")
+        if not programs:
+            workers._signalled()
+        worker = spawn([sys.executable, "-c", program], *arguments)
+        if is_consuming and program == healthy:
+            worker.path.write_bytes(msgspec.json.encode(Report()))
+        return worker
+
+    monkeypatch.setattr(supervisor, "_Worker", spawn_next)
+    monkeypatch.setattr(supervisor, "POLL_S", 0.01)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    assert (workers.run(2, reload=False), programs) == ((0, []) if is_consuming else (1, [healthy]))
+
+
 def test_a_worker_whose_report_is_removed_does_not_count_as_starting(tmp_path: Path) -> None:
     worker = supervisor._Worker([sys.executable, "-c", "pass"], "app", tmp_path / "report.json")
     with worker.process:

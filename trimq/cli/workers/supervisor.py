@@ -142,6 +142,7 @@ class Supervisor:
                         self._replace(worker.process, "")
                         has_replaced = True
                 if self._missing and self._pause(RESTART_POLLS):
+                    has_replaced |= any(worker.report is not None for worker in self._workers)
                     self._start(0)
                 with suppress(OSError):  # a worker's next report creates the folder again, if that is missing
                     self._limit_overlap(wanted)
