@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
@@ -21,14 +21,39 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.reasons import Reason
 
-__all__ = ["Peers"]
+__all__ = ["Peers", "greet"]
 
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 2.0
+RECHECK_S = 1.0
 FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 5.0
 """The bounds of the pause between two checks whether all replicas support the newest level."""
+
+
+Invoke = Callable[[str, Command], Awaitable[Command]]
+
+
+async def greet(
+    invoke: Invoke, group: str, addresses: Iterable[str], timeout_s: float = REQUEST_TIMEOUT_S
+) -> dict[str, Command]:
+    """Return the responses to HELLO, by address, of those that serve this replica group. HELLO needs no login."""
+    responses: dict[str, Command] = {}
+
+    async def ask(address: str) -> None:
+        with trio.move_on_after(timeout_s):
+            try:
+                response = await invoke(address, Command(code=RequestCode.HELLO))
+                if response.code == ResponseCode.SUCCESS and Hello.from_json(response.body).group == group:
+                    responses[address] = response
+            except TrimqError as error:
+                log.debug("no response", extra={"address": address, "error": str(error)})
+
+    async with trio.open_nursery() as nursery:
+        for address in filter(None, addresses):
+            nursery.start_soon(ask, address)
+    return responses
 
 
 class Peers(Component):
@@ -40,13 +65,15 @@ class Peers(Component):
         state: GroupState,
         admission: Admission,
         replicator: RaftReplicator,
-        invoke: Callable[[str, Command], Awaitable[Command]],
+        invoke: Invoke,
     ) -> None:
         self._config = config
         self._state = state
         self._admission = admission
         self._replicator = replicator
         self._invoke = invoke
+        self._silent: set[str] = set()
+        """The members that did not respond to the last HELLO."""
 
     @leader_task
     async def rise(self) -> None:
@@ -91,14 +118,12 @@ class Peers(Component):
         """Allow the leader to write the ops of a feature level. Raises `Refused` unless every replica supports them."""
         if self._admission.view.tables.settings.feature_level >= level:
             return
-        for node, address in self.others():
-            response = await self.hello(address)
-            if response is None or FEATURE_OF_LEVEL[level] not in Hello.from_json(response.body).features:
-                raise Refused(
-                    ResponseCode.SYSTEM_ERROR,
-                    f"{node} ({address or 'address unknown'}) is down or runs a version without {brings}: start "
-                    "or upgrade it first, or let the brokers reach that address",
-                )
+        if lacking := await self.lacking(FEATURE_OF_LEVEL[level]):
+            raise Refused(
+                ResponseCode.SYSTEM_ERROR,
+                f"{lacking[0]} ({self._others().get(lacking[0]) or 'address unknown'}) is down or runs a version "
+                f"without {brings}: start or upgrade it first, or let the brokers reach that address",
+            )
         await self._admission.apply([ops.FeatureLevel(level)])
 
     async def require_level_7(self, feature: str) -> None:
@@ -113,19 +138,29 @@ class Peers(Component):
             Reason.LEVEL_TOO_LOW.ext,
         )
 
-    def others(self) -> list[tuple[str, str]]:
-        """Return the node id and client address of each other member."""
-        members = self._replicator.replicas
-        return [each for each in (*members.voters, *members.learners) if each[0] != self._replicator.node_id]
+    async def hellos(self) -> dict[str, Command | None]:
+        """Return each other member's response to HELLO, or None if there is none."""
+        others = self._others()
+        responses = await greet(self._invoke, self._config.broker_name, others.values())
+        self._silent = {node for node, address in others.items() if address not in responses}
+        return {node: responses.get(address) for node, address in others.items()}
 
-    async def hello(self, address: str) -> Command | None:
-        """Return a replica's response to HELLO, or None if the request fails."""
-        if not address:
-            return None
-        with trio.move_on_after(REQUEST_TIMEOUT_S):
-            try:
-                response = await self._invoke(address, Command(code=RequestCode.HELLO))
-                return response if response.code == ResponseCode.SUCCESS else None
-            except TrimqError as error:
-                log.debug("no response", extra={"address": address, "error": str(error)})
-        return None
+    async def lacking(self, feature: str) -> list[str]:
+        """Return the other members that are silent or do not have a feature."""
+        return [
+            node
+            for node, response in (await self.hellos()).items()
+            if response is None or feature not in Hello.from_json(response.body).features
+        ]
+
+    async def blocked(self) -> list[str]:
+        """Return the members that replicate from this leader, but that it cannot reach at their client addresses."""
+        connected = {peer.node_id for peer in self._replicator.status().peers if peer.connected}
+        suspects = {node: at for node, at in self._others().items() if node in self._silent & connected}
+        responses = await greet(self._invoke, self._config.broker_name, suspects.values(), RECHECK_S)
+        return [node for node, address in suspects.items() if address not in responses]
+
+    def _others(self) -> dict[str, str]:
+        """Return the client address of each other member."""
+        members = self._replicator.replicas
+        return {node: at for node, at in (*members.voters, *members.learners) if node != self._replicator.node_id}

@@ -35,7 +35,7 @@ from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
 from broker.replication.base import ReplicatorError
-from broker.replication.fence import store_fence
+from broker.replication.fence import fenced_from, store_fence
 from broker.replication.recovery import unused_recovery
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore, open_message_store
@@ -207,6 +207,8 @@ async def open_replica(
                 unused = await unused_recovery(store.log, fs)
                 if unused is not None and await joining.finds_rival(unused):
                     await store_fence(fs, store.log.last.term)  # it would hide what the others have acknowledged
+                elif unused is not None and await fenced_from(fs) is None:
+                    unused.check_recent(env.clock.wall_ms())
                 await nursery.start(replicator.run)
                 if config.master_slave:
                     await nursery.start(joining.run)

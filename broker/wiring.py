@@ -249,7 +249,7 @@ class Wiring:
         )
         add(OnceProcessor(config, admission, counters, producing.pipeline, producing.resends, keys, placements))
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)
-        parts = self._monitoring(producing, consuming, backlog)
+        parts = self._monitoring(peers, producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
         moves = add(
             Moves(
@@ -608,14 +608,17 @@ class Wiring:
             ),
         )
 
-    def _monitoring(self, producing: _Producing, consuming: _Consuming, backlog: Backlog) -> Parts:
+    def _monitoring(self, peers: Peers, producing: _Producing, consuming: _Consuming, backlog: Backlog) -> Parts:
         state, store, replicator, clock = self.state, self.store, self.replicator, self.clock
         pools = self.pools
         rates = Rates()
         put_times = self.admission.leader_term.statistics.put_times
-        self._add(
-            Housekeeping(self.clients, clock, self.counters, consuming.members, rates, replicator.disk_writes.mark)
-        )
+
+        def mark() -> None:
+            replicator.disk_writes.mark()
+            replicator.late.mark()
+
+        self._add(Housekeeping(self.clients, clock, self.counters, consuming.members, rates, mark))
         return Parts(
             config=self.config,
             state=state,
@@ -638,6 +641,7 @@ class Wiring:
             broker_id=lambda: self.registration.broker_id,
             logical_topics=self.queues.count_logical,
             registration_problems=self.registration.problems,
+            blocked_peers=peers.blocked,
             tls=self.tls,
             connections=self.connections,
             resident_bytes=self.env.resident_bytes,
@@ -685,7 +689,7 @@ class Wiring:
             )
         )
         add(DiskReserve(config, store, replicator, peers))
-        add(ClockCheck(store, replicator, peers))
+        add(ClockCheck(state, store, replicator, peers))
         add(GroupAdmin(state, admission, replicator, clients, access, consuming.members))
         add(
             ProgressAdmin(

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -119,6 +119,7 @@ class Parts:
     """Returns the id under which this replica is registered. The leader's is 0."""
     logical_topics: Callable[[], int]
     registration_problems: Callable[[], Mapping[str, str]]
+    blocked_peers: Callable[[], Awaitable[Sequence[str]]]
     tls: ServerTls | None
     """The TLS settings that the client port uses."""
     connections: Callable[[], int]
@@ -238,6 +239,7 @@ class BrokerAdmin(Component):
 
     async def _figures(self) -> dict[str, str]:
         parts = self._parts
+        blocked = await parts.blocked_peers()
         status, rates, counters, queues = parts.replicator.status(), parts.rates, parts.counters, parts.store.log
         free, total = await parts.fs.space()
         now = parts.clock.wall_ms()
@@ -253,6 +255,8 @@ class BrokerAdmin(Component):
             "registrationProblems": "; ".join(f"{at}: {why}" for at, why in parts.registration_problems().items()),
             "quotaRefusals": json.dumps(parts.access.throttle.recently_refused()[:REFUSALS_MAX]),
             "unlinkedVoters": " ".join(parts.replicator.unlinked_voters),
+            "blockedClientPorts": " ".join(blocked),
+            "lastRefusal": counters.last_refusal if rates.lasts("put_refused") else "",
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),
@@ -317,6 +321,8 @@ class BrokerAdmin(Component):
             figures["residentBytes"] = str(resident)
         if disk_s is not None:
             figures["diskWriteMs"] = f"{disk_s * 1000:g}"
+        if (late_s := parts.timings.late.median()) is not None:
+            figures["loopLagMs"] = f"{late_s * 1000:g}"
         for name in ("send", "pull", "ack", "query"):
             pool = parts.pools.get(name)
             figures[f"{name}ThreadPoolQueueSize"] = str(pool.queued if pool is not None else 0)

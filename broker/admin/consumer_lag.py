@@ -86,12 +86,8 @@ class _Lag:
     @classmethod
     def of(cls, labels: dict[str, str], rows: Sequence[tuple[QueueBacklog, int]]) -> _Lag:
         """Sum up backlog rows, each paired with the offset up to which its queue has been pulled."""
-        in_flight, ready = 0, list[tuple[QueueBacklog, int]]()
-        for row, pulled in rows:
-            delivered = min(row.pending, row.leased + max(0, pulled - max(row.delivered, row.oldest)))
-            in_flight += delivered
-            if delivered < row.pending:
-                ready.append((row, row.first_ready if row.first_ready >= 0 else max(row.oldest, row.delivered, pulled)))
+        in_flight = sum(row.in_flight(pulled) for row, pulled in rows)
+        ready = ((row, row.next_ready(pulled)) for row, pulled in rows)
         unfinished = _Span.of((row, row.oldest) for row, _ in rows)
         messages = sum(row.pending for row, _ in rows)
         return cls(labels, messages, in_flight, unfinished, _Span.of(ready) if in_flight else unfinished)

@@ -104,7 +104,8 @@ class ProgressAdmin(Component):
         )
         for info in page.select(sorted(listed, key=_NAME), _NAME):
             if self._access.sees(request, TOPIC, subscribed_topic(info.name)):
-                rows = await self._rows(group, info, budget, lookups, physical=request.command.is_from_java_5)
+                physical = request.command.is_from_java_5
+                rows = await self._rows(group, info, budget, lookups, physical=physical, waits=header.waits)
                 table |= rows
                 page.size += self._size(info, rows)
                 await trio.lowlevel.checkpoint()
@@ -157,31 +158,38 @@ class ProgressAdmin(Component):
         *,
         physical: bool = False,
         origins: Sequence[str] = (),
+        waits: bool = False,
     ) -> dict[MQ, OffsetWrapper]:
         """Return a group's backlog in each queue of a topic.
 
         Each store time lookup consumes one item of `lookups`. With `physical`, report the names and ends of physical
         queues, which RocketMQ's Java tools convert themselves. `origins` limits the count to the retries of those
-        topics.
+        topics. With `waits`, the lookups are for the next messages instead of the last consumed ones.
         """
         origin = origins[0] if len(origins) == 1 else subscribed_topic(info.name)
         table: dict[MQ, OffsetWrapper] = {}
+        now_ms, used_ms = self._clock.wall_ms(), self._state.change_times.used.get(group.gid, 0)
         backlog = await self._backlog.of(group, info, budget, {name.encode() for name in origins} or None)
         async for row in Sliced(backlog, 128):
             queue = row.queue.tail if physical else row.queue
+            pulled = self._commits.pulled_to(group.name, info.name, row.queue.number)
+            ready_ms = await self._stored_ms(row, row.next_ready(pulled), lookups) if waits else 0
             table[MQ(brokerName=queue.broker_name, queueId=queue.number, topic=info.name)] = OffsetWrapper(
                 brokerOffset=queue.bounds()[1] if physical else row.end,
                 consumerOffset=row.offset,
-                lastTimestamp=await self._consumed_ms(row, lookups),
-                pullOffset=max(row.delivered, self._commits.pulled_to(group.name, info.name, row.queue.number)),
+                lastTimestamp=0 if waits else await self._stored_ms(row, row.offset - 1, lookups),
+                pullOffset=max(row.delivered, pulled),
                 pending=row.pending,
                 origin=UNSET if origin == info.name else origin,
+                waitedMs=max(0, now_ms - ready_ms) if ready_ms else UNSET,
+                idleMs=max(0, now_ms - used_ms) if ready_ms else UNSET,
             )
         return table
 
-    async def _consumed_ms(self, row: QueueBacklog, lookups: Iterator[int]) -> int:
-        """Return the store time of the message before the group's offset, or 0 if it is not stored here."""
-        stored = row.queue.stored_at(row.offset - 1) if row.offset > row.queue.bounds()[0] else None
+    async def _stored_ms(self, row: QueueBacklog, offset: int, lookups: Iterator[int]) -> int:
+        """Return the store time of a message, or 0 if it is not stored here."""
+        low, end = row.queue.bounds()
+        stored = row.queue.stored_at(offset) if low <= offset < end else None
         if stored is None or next(lookups, None) is None:
             return 0
         return await self._store.store_time(*stored, now_ms=self._clock.wall_ms())

@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from broker.hooks import Component, background_task, leader_task
+from broker.metadata.state import GroupState
 from broker.peers import Peers
 from broker.replication.replicator import RaftReplicator
 from broker.store.age_clock import LEAP_MS, Reading
@@ -32,7 +33,8 @@ BEHIND_MS: Final = LEAP_MS // 2
 
 
 class ClockCheck(Component):
-    def __init__(self, store: MessageStore, replicator: RaftReplicator, peers: Peers) -> None:
+    def __init__(self, state: GroupState, store: MessageStore, replicator: RaftReplicator, peers: Peers) -> None:
+        self._state = state
         self._store = store
         self._replicator = replicator
         self._peers = peers
@@ -55,7 +57,8 @@ class ClockCheck(Component):
             moved_ms = ages.moved_ms()
             readings = {**await self._readings(), replicator.node_id: ages.read()}
             is_complete = all(each is not None and each.is_sure for each in readings.values())
-            behind = _behind(readings) | (replicator.slow_clocks if None in readings.values() else frozenset())
+            past_ms = max(self._state.log_time, ages.read().wall_ms - moved_ms if moved_ms < 0 else 0)
+            behind = _behind(readings, past_ms) | (replicator.slow_clocks if None in readings.values() else frozenset())
             if new := behind - replicator.slow_clocks:
                 log.warning("the clocks of some replicas are behind", extra={"nodes": ", ".join(sorted(new))})
             replicator.slow_clocks = behind
@@ -65,17 +68,11 @@ class ClockCheck(Component):
 
     async def _readings(self) -> dict[str, Reading | None]:
         """Return each other member's reading, or None for a silent one. An earlier version counts as agreeing."""
-        readings: dict[str, Reading | None] = {}
-
-        async def ask(node: str, address: str) -> None:
-            response = await self._peers.hello(address)
-            readings[node] = None if response is None else Reading.from_ext(response.ext) or self._store.ages.read()
-
         for _ in range(ATTEMPTS):
-            readings.clear()
-            async with trio.open_nursery() as nursery:
-                for node, address in self._peers.others():
-                    nursery.start_soon(ask, node, address)
+            readings = {
+                node: None if response is None else Reading.from_ext(response.ext) or self._store.ages.read()
+                for node, response in (await self._peers.hellos()).items()
+            }
             if any(readings.values()) or not readings or not self._replicator.leader.leader_id:
                 return readings
             await trio.sleep(POLL_S)
@@ -83,11 +80,17 @@ class ClockCheck(Component):
         return {}
 
 
-def _behind(members: Mapping[str, Reading | None]) -> frozenset[str]:
-    """Return the members whose clocks are behind the time that a majority believes, which excludes their leaps."""
+def _behind(members: Mapping[str, Reading | None], past_ms: int) -> frozenset[str]:
+    """Return the members whose clocks a majority finds behind.
+
+    A leap is no evidence against a clock that has seen none. If that has seen one too, it is more likely an outage.
+    While a member is silent, `past_ms` takes its place: a time that the group has already reached.
+    """
     known = {node: reading for node, reading in members.items() if reading is not None}
-    return frozenset(
-        node
-        for node, own in known.items()
-        if 2 * sum(other.believed_ms - own.wall_ms > BEHIND_MS for other in known.values()) > len(members)
-    )
+
+    def is_behind(own: Reading) -> bool:
+        times = [other.wall_ms if own.wall_ms > own.believed_ms else other.believed_ms for other in known.values()]
+        times += [past_ms] if len(known) < len(members) else []
+        return 2 * sum(time_ms - own.wall_ms > BEHIND_MS for time_ms in times) > len(members)
+
+    return frozenset(node for node, own in known.items() if is_behind(own))

@@ -15,7 +15,6 @@ import json
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -23,12 +22,13 @@ import trio
 from broker.config import BrokerConfig
 from broker.hooks import Component, leader_task
 from broker.metadata.ops import InSyncPut
+from broker.peers import greet
 from broker.replication.base import StorageHealth
 from broker.replication.membership import member_of
 from broker.replication.recovery import UnusedRecovery
 from broker.replication.replicator import RaftReplicator
 from trimq.errors import TrimqError
-from trimq.wire.body.group import Hello
+from trimq.remoting.listening import host_of
 from trimq.wire.body.route import ClusterInfo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -128,18 +128,8 @@ class Joining:
 
     async def _states(self, addresses: Sequence[str]) -> dict[str, Mapping[str, str]]:
         """Return the HELLO fields of the replicas that have data. Unlike their status, this needs no login."""
-        states: dict[str, Mapping[str, str]] = {}
-
-        async def ask(address: str) -> None:
-            response = await self._request(address, Command(code=RequestCode.HELLO))
-            with suppress(TrimqError):
-                if response is not None and Hello.from_json(response.body).group == self._config.broker_name:
-                    states[address] = response.ext
-
-        async with trio.open_nursery() as nursery:
-            for address in addresses:
-                nursery.start_soon(ask, address)
-        return {address: state for address, state in states.items() if "lineage" in state}
+        responses = await greet(self._client.invoke, self._config.broker_name, addresses, REQUEST_TIMEOUT_S)
+        return {address: response.ext for address, response in responses.items() if "lineage" in response.ext}
 
     def _follow(self, node: str, peer_address: str) -> None:
         self._replicator.follow(member_of(node, rank=0, address=peer_address, client_address="", uuid=""))
@@ -258,7 +248,7 @@ def looks_before_founding(config: BrokerConfig) -> bool:
 def _may_know_no_replica(config: BrokerConfig) -> bool:
     """Return whether a group's several machines run all the name servers that it knows at first, as after `init`."""
     hosts = {peer.host.strip("[]") for peer in config.peers}
-    return len(hosts) > 1 and hosts >= {address.rpartition(":")[0].strip("[]") for address in config.namesrv}
+    return len(hosts) > 1 and hosts >= set(map(host_of, config.namesrv))
 
 
 class InSyncRecorder(Component):

@@ -64,6 +64,16 @@ class QueueBacklog(NamedTuple):
     first_ready: int = -1
     """The offset of the first popped message that waits for the next pop, or -1."""
 
+    def in_flight(self, pulled: int) -> int:
+        """Return the number of pending messages that have been popped, or pulled before that offset."""
+        return min(self.pending, self.leased + max(0, pulled - max(self.delivered, self.oldest)))
+
+    def next_ready(self, pulled: int) -> int:
+        """Return the offset of the first message that waits to be delivered, or `end` if there is none."""
+        if self.in_flight(pulled) == self.pending:
+            return self.end
+        return self.first_ready if self.first_ready >= 0 else max(self.oldest, self.delivered, pulled)
+
 
 class Unprocessed(NamedTuple):
     """The messages that would be lost if some queues were removed."""

@@ -27,7 +27,7 @@ from broker.slices import Sliced
 from broker.topics.keys import adopt_key_rule, may_adopt_key_rule
 from broker.topics.resolver import Queues
 from trimq.message import names
-from trimq.wire.body.group import KEY_RULE, Hello
+from trimq.wire.body.group import KEY_RULE
 from trimq.wire.headers.lite import PAYER
 from trimq.wire.headers.send import SendHeader
 from trimq.wire.signature import ACCESS_KEY
@@ -111,10 +111,4 @@ class MessageGroups(Component):
         """Return whether all replicas support the new rule. Each routes for its own clients, so all must switch at
         once.
         """
-        members = self._replicator.replicas
-        for node, address in (*members.voters, *members.learners):
-            if node != self._replicator.node_id:
-                response = await self._peers.hello(address)
-                if response is None or KEY_RULE not in Hello.from_json(response.body).features:
-                    return False
-        return True
+        return not await self._peers.lacking(KEY_RULE)

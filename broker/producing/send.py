@@ -91,8 +91,8 @@ class SendProcessor(Component):
                     self._admit(head, request, response)
             else:
                 self._admit(head, request, response)
-        except Refused:
-            self._counters.put_refused += 1
+        except Refused as refused:
+            self._counters.refused(refused.remark)
             raise
         return None
 
@@ -219,8 +219,8 @@ class AtomicProcessor(Component):
         """Admit an atomic send. The admission sends the response. Raises `Refused` before anything is stored."""
         try:
             self._admit(request, reply)
-        except Refused:
-            self._counters.put_refused += 1
+        except Refused as refused:
+            self._counters.refused(refused.remark)
             raise
         return None
 

@@ -46,6 +46,8 @@ STILL_MS: Final = 10
 """Entries whose times differ by no more may have been written while log time stood still."""
 PLACES: Final = 16
 """The terms for each tenth of a second, so that members which are recovered at once get different ones."""
+START_WITHIN_MS: Final = 3_600_000
+"""How long the operator's confirmation holds that the other members are stopped."""
 
 
 def recovery_term(wall_ms: int, seen: int, place: int) -> int:
@@ -68,6 +70,15 @@ class UnusedRecovery:
     def has_missed(self, recovered: int) -> bool:
         """Return whether the recovery in that term is another store's, and began after this one was last used."""
         return self.used_term < recovered != self.term
+
+    def check_recent(self, wall_ms: int) -> None:
+        """Raise `StoreRefused` if the group has had time to continue without this store."""
+        if self.term < recovery_term(wall_ms - START_WITHIN_MS, 0, 0):
+            raise StoreRefused(
+                "it was recovered more than an hour ago and never started, so its replica group may have continued "
+                "without it. If it has, move this store away. If the others are still stopped or lost, run trimq "
+                "broker recover again, and start this node within an hour"
+            )
 
 
 async def unused_recovery(log: CommitLog, fs: FileSystem) -> UnusedRecovery | None:

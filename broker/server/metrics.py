@@ -70,6 +70,8 @@ class Counters:
     read_failures: int = 0
     keys_without_account: int = 0
 
+    last_refusal: str = ""
+    """The reason for the last of `put_refused`."""
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
     """Counter name → (topic, consumer group) → count."""
     forgotten: dict[str, int] = field(default_factory=dict)
@@ -91,6 +93,10 @@ class Counters:
         for name, shares in self.by_topic.items():
             for key in [key for key in shares if key[0] in topics or key[1] in groups]:
                 self.forgotten[name] = self.forgotten.get(name, 0) + shares.pop(key)
+
+    def refused(self, remark: str) -> None:
+        self.put_refused += 1
+        self.last_refusal = remark[:_LABELS_MAX]
 
     def took(self, count: int, size: int, topic: str) -> None:
         self.add("put_messages", count, topic)
@@ -136,6 +142,11 @@ class Rates:
         if now <= then:
             return 0.0
         return float(getattr(newest, name) - getattr(oldest, name)) / (now - then)
+
+    def lasts(self, name: str) -> bool:
+        """Return whether a counter has risen in each of the last two minutes."""
+        minutes = [getattr(counters, name) for _, counters in list(self._samples)[:: -self.SPANS[1]][:3]]
+        return len(set(minutes)) == 3
 
     def tps3(self, *names: str) -> str:
         """Format the three rates as RocketMQ's tools print them: `10s 60s 600s`."""

@@ -217,6 +217,6 @@ class DiskReserve(Component):
         status, voters = self._replicator.status(), dict(self._replicator.replicas.voters)
         if status.strategy != "raft":
             return False
-        others = [voters[peer.node_id] for peer in status.peers if peer.connected and peer.node_id in voters]
-        responses = [await self._peers.hello(address) for address in others]
+        hellos = await self._peers.hellos()
+        responses = [hellos.get(peer.node_id) for peer in status.peers if peer.connected and peer.node_id in voters]
         return sum(response is None or "onReserve" not in response.ext for response in responses) > len(voters) // 2

@@ -151,6 +151,16 @@ async def _(p):
     p.site.world.network.heal()
 
 
+@fault("a firewall blocks a client port", "n0 .* cannot reach the client port of n1", set())
+async def _(p):
+    p.site.world.network.blocked.add(("10.0.0.1", "10.0.0.2", 10911))
+    await p.nodes[0].stop()
+    await p.nodes[0].start()
+    yield
+    await p.follow("broker show broker-a")
+    p.site.world.network.blocked.clear()
+
+
 @fault("a majority is down", "no leader.*2 of 3 replicas not responding", {"TrimqReplicaUnreachable", "TrimqNoLeader"})
 async def _(p):
     for node in p.nodes[:2]:
@@ -481,6 +491,68 @@ async def _(p):
     yield
     await p.follow("account quota shop --topics 2")
     assert (await p.site.run("topic create shop-b", login("shop"))).exit_code == 0
+
+
+@fault("sends are refused", "broker-a keeps refusing sends: .*1,?024", {"TrimqSendsRefused"}, 7, max_message_bytes=1024)
+async def _(p):
+    async def insist() -> None:
+        with producer:
+            while True:
+                await p.site.run(f"send T {'x' * 2000}")
+                await trio.sleep(15)
+
+    producer = trio.CancelScope()
+    p.site.a.nursery.start_soon(insist)
+    await trio.sleep(60)
+    yield
+    p.advises("correct the producers")
+    producer.cancel()
+    await trio.sleep(300)  # the alert looks back that far
+
+
+async def _consume_after(p: Patient, resumed: trio.Event, pause_s: float) -> None:
+    async with p.site.connect() as mq, mq.pop("work", group="g", start=Start.FIRST) as jobs:
+        async for job in jobs:
+            with trio.move_on_after(pause_s):
+                await resumed.wait()
+            await job.ack()
+            if resumed.is_set():
+                break
+        while rest := await jobs.receive(wait=15):
+            for job in rest:
+                await job.ack()
+
+
+def _slow_consumer(pause_s: float, advice: str):
+    async def steps(p):
+        await p.site.succeed("topic create work -q 1")
+        await p.site.succeed(f"send work {'job ' * 90}")
+        p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), pause_s)
+        await trio.sleep(120 if pause_s == inf else 600)
+        yield
+        p.advises(advice)
+        await p.follow("group show g")
+        resumed.set()
+
+    return steps
+
+
+LATE = {"TrimqConsumersLate"}
+fault("a consumer hangs", "g is connected, but does not consume", LATE, minutes=16)(_slow_consumer(inf, "or hang"))
+fault("a consumer is too slow", "group g is late", LATE, minutes=6)(_slow_consumer(20, "add consumers"))
+
+
+@fault("leaders keep stalling", "broker-a keeps losing its leader", {"TrimqLeadersChange"}, minutes=1)
+async def _(p):
+    for _ in range(4):
+        leader = p.site.a.leader()
+        p.site.world.network.partition(leader.ip, [node.ip for node in p.nodes if node is not leader])
+        await trio.sleep(10)
+        p.site.world.network.heal()
+        await trio.sleep(45)
+    yield
+    p.advises("or a network fault")
+    await trio.sleep(900)
 
 
 async def _scrape(site: Site) -> dict[str, str]:

@@ -137,6 +137,32 @@ async def test_nor_is_a_majority_that_has_returned_first_and_requires_a_login(si
 
 
 @in_cluster
+async def test_nor_is_a_group_that_has_continued_for_hours_and_is_down(sim):
+    unused, *others = sim.nodes
+    await kill_all(sim)
+    await recover(unused)
+    for node in sim.nodes:
+        node.clock.jump_ms = 2 * 3_600_000
+    for node in others:
+        await node.start()
+    async with sim.client() as mq:
+        await mq.send("jobs", "first")
+        for node in others:
+            await node.kill()
+        await unused.start()
+        await trio.sleep(10)
+        assert (unused.up, is_fenced(unused)) == (False, False)
+        for node in others:
+            await node.start()
+        assert await stored(mq) == ["first"]
+    for node in others:
+        await node.kill()
+    await recover(unused)
+    await unused.start()
+    assert await sim.until(lambda: sim.leader(GROUP) is unused, 30)
+
+
+@in_cluster
 async def test_an_unrelated_log_does_not_fence_a_recovered_store(sim):
     survivor = sim.nodes[2]
     await kill_all(sim)

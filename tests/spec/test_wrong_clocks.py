@@ -223,6 +223,23 @@ async def test_a_replica_whose_clock_is_behind_does_not_lead(sim, is_restarted):
         assert await sim.until(lambda: sim.leader("broker-a") is slow, 60)
 
 
+@pytest.mark.parametrize("meanwhile", ["one is down", further("all were down")])
+@simulate(seeds=1, settings=SimSettings())
+async def test_nor_does_it_during_or_after_an_outage(sim, meanwhile):
+    slow, _, third = sim.nodes
+    await trio.sleep(15)  # until each has saved its time
+    for node in [third] if meanwhile == "one is down" else sim.nodes:
+        await node.kill()
+    for node in sim.nodes:
+        node.clock.jump_ms = (5 * (meanwhile == "all were down") - (node is slow)) * 3_600_000
+    if meanwhile == "all were down":
+        await sim.heal()
+    await trio.sleep(15)
+    for _ in range(90):
+        await trio.sleep(1)
+        assert sim.leader("broker-a") not in (slow, None)
+
+
 @pytest.mark.parametrize("errors_ms", [(1_500_000, None), (MONTH_MS, MONTH_MS)])
 @simulate(seeds=1)
 async def test_clocks_that_are_ahead_do_not_take_leadership(sim, errors_ms):

@@ -116,6 +116,8 @@ class MemoryNetwork:
         self.prompt_bytes = BUFFER_BYTES
         """The most bytes that one `send_now` accepts."""
         self.cuts: set[tuple[str, str]] = set()
+        self.blocked: set[tuple[str, str, int]] = set()
+        """The source, host and port of the new connections that a firewall refuses."""
         self.healed = trio.Event()
         self.client_ports = itertools.cycle(range(50_000, 65_536))
 
@@ -159,7 +161,7 @@ class HostNet:
         while (source, host) in net.cuts or (host, source) in net.cuts:
             await net.healed.wait()
         listener = net.listeners.get((host, port))
-        if listener is None:
+        if listener is None or (source, host, port) in net.blocked:
             raise ConnectionRefusedError(f"{host}:{port}")
         there, back = _Pipe(source, host, capacity), _Pipe(host, source, capacity)
         net.pipes += (there, back)

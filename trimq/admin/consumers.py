@@ -701,7 +701,7 @@ async def groups_by_broker(session: Session, leaders: Mapping[str, str]) -> dict
 
 async def progress_at(session: Session, group: str, topic: str, addr: str) -> ConsumeStats | None:
     """Return a consumer group's progress at one broker, or None if the group or topic does not exist there."""
-    return await _stats_at(session, addr, ConsumeStatsHeader(consumer_group=group, topic=topic, retries=True))
+    return await stats_at(session, addr, ConsumeStatsHeader(consumer_group=group, topic=topic, retries=True))
 
 
 async def whole_progress(session: Session, group: str, topic: str, addresses: Collection[str]) -> list[ConsumeStats]:
@@ -712,10 +712,10 @@ async def whole_progress(session: Session, group: str, topic: str, addresses: Co
 
 async def completed(session: Session, group: str, parts: Mapping[str, ConsumeStats | None]) -> list[ConsumeStats]:
     """Call `complete_progress` on per-broker results, which are keyed by address or name."""
-    return await complete_progress(group, parts, partial(_stats_at, session))
+    return await complete_progress(group, parts, partial(stats_at, session))
 
 
-async def _stats_at(session: Session, addr: str, header: ConsumeStatsHeader) -> ConsumeStats | None:
+async def stats_at(session: Session, addr: str, header: ConsumeStatsHeader) -> ConsumeStats | None:
     ext = header.to_ext()
     response = await session.request(addr, RequestCode.GET_CONSUME_STATS, ext, ok=(ResponseCode.SUCCESS, *_UNKNOWN))
     return ConsumeStats.from_json(response.body) if response.code == ResponseCode.SUCCESS else None

@@ -7,11 +7,9 @@ run produces a finding with the state `unknown`, so no findings means that all c
 from __future__ import annotations
 
 import ipaddress
-from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from shlex import quote
 
 import anyio
 
@@ -25,8 +23,7 @@ from trimq.admin.catalog import (
     read_catalogs,
     topic_tables,
 )
-from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of, progress_at, summaries, whole_progress
-from trimq.admin.dead_letters import open_since
+from trimq.admin.consumer_checks import of_consumer_groups, of_consumers, of_dead_letters, of_member
 from trimq.admin.findings import Finding, unchecked, untrusted
 from trimq.admin.group_checks import of_group
 from trimq.admin.machine_checks import Machine, of_hosts, of_machines
@@ -34,20 +31,14 @@ from trimq.admin.placement import reopened_topics, unclear_owners
 from trimq.admin.replica_groups import LAG_BYTES, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, leader_of, open_session, read_config
-from trimq.admin.topics import counted
 from trimq.client.routes import PERM_WRITE
 from trimq.env import Clock
 from trimq.errors import NoRoute, TrimqError, first_cause
-from trimq.message.names import is_derived
-from trimq.plural import plural
+from trimq.remoting.listening import host_of
 from trimq.remoting.system import SystemClock
-from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import BrokerData, ClusterInfo
-from trimq.wire.body.running import ConsumerRunningInfo
-from trimq.wire.body.stats import TimeSpans
 from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.admin import TimeSpanHeader
 from trimq.wire.reasons import Reason, reason_of
 
 __all__ = [
@@ -63,20 +54,8 @@ __all__ = [
 ]
 
 
-STALLED_MS = 60_000
-"""A consumer is stalled if it has finished no message for this long while messages are waiting."""
-QUERIED_MAX = 64
-"""The maximum number of a group's consumers whose status is requested, per broker."""
-GROWING_MIN = 100
-"""A smaller lag is not reported as growing."""
-UNCOMMITTED_S = 10
-"""Consumers commit every 5 s, so messages that arrived within twice that time do not count as lag."""
-GROWING_RATIO = 1.1
-"""For the same reason, a healthy group's one-minute rates may differ by this factor."""
 MOVE_S = 1.0
 """Longer than a logical queue is without an owner while it moves."""
-NEW_MS = 3_600_000
-"""A dead letter counts as new for this long."""
 
 
 async def _checked(subject: str, check: Awaitable[list[Finding]]) -> list[Finding]:
@@ -122,8 +101,8 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     found += await of_hosts(session, groups, clock)
     leaders = {group.name: group.addresses[0] for group in groups if group.leader is not None or group.is_apache}
     if leaders:
-        found += await _checked("consumer groups", _of_consumer_groups(session, clock, leaders))
-        found += await _checked("dead letters", _of_dead_letters(session, clock, leaders))
+        found += await _checked("consumer groups", of_consumer_groups(session, clock, leaders))
+        found += await _checked("dead letters", of_dead_letters(session, clock, leaders))
     if trimq_groups := [group for group in groups if group.leader is not None]:
         for group in trimq_groups:
             found += await _checked(
@@ -290,136 +269,6 @@ async def _of_logical_queues(session: Session, leaders: Mapping[str, str]) -> li
     return found
 
 
-async def _of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
-    """Check consumer groups at these leaders. Replica groups without a leader have their own findings."""
-    consumers = await summaries(session, leaders=leaders)
-    late = [each for each in consumers if each.behind and each.consumers and not is_internal_group(each.group)]
-    stalled = await in_parallel(late, partial(_stalled_members, session, clock, leaders))
-    growing = await in_parallel(late, partial(_growing, session, leaders))
-    return [*of_consumers(consumers), *(finding for each in stalled + growing for finding in each)]
-
-
-async def _growing(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
-    """Check for growing lag by comparing the incoming and consumption rates that brokers sampled in the last minute."""
-    if group.behind < GROWING_MIN:
-        return []
-    addresses = list(leaders.values())
-    lags: Counter[str] = Counter()
-    for part in await whole_progress(session, group.group, "", addresses):
-        for row in lags_of(part):
-            lags[row.topic] += row.behind
-    found = []
-    for topic, lag in sorted(lags.items()):
-        if lag < GROWING_MIN or is_derived(topic):
-            continue
-        arriving, _ = await counted(session, "TOPIC_PUT_NUMS", topic, addresses)
-        finished, last_day = await counted(session, "GROUP_GET_NUMS", f"{topic}@{group.group}", addresses)
-        # A group that has just started has no samples yet, so its rate is unknown rather than 0.
-        if last_day and arriving > finished * GROWING_RATIO and lag > arriving * UNCOMMITTED_S:
-            found.append(
-                Finding(
-                    f"the lag of {group.group} in {topic} is growing",
-                    f"lag is {lag:,}; in the last minute, {arriving:,.1f} messages/s arrived and {finished:,.1f} "
-                    "messages/s were consumed",
-                    f"add consumers or speed them up; see trimq group show {quote(group.group)}",
-                )
-            )
-    return found
-
-
-async def _of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
-    return [
-        Finding(
-            f"{group} has new dead letters",
-            f"{count:,} in the last hour, not redriven",
-            f"inspect them with trimq dlq show {quote(group)}; after fixing the cause, run trimq dlq redrive "
-            f"{quote(group)} --all",
-        )
-        for group, count in (await open_since(session, leaders, clock.wall_ms() - NEW_MS)).items()
-    ]
-
-
-async def _stalled_members(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
-    """Find members of a lagging consumer group that hold messages but finish none."""
-    waiting: dict[MQ, int] = {}
-    members: dict[str, str] = {}  # client id → a broker that it is connected to
-    for address in leaders.values():
-        consumers = await connected(session, group.group, address)
-        if consumers is not None and (here := await _waiting(session, group.group, address)):
-            waiting |= here
-            members |= {member.clientId: address for member in consumers[0].connectionSet[:QUERIED_MAX]}
-    found: list[Finding] = []
-    for client, address in members.items():
-        ext = {"consumerGroup": group.group, "clientId": client, "jstackEnable": "false"}
-        try:
-            response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
-        except TrimqError as error:  # the group has old unconsumed messages, and this client may be the cause
-            found.append(unchecked(f"{client} ({group.group})", error))
-            continue
-        found += of_member(group.group, client, ConsumerRunningInfo.from_json(response.body), waiting, clock.wall_ms())
-    return found
-
-
-async def _waiting(session: Session, group: str, address: str) -> dict[MQ, int]:
-    """Return the stalled queues, each with the time in ms that the group's next message has been waiting."""
-    found: dict[MQ, int] = {}
-    stats = await progress_at(session, group, "", address)
-    for topic in sorted({mq.topic for mq in stats.offsetTable}) if stats is not None else ():
-        ext = TimeSpanHeader(topic=topic, group=group).to_ext()
-        ok = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
-        response = await session.request(address, RequestCode.QUERY_CONSUME_TIME_SPAN, ext, ok=ok)
-        spans = TimeSpans.from_json(response.body).consumeTimeSpanSet if response.code == ResponseCode.SUCCESS else ()
-        found |= {span.messageQueue: span.delayTime for span in spans if span.delayTime > STALLED_MS}
-    return found
-
-
-def of_member(
-    group: str, client: str, info: ConsumerRunningInfo, waiting: Mapping[MQ, int], now_ms: int
-) -> Iterator[Finding]:
-    """Yield a finding if a consumer's own report shows that it is stalled.
-
-    `waiting` maps each queue to the time in ms that its next message has been waiting.
-
-    A slow consumer leaves some queues waiting while it works on others, so progress in any queue counts. A queue that
-    is consumed in order must make progress itself, because one message can block it while the others continue.
-    """
-    started = info.properties.get("PROP_CONSUMER_START_TIMESTAMP", "")
-    started_ms = int(started) if started.isdecimal() and len(started) <= 15 else 0
-    latest_ms = max((queue.lastConsumeTimestamp for queue in info.queues.values()), default=0)
-    stalled = {
-        mq: waiting[mq]
-        for mq, queue in info.queues.items()
-        if mq in waiting
-        and queue.cachedMsgCount
-        and now_ms - max(started_ms, queue.lastConsumeTimestamp if queue.locked else latest_ms) > STALLED_MS
-    }
-    if stalled:
-        worst = max(stalled, key=lambda mq: stalled[mq])
-        yield Finding(
-            f"a consumer of {group} is stalled",
-            f"{client} holds messages from {plural(len(stalled), 'queue')} but is not finishing any; the next "
-            f"message in {worst.topic} {worst.brokerName}:{worst.queueId} has waited {stalled[worst] // 1000:,} s",
-            f"view its stack traces with trimq group members {quote(group)} {quote(client)} --stacks",
-        )
-
-
-def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
-    """Yield the findings for consumer groups."""
-    for group in groups:
-        if is_internal_group(group.group):
-            continue
-        command = f"trimq group show {quote(group.group)}"
-        for warning in group.warnings:
-            if warning.startswith("client id "):
-                own = "give each client a unique id (instance name)"
-                yield Finding(f"clients of {group.group} share an id", warning, f"{own}; {command}")
-            else:
-                yield Finding(f"{group.group} receives only some of its messages", warning, command)
-        if group.behind and not group.consumers:
-            waiting = f"its backlog is {plural(group.behind, 'message')}"
-            yield Finding(f"consumer group {group.group} has no consumers", waiting, f"start a consumer; {command}")
-
-
 async def _of_grants(session: Session, leaders: Mapping[str, str]) -> list[Finding]:
     """Check for grants that cover another team's names. Only an admin can list them."""
     ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
@@ -453,7 +302,7 @@ async def _of_listeners(session: Session, addresses: Sequence[str], leader: str)
 
 
 def _is_loopback(address: str) -> bool:
-    host = address.rpartition(":")[0].strip("[]")
+    host = host_of(address)
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

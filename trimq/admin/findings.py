@@ -7,6 +7,7 @@ from shlex import quote
 from typing import Literal
 
 from trimq.errors import BrokerError, Denied, TrimqError
+from trimq.remoting.listening import host_of
 from trimq.wire.codes import ResponseCode
 
 __all__ = ["Finding", "unchecked", "untrusted"]
@@ -37,7 +38,7 @@ def untrusted(address: str, error: TrimqError | None) -> Finding | None:
     """Return the finding for a server that is running, if the error is that of its TLS handshake."""
     if error is None or not (reason := error.message.partition(": TLS: ")[2]):
         return None
-    host = address.rpartition(":")[0].strip("[]")
+    host = host_of(address)
     return Finding(
         f"the TLS handshake with {host} fails",
         reason,

@@ -12,6 +12,10 @@ from trimq.wire.body.group import ReplicaStatus
 
 __all__ = ["of_group"]
 
+RECENT_MS = 900_000
+SILENCES_MAX = 3
+"""How many leaders may fall silent within that time. The alert tolerates as many elections."""
+
 
 def of_group(group: GroupReport) -> Iterator[Finding]:
     """Yield the findings for a replica group."""
@@ -50,8 +54,20 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             f"run trimq machine add HOST, or trimq broker add-replica {group.name}, until it has {VOTERS_MIN}",
         )
     yield from _of_absent(group, group.replicas, silent)
+    yield from _of_elections(group.name, group.replicas)
     for node, replica in sorted(group.replicas.items()):
         yield from _of_replica(group, node, replica, are_all_up=not silent)
+
+
+def _of_elections(group: str, replicas: Mapping[str, ReplicaStatus]) -> Iterator[Finding]:
+    """Check for elections that nobody asked for. A restart or a transfer is not preceded by silence."""
+    terms = {role.term for each in replicas.values() for role in each.roles if role.silent and role.ago < RECENT_MS}
+    if len(terms) > SILENCES_MAX:
+        yield Finding(
+            f"{group} keeps losing its leader",
+            f"a leader fell silent in {len(terms)} terms in the last 15 minutes",
+            "look for a stalling machine or a network fault; if the machines are only slow, raise raftElectionMs",
+        )
 
 
 def _of_strays(group: GroupReport) -> Iterator[Finding]:

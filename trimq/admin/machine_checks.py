@@ -20,6 +20,7 @@ from trimq.admin.times import utc
 from trimq.env import Clock
 from trimq.errors import TrimqError
 from trimq.plural import plural
+from trimq.remoting.listening import host_of
 from trimq.wire.body.quotas import RATES
 from trimq.wire.body.route import KVTable
 from trimq.wire.codes import RequestCode
@@ -31,7 +32,7 @@ CLOCK_MS = 2_000
 LOCAL_CLOCK_MS = 300_000
 """The same between the brokers and the machine that checks them, which need not run NTP."""
 SLOW_MS = 100
-"""A disk is slow if its median write takes longer than this."""
+"""A disk is slow if its median write takes longer than this, and a process if its median timer is later."""
 KEPT_SHARE = 0.1
 """Unfinished messages are blamed for a full disk if they take more of the log than this."""
 RECONNECT_S = 2.0
@@ -60,7 +61,7 @@ class Machine:
 async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
     async def invoke(place: tuple[GroupReport, str, str]) -> Machine | Finding:
         report, node, address = place
-        group, host = report.name, _host_of(address)
+        group, host = report.name, host_of(address)
         started_ms = clock.wall_ms()
         try:
             response = await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)
@@ -86,7 +87,7 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
     ]
     hosts_of: dict[str, set[str]] = {}  # machines of different replica groups may have the same node id
     for _, node, address in places:
-        hosts_of.setdefault(node, set()).add(_host_of(address))
+        hosts_of.setdefault(node, set()).add(host_of(address))
     results = await in_parallel(places, invoke)
     if any(_of_links(places, results)):
         await anyio.sleep(RECONNECT_S)
@@ -115,15 +116,11 @@ def _of_links(
                 )
 
 
-def _host_of(address: str) -> str:
-    return address.rpartition(":")[0].strip("[]")
-
-
 def _hand_over(groups: Sequence[GroupReport], group: GroupReport, node: str, name: str) -> str:
     """Return `Machine.hand_over` for a node, which that command knows as `name`."""
 
     def hosts(report: GroupReport) -> set[str]:
-        return {_host_of(replica.addr) for each, replica in (report.replicas or {}).items() if each == node}
+        return {host_of(replica.addr) for each, replica in (report.replicas or {}).items() if each == node}
 
     may_leave = all(can_do_without(each, node) for each in groups if hosts(each) == hosts(group))
     return f"trimq machine maintenance {quote(name)}" if group.leader == node and may_leave else ""
@@ -199,7 +196,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             "topic table, use trimq's name servers of this version"
         )
         yield Finding(f"a name server may lack the routes of {', '.join(names)}", problems, advice)
-    checks = (_of_tier, partial(_of_certificates, usual_ms=usual), _of_quotas)
+    checks = (_of_service, _of_tier, partial(_of_certificates, usual_ms=usual), _of_quotas)
     yield from dict.fromkeys(finding for check in checks for machine in machines for finding in check(machine))
     if stranded := ", ".join(stranded_groups((machine.group, machine.figures) for machine in machines)):
         yield Finding(
@@ -221,6 +218,23 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             "brokers are running different versions",
             "; ".join(f"{version}: {', '.join(names)}" for version, names in sorted(versions.items())),
             "install the latest version on every machine, then restart the brokers one at a time",
+        )
+
+
+def _of_service(machine: Machine) -> Iterator[Finding]:
+    figures = machine.figures
+    if reason := figures.get("lastRefusal"):
+        advice = "correct the producers, or the setting that the reason names; their logs have each refusal"
+        yield Finding(f"{machine.group} keeps refusing sends", reason, advice)
+    if float(figures.get("loopLagMs", 0)) > SLOW_MS:
+        seen = f"half of its timers ran over {SLOW_MS} ms late in the last minute"
+        advice = "run top on that machine; stop other work there, or spread the load over more replica groups"
+        yield Finding(f"{machine.name} is short of CPU time", seen, advice)
+    for node in figures.get("blockedClientPorts", "").split():
+        yield Finding(
+            f"{machine.name} cannot reach the client port of {node}",
+            "they replicate, but cannot compare their clocks or finish an upgrade",
+            f"let the brokers reach each other at the addresses in trimq broker show {machine.group}",
         )
 
 

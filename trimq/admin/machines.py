@@ -14,6 +14,7 @@ import anyio
 from trimq.admin.replica_groups import LAG_BYTES, BrokerAdmin, GroupReport, own_status
 from trimq.admin.session import ChangeFailed, leader_of
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
+from trimq.remoting.listening import host_of
 from trimq.wire.body.group import ReplicaStatus
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
@@ -372,7 +373,7 @@ def groups_on_all(machines: Sequence[Machine]) -> set[str]:
 
 
 def _host_of(replica: ReplicaStatus) -> str:
-    return replica.addr.rpartition(":")[0].strip("[]").lower()
+    return host_of(replica.addr).lower()
 
 
 def _port_of(address: str) -> int:

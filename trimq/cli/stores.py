@@ -88,7 +88,9 @@ def recover(path: Path, broker: str | None, dry_run: bool, others_stopped: bool,
         print_json(plans)
     elif not dry_run:
         names = ", ".join(plan["broker"] for plan in plans)
-        echo(f"recovered {names}: start this node, then add others with empty stores (trimq machine add)")
+        echo(
+            f"recovered {names}: start this node within an hour, then add others with empty stores (trimq machine add)"
+        )
 
 
 async def _plan(path: Path, broker: str | None, plans: list[dict[str, Any]]) -> None:

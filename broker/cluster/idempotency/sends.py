@@ -87,8 +87,8 @@ class OnceProcessor(Component):
             return encode_response(response.opaque, response.serialize, code, {}, "", correction.to_json())
         try:
             self._store(topic, digest, messages, response)
-        except Refused:
-            self._counters.put_refused += 1
+        except Refused as refused:
+            self._counters.refused(refused.remark)
             raise
         return None
 

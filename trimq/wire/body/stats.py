@@ -107,6 +107,10 @@ class OffsetWrapper(Body, frozen=True, kw_only=True):
     """A trimq extension: the number of messages that the consumer group has yet to process."""
     origin: Optional[str] = UNSET
     """A trimq extension for a retry topic: the topic whose retries `pending` counts, if there is only one."""
+    waitedMs: Optional[I64] = UNSET
+    """A trimq extension, on request: the age of the next message that waits to be delivered, if there is one."""
+    idleMs: Optional[I64] = UNSET
+    """With it, the time since the group last advanced in any queue, or gained a member."""
 
     @property
     def lag(self) -> int:

@@ -145,7 +145,7 @@ class ConsumerConnectionHeader(Header, frozen=True, kw_only=True):
 class ConsumeStatsHeader(Header, frozen=True, kw_only=True):
     """Code 208. The response is a `ConsumeStats`."""
 
-    quiet = frozenset({"retries", "subscribed"})
+    quiet = frozenset({"retries", "subscribed", "waits"})
 
     consumer_group: str
     topic: str = ""
@@ -155,6 +155,8 @@ class ConsumeStatsHeader(Header, frozen=True, kw_only=True):
     """trimq extension: include the retries of these topics."""
     subscribed: bool = False
     """trimq extension: the group subscribes to these topics elsewhere, so report them even if it is unknown here."""
+    waits: bool = False
+    """trimq extension: report how long the messages have waited to be delivered."""
 
     def topics(self) -> list[str]:
         """Return the requested topics. Empty means all for which the consumer group has offsets."""

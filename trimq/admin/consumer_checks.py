@@ -1,0 +1,205 @@
+"""The doctor's rules for consumer groups: their members, their lag and their dead letters."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from shlex import quote
+
+from trimq.admin.consumers import (
+    Summary,
+    connected,
+    is_internal_group,
+    lags_of,
+    progress_at,
+    stats_at,
+    summaries,
+    whole_progress,
+)
+from trimq.admin.dead_letters import open_since
+from trimq.admin.findings import Finding, unchecked
+from trimq.admin.session import Session, in_parallel
+from trimq.admin.topics import counted
+from trimq.env import Clock
+from trimq.errors import TrimqError
+from trimq.message.names import is_derived
+from trimq.plural import plural
+from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.running import ConsumerRunningInfo
+from trimq.wire.body.stats import ConsumeStats, TimeSpans
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.admin import ConsumeStatsHeader, TimeSpanHeader
+
+__all__ = ["of_consumer_groups", "of_consumers", "of_dead_letters", "of_member"]
+
+STALLED_MS = 60_000
+"""A consumer is stalled if it has finished no message for this long while messages are waiting."""
+LATE_MS = 600_000
+"""A message is late if it has not been delivered for this long, even if its group works on others."""
+QUERIED_MAX = 64
+"""The maximum number of a group's consumers whose status is requested, per broker."""
+GROWING_MIN = 100
+"""A smaller lag is not reported as growing."""
+UNCOMMITTED_S = 10
+"""Consumers commit every 5 s, so messages that arrived within twice that time do not count as lag."""
+GROWING_RATIO = 1.1
+"""For the same reason, a healthy group's one-minute rates may differ by this factor."""
+NEW_MS = 3_600_000
+"""A dead letter counts as new for this long."""
+
+
+async def of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
+    """Check consumer groups at these leaders. Replica groups without a leader have their own findings."""
+    consumers = await summaries(session, leaders=leaders)
+    late = [each for each in consumers if each.behind and each.consumers and not is_internal_group(each.group)]
+    stalled = await in_parallel(late, partial(_stalled_members, session, clock, leaders))
+    growing = await in_parallel(late, partial(_growing, session, leaders))
+    unexplained = [group for group, *found in zip(late, stalled, growing, strict=True) if not any(found)]
+    undelivered = await in_parallel(unexplained, partial(_undelivered, session, leaders))
+    return [*of_consumers(consumers), *(finding for each in stalled + growing + undelivered for finding in each)]
+
+
+async def _undelivered(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
+    """Check for messages that connected members do not receive, whatever the cause and the client."""
+    header = ConsumeStatsHeader(consumer_group=group.group, waits=True)
+    parts = await in_parallel(leaders.values(), partial(stats_at, session, header=header))
+    return list(_of_waits(group.group, [each for each in parts if each is not None]))
+
+
+def _of_waits(group: str, parts: Sequence[ConsumeStats]) -> Iterator[Finding]:
+    rows = {mq: row for part in parts for mq, row in part.offsetTable.items()}
+    waited = {mq: row.waitedMs for mq, row in rows.items() if row.waitedMs}
+    if not waited or waited[worst := max(waited, key=waited.__getitem__)] <= STALLED_MS:
+        return
+    seen = (
+        f"the next message in {worst.topic} {worst.brokerName}:{worst.queueId} has waited {waited[worst] // 1000:,} s"
+    )
+    command = f"trimq group show {quote(group)}"
+    if all((rows[mq].idleMs or 0) > STALLED_MS for mq in waited) and not any(part.consumeTps for part in parts):
+        advice = f"check whether its consumers are paused or hang, and see their logs; {command}"
+        yield Finding(f"consumer group {group} is connected, but does not consume", seen, advice)
+    elif waited[worst] > LATE_MS:
+        advice = f"if its lag does not shrink, add consumers or look for a message that blocks that queue; {command}"
+        yield Finding(f"consumer group {group} is late", seen, advice)
+
+
+async def _growing(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
+    """Check for growing lag by comparing the incoming and consumption rates that brokers sampled in the last minute."""
+    if group.behind < GROWING_MIN:
+        return []
+    addresses = list(leaders.values())
+    lags: Counter[str] = Counter()
+    for part in await whole_progress(session, group.group, "", addresses):
+        for row in lags_of(part):
+            lags[row.topic] += row.behind
+    found = []
+    for topic, lag in sorted(lags.items()):
+        if lag < GROWING_MIN or is_derived(topic):
+            continue
+        arriving, _ = await counted(session, "TOPIC_PUT_NUMS", topic, addresses)
+        finished, last_day = await counted(session, "GROUP_GET_NUMS", f"{topic}@{group.group}", addresses)
+        # A group that has just started has no samples yet, so its rate is unknown rather than 0.
+        if last_day and arriving > finished * GROWING_RATIO and lag > arriving * UNCOMMITTED_S:
+            found.append(
+                Finding(
+                    f"the lag of {group.group} in {topic} is growing",
+                    f"lag is {lag:,}; in the last minute, {arriving:,.1f} messages/s arrived and {finished:,.1f} "
+                    "messages/s were consumed",
+                    f"add consumers or speed them up; see trimq group show {quote(group.group)}",
+                )
+            )
+    return found
+
+
+async def of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
+    return [
+        Finding(
+            f"{group} has new dead letters",
+            f"{count:,} in the last hour, not redriven",
+            f"inspect them with trimq dlq show {quote(group)}; after fixing the cause, run trimq dlq redrive "
+            f"{quote(group)} --all",
+        )
+        for group, count in (await open_since(session, leaders, clock.wall_ms() - NEW_MS)).items()
+    ]
+
+
+async def _stalled_members(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
+    """Find members of a lagging consumer group that hold messages but finish none."""
+    waiting: dict[MQ, int] = {}
+    members: dict[str, str] = {}  # client id → a broker that it is connected to
+    for address in leaders.values():
+        consumers = await connected(session, group.group, address)
+        if consumers is not None and (here := await _waiting(session, group.group, address)):
+            waiting |= here
+            members |= {member.clientId: address for member in consumers[0].connectionSet[:QUERIED_MAX]}
+    found: list[Finding] = []
+    for client, address in members.items():
+        ext = {"consumerGroup": group.group, "clientId": client, "jstackEnable": "false"}
+        try:
+            response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
+        except TrimqError as error:  # the group has old unconsumed messages, and this client may be the cause
+            found.append(unchecked(f"{client} ({group.group})", error))
+            continue
+        found += of_member(group.group, client, ConsumerRunningInfo.from_json(response.body), waiting, clock.wall_ms())
+    return found
+
+
+async def _waiting(session: Session, group: str, address: str) -> dict[MQ, int]:
+    """Return the stalled queues, each with the time in ms that the group's next message has been waiting."""
+    found: dict[MQ, int] = {}
+    stats = await progress_at(session, group, "", address)
+    for topic in sorted({mq.topic for mq in stats.offsetTable}) if stats is not None else ():
+        ext = TimeSpanHeader(topic=topic, group=group).to_ext()
+        ok = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
+        response = await session.request(address, RequestCode.QUERY_CONSUME_TIME_SPAN, ext, ok=ok)
+        spans = TimeSpans.from_json(response.body).consumeTimeSpanSet if response.code == ResponseCode.SUCCESS else ()
+        found |= {span.messageQueue: span.delayTime for span in spans if span.delayTime > STALLED_MS}
+    return found
+
+
+def of_member(
+    group: str, client: str, info: ConsumerRunningInfo, waiting: Mapping[MQ, int], now_ms: int
+) -> Iterator[Finding]:
+    """Yield a finding if a consumer's own report shows that it is stalled.
+
+    `waiting` maps each queue to the time in ms that its next message has been waiting.
+
+    A slow consumer leaves some queues waiting while it works on others, so progress in any queue counts. A queue that
+    is consumed in order must make progress itself, because one message can block it while the others continue.
+    """
+    started = info.properties.get("PROP_CONSUMER_START_TIMESTAMP", "")
+    started_ms = int(started) if started.isdecimal() and len(started) <= 15 else 0
+    latest_ms = max((queue.lastConsumeTimestamp for queue in info.queues.values()), default=0)
+    stalled = {
+        mq: waiting[mq]
+        for mq, queue in info.queues.items()
+        if mq in waiting
+        and queue.cachedMsgCount
+        and now_ms - max(started_ms, queue.lastConsumeTimestamp if queue.locked else latest_ms) > STALLED_MS
+    }
+    if stalled:
+        worst = max(stalled, key=lambda mq: stalled[mq])
+        yield Finding(
+            f"a consumer of {group} is stalled",
+            f"{client} holds messages from {plural(len(stalled), 'queue')} but is not finishing any; the next "
+            f"message in {worst.topic} {worst.brokerName}:{worst.queueId} has waited {stalled[worst] // 1000:,} s",
+            f"view its stack traces with trimq group members {quote(group)} {quote(client)} --stacks",
+        )
+
+
+def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
+    """Yield the findings for consumer groups."""
+    for group in groups:
+        if is_internal_group(group.group):
+            continue
+        command = f"trimq group show {quote(group.group)}"
+        for warning in group.warnings:
+            if warning.startswith("client id "):
+                own = "give each client a unique id (instance name)"
+                yield Finding(f"clients of {group.group} share an id", warning, f"{own}; {command}")
+            else:
+                yield Finding(f"{group.group} receives only some of its messages", warning, command)
+        if group.behind and not group.consumers:
+            waiting = f"its backlog is {plural(group.behind, 'message')}"
+            yield Finding(f"consumer group {group.group} has no consumers", waiting, f"start a consumer; {command}")
