@@ -26,7 +26,6 @@ __all__ = ["Peers", "greet"]
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 2.0
-RECHECK_S = 1.0
 FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 5.0
 """The bounds of the pause between two checks whether all replicas support the newest level."""
@@ -35,9 +34,7 @@ LONGEST_PAUSE_S = 5.0
 Invoke = Callable[[str, Command], Awaitable[Command]]
 
 
-async def greet(
-    invoke: Invoke, group: str, addresses: Iterable[str], timeout_s: float = REQUEST_TIMEOUT_S
-) -> dict[str, Command]:
+async def greet(invoke: Invoke, group: str, addresses: Iterable[str], timeout_s: float) -> dict[str, Command]:
     """Return the responses to HELLO, by address, of those that serve this replica group. HELLO needs no login."""
     responses: dict[str, Command] = {}
 
@@ -72,8 +69,6 @@ class Peers(Component):
         self._admission = admission
         self._replicator = replicator
         self._invoke = invoke
-        self._silent: set[str] = set()
-        """The members that did not respond to the last HELLO."""
 
     @leader_task
     async def rise(self) -> None:
@@ -138,11 +133,10 @@ class Peers(Component):
             Reason.LEVEL_TOO_LOW.ext,
         )
 
-    async def hellos(self) -> dict[str, Command | None]:
+    async def hellos(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, Command | None]:
         """Return each other member's response to HELLO, or None if there is none."""
         others = self._others()
-        responses = await greet(self._invoke, self._config.broker_name, others.values())
-        self._silent = {node for node, address in others.items() if address not in responses}
+        responses = await greet(self._invoke, self._config.broker_name, others.values(), timeout_s)
         return {node: responses.get(address) for node, address in others.items()}
 
     async def lacking(self, feature: str) -> list[str]:
@@ -152,13 +146,6 @@ class Peers(Component):
             for node, response in (await self.hellos()).items()
             if response is None or feature not in Hello.from_json(response.body).features
         ]
-
-    async def blocked(self) -> list[str]:
-        """Return the members that replicate from this leader, but that it cannot reach at their client addresses."""
-        connected = {peer.node_id for peer in self._replicator.status().peers if peer.connected}
-        suspects = {node: at for node, at in self._others().items() if node in self._silent & connected}
-        responses = await greet(self._invoke, self._config.broker_name, suspects.values(), RECHECK_S)
-        return [node for node, address in suspects.items() if address not in responses]
 
     def _others(self) -> dict[str, str]:
         """Return the client address of each other member."""

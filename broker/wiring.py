@@ -249,7 +249,7 @@ class Wiring:
         )
         add(OnceProcessor(config, admission, counters, producing.pipeline, producing.resends, keys, placements))
         consuming = self._consuming(peers, reach, statistics, cursors, rewind)
-        parts = self._monitoring(peers, producing, consuming, backlog)
+        parts = self._monitoring(producing, consuming, backlog)
         self._administration(peers, reach, consuming, backlog, statistics, parts)
         moves = add(
             Moves(
@@ -608,7 +608,7 @@ class Wiring:
             ),
         )
 
-    def _monitoring(self, peers: Peers, producing: _Producing, consuming: _Consuming, backlog: Backlog) -> Parts:
+    def _monitoring(self, producing: _Producing, consuming: _Consuming, backlog: Backlog) -> Parts:
         state, store, replicator, clock = self.state, self.store, self.replicator, self.clock
         pools = self.pools
         rates = Rates()
@@ -641,7 +641,6 @@ class Wiring:
             broker_id=lambda: self.registration.broker_id,
             logical_topics=self.queues.count_logical,
             registration_problems=self.registration.problems,
-            blocked_peers=peers.blocked,
             tls=self.tls,
             connections=self.connections,
             resident_bytes=self.env.resident_bytes,
@@ -723,7 +722,7 @@ class Wiring:
         add(History(config, state, store, admission, replicator, access, queues, peers))
         add(QueryProcessor(state, store, replicator, access, self.extensions.screen))
         add(Inspection(config, state, store, replicator, clients, statistics))
-        add(BrokerAdmin(parts, LiveConfig(config, state, store, admission, replicator), admission))
+        add(BrokerAdmin(parts, LiveConfig(config, state, store, admission, replicator), admission, peers))
         add(CleanupAdmin(store))
         add(ReplicationAdmin(config, replicator, self.store, self.hosting))
         add(MasterSlaveAdmin(config, state, replicator))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -38,6 +38,7 @@ from broker.metadata.clients import ClientTable
 from broker.metadata.ops import ConfigPut, Op, key_of
 from broker.metadata.settings import check_setting
 from broker.metadata.state import GroupState
+from broker.peers import Peers
 from broker.replication.base import FollowerStatus, ReplicaRole, Replicator, StorageHealth
 from broker.server.access import Access
 from broker.server.metrics import Counters, Rates
@@ -85,6 +86,7 @@ VERSION_NAME = "V5_3_3"
 NO_POOL = (1 << 31) - 1
 """The number of free buffers that a RocketMQ broker reports when it has no buffer pool."""
 
+PROBE_S = 1.0
 REFUSALS_MAX = 20
 """The number of exceeded quotas that the runtime statistics name."""
 
@@ -119,7 +121,6 @@ class Parts:
     """Returns the id under which this replica is registered. The leader's is 0."""
     logical_topics: Callable[[], int]
     registration_problems: Callable[[], Mapping[str, str]]
-    blocked_peers: Callable[[], Awaitable[Sequence[str]]]
     tls: ServerTls | None
     """The TLS settings that the client port uses."""
     connections: Callable[[], int]
@@ -140,15 +141,20 @@ class Parts:
 class BrokerAdmin(Component):
     """Serves the runtime statistics, configuration and status of one replica."""
 
-    def __init__(self, parts: Parts, live: LiveConfig, admission: Admission) -> None:
+    def __init__(self, parts: Parts, live: LiveConfig, admission: Admission, peers: Peers) -> None:
         self._parts = parts
+        self._peers = peers
         self._live = live
         self._admission = admission
 
     @route(RequestCode.GET_BROKER_RUNTIME_INFO, needs=Needs.NOTHING, right=INSPECT)
     async def runtime(self, request: Request) -> bytes:
         """Return runtime statistics under the keys that mqadmin and the dashboard read."""
-        return request.success(body=KVTable(table=await self._figures()).to_json())
+        hellos = await self._peers.hellos(PROBE_S) if "probe" in request.ext else {}
+        figures = await self._figures()
+        if silent := [node for node, response in hellos.items() if response is None]:
+            figures["silentPeers"] = " ".join(silent)
+        return request.success(body=KVTable(table=figures).to_json())
 
     @route(RequestCode.GET_BROKER_CONFIG, needs=Needs.NOTHING, right=INSPECT)
     async def configuration(self, request: Request) -> bytes:
@@ -239,7 +245,6 @@ class BrokerAdmin(Component):
 
     async def _figures(self) -> dict[str, str]:
         parts = self._parts
-        blocked = await parts.blocked_peers()
         status, rates, counters, queues = parts.replicator.status(), parts.rates, parts.counters, parts.store.log
         free, total = await parts.fs.space()
         now = parts.clock.wall_ms()
@@ -255,7 +260,6 @@ class BrokerAdmin(Component):
             "registrationProblems": "; ".join(f"{at}: {why}" for at, why in parts.registration_problems().items()),
             "quotaRefusals": json.dumps(parts.access.throttle.recently_refused()[:REFUSALS_MAX]),
             "unlinkedVoters": " ".join(parts.replicator.unlinked_voters),
-            "blockedClientPorts": " ".join(blocked),
             "lastRefusal": counters.last_refusal if rates.lasts("put_refused") else "",
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),

@@ -182,7 +182,7 @@ class ProgressAdmin(Component):
                 pending=row.pending,
                 origin=UNSET if origin == info.name else origin,
                 waitedMs=max(0, now_ms - ready_ms) if ready_ms else UNSET,
-                idleMs=max(0, now_ms - used_ms) if ready_ms else UNSET,
+                idleMs=now_ms - used_ms if ready_ms and used_ms <= now_ms else UNSET,
             )
         return table
 

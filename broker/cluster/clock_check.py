@@ -58,7 +58,7 @@ class ClockCheck(Component):
             readings = {**await self._readings(), replicator.node_id: ages.read()}
             is_complete = all(each is not None and each.is_sure for each in readings.values())
             past_ms = max(self._state.log_time, ages.read().wall_ms - moved_ms if moved_ms < 0 else 0)
-            behind = _behind(readings, past_ms) | (replicator.slow_clocks if None in readings.values() else frozenset())
+            behind = _behind(readings, past_ms, replicator.slow_clocks)
             if new := behind - replicator.slow_clocks:
                 log.warning("the clocks of some replicas are behind", extra={"nodes": ", ".join(sorted(new))})
             replicator.slow_clocks = behind
@@ -80,17 +80,22 @@ class ClockCheck(Component):
         return {}
 
 
-def _behind(members: Mapping[str, Reading | None], past_ms: int) -> frozenset[str]:
+def _behind(members: Mapping[str, Reading | None], past_ms: int, before: frozenset[str]) -> frozenset[str]:
     """Return the members whose clocks a majority finds behind.
 
     A leap is no evidence against a clock that has seen none. If that has seen one too, it is more likely an outage.
-    While a member is silent, `past_ms` takes its place: a time that the group has already reached.
+    While a member is silent, `past_ms` takes its place: a time that the group has already reached. And those that
+    were behind `before` count as such until they are seen to have caught up.
     """
     known = {node: reading for node, reading in members.items() if reading is not None}
 
-    def is_behind(own: Reading) -> bool:
+    def is_behind(node: str) -> bool:
+        if (own := members[node]) is None:
+            return node in before
         times = [other.wall_ms if own.wall_ms > own.believed_ms else other.believed_ms for other in known.values()]
-        times += [past_ms] if len(known) < len(members) else []
-        return 2 * sum(time_ms - own.wall_ms > BEHIND_MS for time_ms in times) > len(members)
+        ahead = sum(time_ms - own.wall_ms > BEHIND_MS for time_ms in times)
+        if len(known) == len(members):
+            return 2 * ahead > len(members)
+        return (node in before and ahead > 0) or 2 * (ahead + (past_ms - own.wall_ms > BEHIND_MS)) > len(members)
 
-    return frozenset(node for node, own in known.items() if is_behind(own))
+    return frozenset(filter(is_behind, members))

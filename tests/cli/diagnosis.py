@@ -151,11 +151,10 @@ async def _(p):
     p.site.world.network.heal()
 
 
-@fault("a firewall blocks a client port", "n0 .* cannot reach the client port of n1", set())
+@fault("a firewall blocks a client port", "n1 .* cannot reach the client port of n0", set())
 async def _(p):
-    p.site.world.network.blocked.add(("10.0.0.1", "10.0.0.2", 10911))
-    await p.nodes[0].stop()
-    await p.nodes[0].start()
+    p.site.world.network.blocked.add(("10.0.0.2", "10.0.0.1", 10911))
+    p.site.world.network.reset("10.0.0.2")
     yield
     await p.follow("broker show broker-a")
     p.site.world.network.blocked.clear()
@@ -505,7 +504,7 @@ async def _(p):
     p.site.a.nursery.start_soon(insist)
     await trio.sleep(60)
     yield
-    p.advises("correct the producers")
+    p.advises("in the producers")
     producer.cancel()
     await trio.sleep(300)  # the alert looks back that far
 
@@ -538,8 +537,29 @@ def _slow_consumer(pause_s: float, advice: str):
 
 
 LATE = {"TrimqConsumersLate"}
-fault("a consumer hangs", "g is connected, but does not consume", LATE, minutes=16)(_slow_consumer(inf, "or hang"))
+fault("a consumer hangs", "g is connected, but does not consume", LATE, minutes=16)(_slow_consumer(inf, "hang"))
 fault("a consumer is too slow", "group g is late", LATE, minutes=6)(_slow_consumer(20, "add consumers"))
+
+
+@fault("a consumer group is paused", "group g is paused", LATE, minutes=16)
+async def _(p):
+    await p.site.succeed("topic create work -q 1")
+    p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), 0)
+    await trio.sleep(5)
+    await p.site.succeed("group update g --pause")
+    await p.site.succeed("send work job")
+    await trio.sleep(30)
+    yield
+    resumed.set()
+    await p.follow("group update g --resume")
+
+
+@fault("leaders are transferred", "", {"TrimqLeadersChange"}, minutes=1)
+async def _(p):
+    for _ in range(4):
+        await p.site.succeed("broker transfer broker-a")
+    yield
+    await trio.sleep(960)  # the alert cannot tell a transfer from a failure
 
 
 @fault("leaders keep stalling", "broker-a keeps losing its leader", {"TrimqLeadersChange"}, minutes=1)

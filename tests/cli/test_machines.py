@@ -364,7 +364,7 @@ async def test_a_new_machine_is_told_of_the_groups_that_it_lacks(monkeypatch, au
 
 
 async def test_retention_runs_although_the_brokers_cannot_compare_clocks(monkeypatch, autojump_clock, tmp_path, caplog):
-    monkeypatch.setattr(Peers, "others", lambda _: [("n9", "10.0.0.9:10911")])
+    monkeypatch.setattr(Peers, "_others", lambda _: {"n9": "10.0.0.9:10911"})
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await trio.sleep(30)
         assert all(replica.store.ages.now_ms() for node in site.a.nodes for replica in node.broker.replicas)

@@ -240,6 +240,18 @@ async def test_nor_does_it_during_or_after_an_outage(sim, meanwhile):
         assert sim.leader("broker-a") not in (slow, None)
 
 
+@simulate(seeds=1, settings=SimSettings())
+async def test_a_corrected_clock_leads_again_while_a_replica_is_down(sim):
+    first, second, third = sim.nodes
+    await third.kill()
+    for slow, right in (first, second), (second, first):
+        await trio.sleep(15)
+        slow.clock.jump_ms = -3_600_000
+        await trio.sleep(15)
+        assert sim.leader("broker-a") is right
+        slow.clock.jump_ms = 0
+
+
 @pytest.mark.parametrize("errors_ms", [(1_500_000, None), (MONTH_MS, MONTH_MS)])
 @simulate(seeds=1)
 async def test_clocks_that_are_ahead_do_not_take_leadership(sim, errors_ms):

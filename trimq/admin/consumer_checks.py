@@ -13,6 +13,7 @@ from trimq.admin.consumers import (
     is_internal_group,
     lags_of,
     progress_at,
+    settings_at,
     stats_at,
     summaries,
     whole_progress,
@@ -64,7 +65,12 @@ async def _undelivered(session: Session, leaders: Mapping[str, str], group: Summ
     """Check for messages that connected members do not receive, whatever the cause and the client."""
     header = ConsumeStatsHeader(consumer_group=group.group, waits=True)
     parts = await in_parallel(leaders.values(), partial(stats_at, session, header=header))
-    return list(_of_waits(group.group, [each for each in parts if each is not None]))
+    found = list(_of_waits(group.group, [each for each in parts if each is not None]))
+    settings = await in_parallel(leaders.values() if found else (), partial(settings_at, session, group.group))
+    if not all(each.get("consumeEnable", True) for each in settings):
+        advice = f"trimq group update {quote(group.group)} --resume"
+        return [Finding(f"consumer group {group.group} is paused", found[0].seen, advice)]
+    return found
 
 
 def _of_waits(group: str, parts: Sequence[ConsumeStats]) -> Iterator[Finding]:
@@ -76,8 +82,9 @@ def _of_waits(group: str, parts: Sequence[ConsumeStats]) -> Iterator[Finding]:
         f"the next message in {worst.topic} {worst.brokerName}:{worst.queueId} has waited {waited[worst] // 1000:,} s"
     )
     command = f"trimq group show {quote(group)}"
-    if all((rows[mq].idleMs or 0) > STALLED_MS for mq in waited) and not any(part.consumeTps for part in parts):
-        advice = f"check whether its consumers are paused or hang, and see their logs; {command}"
+    has_advanced = any(isinstance(row.idleMs, int) and row.idleMs <= STALLED_MS for row in rows.values())
+    if not has_advanced and not any(part.consumeTps for part in parts):
+        advice = f"check whether its consumers hang, and see their logs; {command}"
         yield Finding(f"consumer group {group} is connected, but does not consume", seen, advice)
     elif waited[worst] > LATE_MS:
         advice = f"if its lag does not shrink, add consumers or look for a message that blocks that queue; {command}"

@@ -60,8 +60,10 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
 
 
 def _of_elections(group: str, replicas: Mapping[str, ReplicaStatus]) -> Iterator[Finding]:
-    """Check for elections that nobody asked for. A restart or a transfer is not preceded by silence."""
-    terms = {role.term for each in replicas.values() for role in each.roles if role.silent and role.ago < RECENT_MS}
+    """Check for elections that nobody asked for. After a restart or a transfer, the candidate notes no silence."""
+    recent = [role for each in replicas.values() for role in each.roles if role.ago < RECENT_MS]
+    won = {role.term for role in recent if role.role == "leader"}
+    terms = won.intersection(role.term for role in recent if role.role == "candidate" and role.silent)
     if len(terms) > SILENCES_MAX:
         yield Finding(
             f"{group} keeps losing its leader",

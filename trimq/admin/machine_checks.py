@@ -62,13 +62,12 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
     async def invoke(place: tuple[GroupReport, str, str]) -> Machine | Finding:
         report, node, address = place
         group, host = report.name, host_of(address)
-        started_ms = clock.wall_ms()
         try:
-            response = await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)
+            response = await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO, {"probe": "true"})
         except TrimqError as error:
             return unchecked(f"{node} ({group})", error)
         figures = KVTable.from_json(response.body).table
-        here_ms = (started_ms + clock.wall_ms()) // 2
+        here_ms = clock.wall_ms()  # the broker reads its clock after the probe
         ahead_ms = int(figures.get("clockMs", here_ms)) - here_ms
         return Machine(
             f"{node} ({group})",
@@ -100,15 +99,22 @@ async def of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock
 def _of_links(
     places: Sequence[tuple[GroupReport, str, str]], results: Sequence[Machine | Finding]
 ) -> Iterator[Finding]:
-    """Check the links between healthy followers. Those of the leader have their own findings."""
+    """Check the links between healthy replicas. The leader's replication links have their own findings."""
     for (group, node, _), machine in zip(places, results, strict=True):
         replicas = group.replicas or {}
         healthy = {name for name, each in replicas.items() if each.pid and each.connected and not each.detail}
-        followers = healthy.intersection(group.voters) - {group.leader}
-        if group.leader is None or node not in followers or isinstance(machine, Finding):
+        if group.leader is None or node not in healthy or isinstance(machine, Finding):
             continue
-        for other in sorted(followers.intersection(machine.figures.get("unlinkedVoters", "").split())):
-            if node < other:
+        followers = healthy.intersection(group.voters) - {group.leader}
+        unlinked = set(machine.figures.get("unlinkedVoters", "").split())
+        for other in sorted(healthy.intersection(machine.figures.get("silentPeers", "").split()) - unlinked):
+            yield Finding(
+                f"{machine.name} cannot reach the client port of {other}",
+                "they replicate, but cannot compare their clocks or finish an upgrade",
+                f"let the brokers reach each other at the addresses in trimq broker show {group.name}",
+            )
+        for other in sorted(followers & unlinked):
+            if node in followers and node < other:
                 yield Finding(
                     f"{node} and {other} of {group.name} cannot reach each other",
                     "both follow the leader, but without it they may be unable to elect another",
@@ -224,18 +230,12 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
 def _of_service(machine: Machine) -> Iterator[Finding]:
     figures = machine.figures
     if reason := figures.get("lastRefusal"):
-        advice = "correct the producers, or the setting that the reason names; their logs have each refusal"
+        advice = "remove that cause, in the producers or on the broker; their logs have each refusal"
         yield Finding(f"{machine.group} keeps refusing sends", reason, advice)
     if float(figures.get("loopLagMs", 0)) > SLOW_MS:
         seen = f"half of its timers ran over {SLOW_MS} ms late in the last minute"
         advice = "run top on that machine; stop other work there, or spread the load over more replica groups"
         yield Finding(f"{machine.name} is short of CPU time", seen, advice)
-    for node in figures.get("blockedClientPorts", "").split():
-        yield Finding(
-            f"{machine.name} cannot reach the client port of {node}",
-            "they replicate, but cannot compare their clocks or finish an upgrade",
-            f"let the brokers reach each other at the addresses in trimq broker show {machine.group}",
-        )
 
 
 def _of_tier(machine: Machine) -> Iterator[Finding]:

@@ -110,7 +110,7 @@ class OffsetWrapper(Body, frozen=True, kw_only=True):
     waitedMs: Optional[I64] = UNSET
     """A trimq extension, on request: the age of the next message that waits to be delivered, if there is one."""
     idleMs: Optional[I64] = UNSET
-    """With it, the time since the group last advanced in any queue, or gained a member."""
+    """With it, the time since the group last advanced, or gained a member. Unknown after a clock's leap."""
 
     @property
     def lag(self) -> int:
