@@ -129,7 +129,8 @@ def _has(name: str, words: tuple[str, ...]) -> bool:
 
 def _measure(together: tuple[str, ...], goals: list[Goal], rounds: int, seconds: float) -> SideBySide:
     print(f"== {' beside '.join(together)}", file=sys.stderr)
-    loads = list(dict.fromkeys(goal.load for goal in goals if goal.brokers == together))
+    chosen = [goal for goal in goals if goal.brokers == together]
+    loads = list(dict.fromkeys(load for goal in chosen for load in (goal.baseline, goal.load) if load))
     return side_by_side({name: BROKERS[name] for name in together}, loads, rounds=rounds, seconds=seconds)
 
 

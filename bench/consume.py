@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+from contextlib import AbstractAsyncContextManager
 from time import monotonic, process_time
 
 TOPIC = "bench-jobs"
@@ -18,6 +19,9 @@ BACKLOG = 150_000
 BODY_BYTES = 500
 HANDLERS = 64
 FETCH = 256
+KEYS = 1_000
+MODES = {"pop": TOPIC, "queue": f"{TOPIC}-keys", "key": f"{TOPIC}-keys", "lite": f"{TOPIC}-lite"}
+"""The topic of each kind of trimq's pop consumers. Those in the middle are ordered per queue or per key."""
 
 
 def job(number: int) -> bytes:
@@ -57,10 +61,13 @@ async def fill_trimq(args: argparse.Namespace) -> None:
     import trimq
 
     async with trimq.connect(args.address) as client:
-        await client.admin.create_topic(TOPIC, queues=QUEUES)
-        async with client.producer(TOPIC) as producer, producer.stream() as stream:
+        topic = MODES[args.mode]
+        await client.admin.create_topic(topic, queues=QUEUES, lite=args.mode == "lite")
+        async with client.producer(topic) as producer, producer.stream() as stream:
             for number in range(args.messages):
-                await stream.send(trimq.Message(topic=TOPIC, body=job(number)))
+                key = f"c{number % KEYS}"
+                fields = {"pop": {}, "lite": {"lite_topic": key}}.get(args.mode, {"order_key": key})
+                await stream.send(trimq.Message(topic=topic, body=job(number), **fields))  # type: ignore[arg-type]
 
 
 async def consume_trimq(args: argparse.Namespace) -> None:
@@ -69,12 +76,23 @@ async def consume_trimq(args: argparse.Namespace) -> None:
     meter = Meter(args.seconds)
 
     async def handle(message: trimq.Received) -> None:
+        if args.work_ms:
+            await asyncio.sleep(args.work_ms / 1000)
         meter.handle(message.body)
 
+    def opened(client: trimq.Client) -> AbstractAsyncContextManager[trimq.PopConsumer | trimq.PushConsumer]:
+        topic, group, start = MODES[args.mode], args.group, trimq.Start.FIRST
+        if args.mode == "lite":
+            return client.lite(topic, group=group, lite_topics="*")
+        if args.kind == "subscribe":
+            return client.subscribe(topic, group=group, start=start)
+        return client.pop(
+            topic, group=group, start=start, ordered="key" if args.mode == "key" else args.mode == "queue"
+        )
+
     async with trimq.connect(args.address) as client:
-        opens = client.pop if args.kind == "pop" else client.subscribe
-        async with opens(TOPIC, group=args.group, start=trimq.Start.FIRST) as consumer:
-            running = asyncio.create_task(consumer.run(handle, concurrency=HANDLERS))
+        async with opened(client) as consumer:
+            running = asyncio.create_task(consumer.run(handle, concurrency=args.handlers))
             await meter.over.wait()
             consumer.stop()
             await running  # a pop consumer's acknowledgements are committed by now
@@ -119,6 +137,9 @@ def main() -> None:
     parser.add_argument("group", nargs="?")
     parser.add_argument("--seconds", type=float, default=2.5)
     parser.add_argument("--messages", type=int, default=BACKLOG, help="for `fill`")
+    parser.add_argument("--mode", choices=list(MODES), default="pop")
+    parser.add_argument("--handlers", type=int, default=HANDLERS)
+    parser.add_argument("--work-ms", type=float, default=0, help="how long each handler waits")
     args = parser.parse_args()
     fill, consume = (fill_trimq, consume_trimq) if args.client == "trimq" else (fill_nats, consume_nats)
     asyncio.run(fill(args) if args.kind == "fill" else consume(args))

@@ -45,6 +45,8 @@ class Goal:
     figure: str = "per_second"
     """The `Figure` attribute to compare. `bound` is a minimum for rates and a maximum for times."""
     subject: str = "trimq"
+    baseline: str = ""
+    """Instead of a peer, another load on the same cluster to compare with."""
 
     @property
     def brokers(self) -> tuple[str, ...]:
@@ -66,6 +68,7 @@ _W256, _SMALL, _ONE, _PULL = "1 KiB, 256 in flight", "100 B, 256 in flight", "1 
 _LIBRARY = "library, 1 KiB, 256 in flight"
 _POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
 _SEND, _CONNECTIONS = "mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"
+_SLOW = "mq.pop in order per {}, 256 handlers of 10 ms"
 _RECEIVE = "Java gRPC, receive and acknowledge"
 _CELERY = "Celery, empty tasks"
 _JAVA = {
@@ -79,6 +82,10 @@ GOALS: Sequence[Goal] = (
     Goal(_POP, "NATS, synced", 1.5, 2),
     Goal(_POP, "NATS, synced", figure="client_cpu_ms"),
     Goal(_POP, "NATS, synced", figure="nodes_cpu_ms"),
+    Goal("mq.pop in order per key, 64 handlers", "", 0.5, 0.8, baseline=_POP),
+    Goal("mq.pop in order per queue, 64 handlers", baseline=_POP),
+    Goal("mq.lite, 64 handlers", "", 0.5, 0.8, baseline=_POP),
+    Goal(_SLOW.format("key"), "", 10, 20, baseline=_SLOW.format("queue")),
     Goal(_SUBSCRIBE, "NATS, synced", 2.5, 3),
     Goal(_SUBSCRIBE, "NATS, synced", figure="client_cpu_ms"),
     Goal(_SUBSCRIBE, "NATS, synced", figure="nodes_cpu_ms"),
@@ -137,24 +144,26 @@ def _number(value: float) -> str:
 def _line(goal: Goal, found: SideBySide | None) -> list[str]:
     unit = "/s" if goal.figure == "per_second" else " ms"
     sign = "≥" if goal.figure == "per_second" else "≤"
-    bounds = ""
+    bounds, other = "", goal.peer or goal.baseline
     if goal.bound is not None and goal.stretch is not None:
-        bounds = f"{sign} {_number(goal.bound)}{'' if goal.peer else unit} ({_number(goal.stretch)})"
+        bounds = f"{sign} {_number(goal.bound)}{'' if other else unit} ({_number(goal.stretch)})"
     subject = goal.subject.partition(", ")[2]
-    head = [goal.load if subject in goal.load else f"{goal.load}, {subject}", goal.peer or "–"]
+    head = [goal.load if subject in goal.load else f"{goal.load}, {subject}", other or "–"]
     rounds = found.rounds.get(goal.load) if found else None
+    if found and rounds and goal.baseline:
+        rounds = [(*own, *base) for own, base in zip(rounds, found.rounds.get(goal.baseline, ()), strict=False)]
     if not rounds:
-        why = found.failed.get(goal.load) if found else None
+        why = found.failed.get(goal.load, found.failed.get(goal.baseline)) if found else None
         return [*head, "–", "–", "–", f"not measured: {why or 'not requested'}", bounds or "–", "–"]
     columns = [[goal.of(figure) for figure in figures] for figures in zip(*rounds, strict=True)]
-    ratios = [first / second for first, second in zip(*columns, strict=True)] if goal.peer else columns[0]
+    ratios = [first / second for first, second in zip(*columns, strict=True)] if other else columns[0]
     value = median(ratios)
     result = "–" if goal.bound is None else "met" if goal.reached(value, goal.bound) else "not met"
     return [
         *head,
         f"{_number(median(columns[0]))}{unit}",
-        f"{_number(median(columns[1]))}{unit}" if goal.peer else "–",
-        f"**{value:.2f}**" if goal.peer else "–",
+        f"{_number(median(columns[1]))}{unit}" if other else "–",
+        f"**{value:.2f}**" if other else "–",
         f"{_number(min(ratios))} to {_number(max(ratios))}",
         bounds or "–",
         result + (", stretch goal too" if goal.reached(value, goal.stretch) else ""),

@@ -45,7 +45,12 @@ class Load:
     rate: float = 0.0
     """Messages per second, in an open loop. 0 means a closed loop with `window` messages in flight."""
     variant: str = ""
-    """For `java`, see `Sends.java`. For `library`, any value makes trimq's client send as an application does."""
+    """For `java`, see `Sends.java`. For `library`, any value makes trimq's client send as an application does.
+
+    For `pop`, one of `consume.MODES`.
+    """
+    work_ms: float = 0.0
+    """For `pop`, how long each of the `window` handlers waits."""
 
     @property
     def topic(self) -> str:
@@ -53,8 +58,13 @@ class Load:
 
 
 LOADS: Mapping[str, Load] = {
-    "mq.pop, 64 handlers": Load(kind="pop"),
-    "mq.subscribe, 64 handlers": Load(kind="subscribe"),
+    "mq.pop, 64 handlers": Load(kind="pop", window=64),
+    "mq.pop in order per key, 64 handlers": Load(kind="pop", window=64, variant="key"),
+    "mq.pop in order per queue, 64 handlers": Load(kind="pop", window=64, variant="queue"),
+    "mq.lite, 64 handlers": Load(kind="pop", window=64, variant="lite"),
+    "mq.pop in order per key, 256 handlers of 10 ms": Load(kind="pop", variant="key", work_ms=10),
+    "mq.pop in order per queue, 256 handlers of 10 ms": Load(kind="pop", variant="queue", work_ms=10),
+    "mq.subscribe, 64 handlers": Load(kind="subscribe", window=64),
     "mq.send, 64 asyncio tasks": Load(kind="library", window=64, variant="asyncio"),
     "Java, 64 threads": Load(kind="java", window=64, variant="plain"),
     "Java, 64 threads and a push consumer": Load(kind="java", window=64, variant="consumed"),
@@ -128,7 +138,9 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
         spent = _cpu_s(peer)
         peer.unconsumed = _RECEIVED - int(found["messages"])
     elif load.kind in ("pop", "subscribe"):
-        words = ["bench.consume", load.kind, *peer.backlog(), "--seconds", seconds]
+        mode = load.variant or "pop"
+        words = ["bench.consume", load.kind, *peer.backlog(mode), "--seconds", seconds, "--mode", mode]
+        words += ["--handlers", load.window, "--work-ms", load.work_ms]
         before = _cpu_s(peer)
         found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client(words, seconds)
         spent = _cpu_s(peer)

@@ -62,6 +62,7 @@ from broker.consuming.offsets import OffsetCommits
 from broker.consuming.pending_offsets import PendingCollector
 from broker.consuming.pop.acks import AckProcessor
 from broker.consuming.pop.handles import Handles
+from broker.consuming.pop.keys import KeyOrder
 from broker.consuming.pop.peek import PopQueries
 from broker.consuming.pop.requests import PopProcessor
 from broker.consuming.pop.selector import PopSelector
@@ -520,6 +521,7 @@ class Wiring:
                 queues,
                 subscriptions,
                 cursors,
+                add(KeyOrder(cursors)),
                 pops.waking.full,
             )
         )

@@ -122,7 +122,7 @@ class HandlerOptions(TypedDict, total=False):
     """The options of `Client.subscribe` and `Client.pop` that `App.on` accepts."""
 
     filter: Filter
-    ordered: bool
+    ordered: bool | Literal["key"]
     start: Start | datetime
     max_attempts: int
     strict_filter: bool
@@ -319,8 +319,9 @@ class App:
                 f"task {task._task.name} has the topic or consumer group of another handler",
                 advice="give it its own with @app.task(topic=...)",
             )
-        shared = {"start": Start.FIRST, "process_s": options.get("timeout")}
+        shared: dict[str, Any] = {"start": Start.FIRST, "process_s": options.get("timeout")}
         shared |= {"invisible": options["invisible"]} if "invisible" in options else {}
+        shared |= {"ordered": "key"} if settings.ordered else {}
         group = _Group(options.get("concurrency", 20), True, options.get("retry"), shared)
         _check_group(settings.topic, settings.group, group)
         group.handlers[settings.topic] = _Handler(function, EVERYTHING, None, task._task)

@@ -77,7 +77,7 @@ class Peer(ABC):
         """Ensure that `topic` exists with `QUEUES` queues, and return the name server's address."""
         raise Unavailable("it does not support RocketMQ's protocol")
 
-    def backlog(self) -> Sequence[str]:
+    def backlog(self, mode: str = "pop") -> Sequence[str]:
         """Fill the backlog, and return the arguments for `bench.consume`: client, address and a new consumer group."""
         raise Unavailable("not measured with its library")
 
@@ -125,9 +125,10 @@ class Processes:
         self._running.clear()
 
 
-def fill_backlog(client: str, address: str, messages: int = BACKLOG) -> None:
+def fill_backlog(client: str, address: str, messages: int = BACKLOG, mode: str = "pop") -> None:
     """Add messages to the backlog that consumers read."""
     line = [sys.executable, "-m", "bench.consume", "fill", client, address, "--messages", str(messages)]
+    line += ["--mode", mode]
     subprocess.run(line, cwd=Path(__file__).parents[2], check=True, capture_output=True, timeout=180)
 
 

@@ -190,7 +190,7 @@ class Nats(Peer):
         host, port = self._leader("bench")
         return ["nats", f"nats://{host}:{port}"]
 
-    def backlog(self) -> Sequence[str]:
+    def backlog(self, mode: str = "pop") -> Sequence[str]:
         """Create a consumer, with three replicas like its stream, and connect to its leader."""
         if not self._groups:
             until("a stream for the backlog", partial(self.create, consume.TOPIC), self.running)

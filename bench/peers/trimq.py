@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 
 import trimq
+from bench.consume import MODES
 from bench.peers.base import QUEUES, Address, Open, Peer, Unavailable, fill_backlog
 from bench.peers.grpc import GrpcSends
 from bench.peers.remoting import Pulls, Sends
@@ -92,9 +93,11 @@ class Trimq(Peer):
             self._topics.add(topic)
         return self.cluster.namesrv_address
 
-    def backlog(self) -> Sequence[str]:
-        if not self._groups:
-            fill_backlog(*self.library())
+    def backlog(self, mode: str = "pop") -> Sequence[str]:
+        if MODES[mode] not in self._topics:
+            client, address = self.library()
+            fill_backlog(client, address, mode=mode)
+            self._topics.add(MODES[mode])
         self._groups += 1
         return [*self.library(), f"g{self._groups}"]
 

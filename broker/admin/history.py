@@ -115,7 +115,7 @@ class _QueueSearch:
             self.low = min([self.low, *(each for each in offsets if each not in self.done)])
             if isinstance(op, ops.OrderTake):  # only one ordered batch is in flight at a time
                 self.low, self.sure = min(self.low, offsets[-1] + 1 if offsets else op.next), True
-            elif isinstance(op, ops.LeasePut) and op.next and op.lease.ordered:  # it took all unfinished messages
+            elif isinstance(op, ops.LeasePut) and op.next and op.lease.is_in_batch:  # it took all that is unfinished
                 self.low, self.sure = min(self.low, op.next), True
             elif isinstance(op, ops.LeasePut | ops.PopTake) and (op.next or not offsets):  # their first pop
                 self.done.difference_update(offsets)

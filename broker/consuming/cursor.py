@@ -48,6 +48,7 @@ ADOPT_MAX: Final = 1_024
 """The maximum number of messages in one queue that are adopted but not copied yet."""
 _NO_LEASES: Final = LeaseTable(0)
 _UNDELIVERED: Final = Lease(LeaseState.READY, 0, 0)
+_PARKED: Final = replace(_UNDELIVERED, ordered=True, keyed=True)
 
 
 class LeaseCount(NamedTuple):
@@ -184,7 +185,7 @@ class Cursors(Component):
             if put.lease.is_ready:
                 available[place] = self._with_ready[place] = None
                 settled.append((place, [*put.offsets]))
-            elif not put.lease.ordered:
+            elif not put.lease.is_in_batch:
                 self.start_timer(*place, put.lease, put.offsets)
                 if not put.lease.is_held:
                     settled.append((place, [*put.offsets]))
@@ -342,7 +343,13 @@ class Cursor:
 
     def blocking(self) -> dict[int, Lease]:
         """Return the ordered leases that keep the queue from delivering anything else, by ascending offset."""
-        return {offset: lease for offset, lease in self._leases.batch().items() if not lease.is_ready}
+        leases = self._leases.batch() if self._leases.blocking else {}
+        return {offset: lease for offset, lease in leases.items() if lease.is_in_batch and not lease.is_ready}
+
+    @property
+    def has_busy_keys(self) -> bool:
+        """Whether a pop by key has a message in flight. The queue then delivers nothing to other pops."""
+        return self._leases.keyed > 0
 
     @property
     def has_held_batch(self) -> bool:
@@ -352,7 +359,7 @@ class Cursor:
     @property
     def first_ordered(self) -> int | None:
         """The offset of the first message under an ordered lease, in any state."""
-        return min(self._leases.batch(), default=None)
+        return self._leases.first_ordered()
 
     def first_in_flight(self, since_ms: int) -> int | None:
         """Return the offset of the first message that was popped after this time, and is neither ready nor ordered."""
@@ -406,7 +413,8 @@ class Cursor:
         leases = self._leases
         if not leases:
             return _NO_COUNT
-        if leases.ordered or leases.floor < first or end < leases.next:
+        is_pushed = leases.ordered and (leases.floor < (self.committed or 0) or self.pushed.finished)
+        if is_pushed or leases.floor < first or end < leases.next:
             return LeaseCount.of(*self.backlog(first, end))
         return LeaseCount(len(leases), leases.ready, leases.floor, next(leases.ready_offsets(), -1))
 
@@ -503,6 +511,11 @@ class Cursor:
             self._lease(change, LeasePut.grouped(self.gid, self.key, following, leases))
         else:
             self.take(change, offsets, lease, following)
+
+    def park(self, change: Change, offsets: Sequence[int], following: int) -> None:
+        """Make unread messages ready that wait for earlier ones with their keys."""
+        if offsets:
+            self.take_unread(change, offsets, _PARKED, following)
 
     def take_again(
         self, change: Change, offsets: Sequence[int], lease: Lease, following: int, dropped: Sequence[int]
@@ -744,7 +757,7 @@ class Cursor:
         elif self.ready:
             self._all.watch_ready((self.gid, self.key))
         for lease, offsets in self._leases.copy().rows() if self.in_flight else ():
-            if not lease.is_ready and not lease.ordered:
+            if not lease.is_ready and not lease.is_in_batch:
                 self._all.start_timer(self.gid, self.key, lease, offsets, grace_s)
             yield
 
@@ -781,7 +794,7 @@ class Cursor:
     def _lease(self, change: Change, puts: Sequence[LeasePut]) -> None:
         change.ops += puts if self._all.has_states else legacy.take_ops(puts)
         change.leased += puts
-        if puts[-1].lease.ordered and puts[-1].offsets:
+        if puts[-1].lease.is_in_batch and puts[-1].offsets:
             change.batches[self.gid, self.key] = None
 
     def _change(self, change: Change, leases: Mapping[int, Lease]) -> None:

@@ -171,7 +171,7 @@ class LeaseExpiry(Component):
         await self._replicator.capacity()
         expired = _Expired()
         for timer in due:
-            is_blocking = timer.lease.ordered and not timer.lease.is_ready
+            is_blocking = timer.lease.is_in_batch and not timer.lease.is_ready
             try:
                 await (self._expire_ordered(timer) if is_blocking else self._collect(expired, timer))
             except (OSError, StoreError, Overloaded, Refused) as error:

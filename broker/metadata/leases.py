@@ -60,6 +60,13 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
     """The id of an ordered pop. A consumer that repeats its request with this id gets the same messages again."""
     lite_topic: Natural = 0
     """A hash of the message's lite topic, or 0 if it is not recorded (`broker.consuming.lite.unreadable`)."""
+    keyed: bool = False
+    """Whether an ordered lease holds up only the messages with its order key (`broker.consuming.pop.keys`)."""
+
+    @property
+    def is_in_batch(self) -> bool:
+        """Whether it is one of the leases that hold up their whole queue, and expire together."""
+        return self.ordered and not self.keyed
 
     @property
     def is_held(self) -> bool:
@@ -77,6 +84,8 @@ class Lease(Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def fields(self) -> list[Raw]:
         fields = [int(self.state), self.pop_ms, self.until_ms, self.failures, self.suspect, self.ordered, self.request]
+        if self.keyed:
+            return [*fields, self.lite_topic, True]
         return [*fields, self.lite_topic] if self.lite_topic else fields
 
 
@@ -94,7 +103,7 @@ class _Run(Struct, frozen=True, gc=False):
 class LeaseTable:
     """The leases of one consumer group in one queue."""
 
-    __slots__ = ("_blocks", "_count", "_order", "held", "next", "ordered", "ready")
+    __slots__ = ("_blocks", "_count", "_order", "blocking", "held", "keyed", "next", "ordered", "ready")
 
     def __init__(self, following: int) -> None:
         self.next = following
@@ -105,6 +114,8 @@ class LeaseTable:
         """The number of messages that are ready."""
         self.ordered = 0
         """The number of messages under ordered leases, in any state."""
+        self.blocking = self.keyed = 0
+        """The number of those that are not ready, and hold up their queue or only their key."""
         self._blocks: dict[int, tuple[_Run, ...]] = {}
         self._order: list[int] = []
         """A heap of block numbers, which may include blocks that are gone."""
@@ -169,6 +180,12 @@ class LeaseTable:
             return {}
         return dict(sorted((offset, lease) for lease, offsets in self.rows() if lease.ordered for offset in offsets))
 
+    def first_ordered(self) -> int | None:
+        for block in sorted(self._blocks) if self.ordered else ():
+            if bits := _union(run for run in self._blocks[block] if run.lease.ordered):
+                return next(_offsets(block, bits))
+        return None
+
     def put(self, offsets: Iterable[int], lease: Lease) -> None:
         """Put messages under a lease, whether or not they had one."""
         for block, bits in _by_block(offsets).items():
@@ -208,12 +225,16 @@ class LeaseTable:
             self.held += count
         if lease.ordered:
             self.ordered += count
+            if lease.state is not LeaseState.READY:
+                self.keyed += count * lease.keyed
+                self.blocking += count * (not lease.keyed)
 
     def copy(self) -> LeaseTable:
         """Return a copy that shares the leases, which are immutable."""
         other = LeaseTable(self.next)
         other._blocks, other._order = dict(self._blocks), list(self._order)
         other._count, other.held, other.ready, other.ordered = self._count, self.held, self.ready, self.ordered
+        other.blocking, other.keyed = self.blocking, self.keyed
         return other
 
     @classmethod

@@ -263,7 +263,7 @@ class ConsumerStats:
         self._instance = instance
         self._group = options.group
         self._readers = readers
-        self._ordered = options.ordered
+        self._ordered = options.in_queue_order
         self._rates = ConsumeRates()
         self._now = EventLoop().now
         self._entered_at: dict[tuple[MessageOwner, int], float] = {}

@@ -94,7 +94,7 @@ class Assignment:
         self._sink = sink
         self._tasks = tasks
         self._broadcast = options.broadcast
-        self._ordered = options.ordered
+        self._ordered = options.in_queue_order
         self._needs_locks = options.ordered and not options.broadcast
         self._start = options.start
         self._changed = changed

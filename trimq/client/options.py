@@ -157,7 +157,7 @@ class ConsumerOptions:
     _: KW_ONLY
     group: str
     filter: Filter = EVERYTHING
-    ordered: bool = False
+    ordered: bool | Literal["key"] = False
     start: Start | datetime = Start.LAST
     max_attempts: int = DEFAULT_ATTEMPTS
     strict_filter: bool = False
@@ -178,6 +178,8 @@ class ConsumerOptions:
                 raise BadRequest(f"filter={wanted!r}", advice='pass trimq.Tag("paid") or trimq.Sql("n > 1")')
         if isinstance(self.start, str):
             raise BadRequest(f"start={self.start!r}", advice="pass trimq.Start.FIRST, trimq.Start.LAST or a datetime")
+        if isinstance(self.ordered, str) and cast(str, self.ordered) != "key":
+            raise BadRequest(f"ordered={self.ordered!r}", advice='pass True for order per queue, or "key"')
         if self.strict_filter and self.patterns:
             raise BadRequest("strict_filter cannot check the filters of patterns", advice="name the topics")
         if not topics or self.max_attempts < 1:
@@ -185,6 +187,10 @@ class ConsumerOptions:
                 f"a consumer needs at least one topic and one attempt, got topics={sorted(topics)} and "
                 f"max_attempts={self.max_attempts}"
             )
+
+    @property
+    def in_queue_order(self) -> bool:
+        return bool(self.ordered) and self.ordered != "key"
 
 
 @dataclass(frozen=True)
@@ -226,6 +232,8 @@ class PushOptions(ConsumerOptions):
         if self.process_s is not None:
             object.__setattr__(self, "limits", replace(self.limits, process_s=self.process_s))
         super().__post_init__()
+        if self.ordered == "key":
+            raise BadRequest('ordered="key" needs a pop consumer', advice="use mq.pop, or pop=True in App.on")
         if self.offsets_file is not None and not self.broadcast:
             raise BadRequest("offsets_file requires mode='broadcast'; in cluster mode the brokers store the offsets")
 
@@ -259,7 +267,7 @@ class PopOptions(ConsumerOptions):
         filter: A `Tag` or `Sql` filter for all topics. Ignored if `topic` is a mapping. All members of a group must use
             the same filters.
         ordered: Deliver the messages of each queue in order. No other member gets messages from a queue while some of
-            them are in flight.
+            them are in flight. With "key", only messages with the same `order_key` wait for each other.
         start: Where to start in a queue that the group has never read.
         max_attempts: The number of failed attempts after which a message becomes a dead letter. The group's retry
             policy overrides the default.

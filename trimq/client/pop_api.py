@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar
 
 import anyio
 import msgspec
@@ -84,7 +84,7 @@ class PopApi:
         invisible_ms: int,
         hold_s: float,
         start: Start,
-        ordered: bool,
+        ordered: bool | Literal["key"],
         attempt: str,
         max_attempts: int = GROUP_DEFAULT_ATTEMPTS,
         reports_starts: bool = False,
@@ -104,7 +104,7 @@ class PopApi:
             init_mode=INIT_MIN if start is Start.FIRST else INIT_MAX,
             exp_type=filter_kind(wanted),
             exp=wanted.expression,
-            order=ordered,
+            order=bool(ordered),
             attempt_id=attempt,
             max_attempts=min(max_attempts, ATTEMPTS_MAX) if max_attempts > GROUP_DEFAULT_ATTEMPTS else -1,
             bname=group,
@@ -117,6 +117,7 @@ class PopApi:
                         header,
                         count_max=min(count, LARGE_COUNT_MAX),
                         reports_starts=reports_starts or None,
+                        by_key=ordered == "key" or None,
                         poller=self._new_poller() if hold_s and CANCEL_POP in link.features else "",
                     )
                 response = await self._request(link, group, topic, header)

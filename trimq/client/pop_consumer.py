@@ -36,6 +36,7 @@ from trimq.client.timing import open_background
 from trimq.client.unawaited import as_handler
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import TrimqError
+from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL
 from trimq.wire.body.heartbeat import ConsumerData
@@ -45,6 +46,8 @@ from trimq.wire.pop import Popped
 
 __all__ = ["PopConsumer", "open_pop_consumer"]
 
+
+log = library_log(__name__)
 
 C = TypeVar("C", bound="PopConsumer")
 
@@ -73,7 +76,8 @@ class PopConsumer:
     member as its next attempt. `Received.extend` extends that time, and `run` does so automatically.
 
     Delivery is at-least-once, and an acknowledged message is never redelivered. With `ordered=True`, the messages of a
-    queue are delivered in order, and no other member gets any of them while some are in flight.
+    queue are delivered in order, and no other member gets any of them while some are in flight. With
+    `ordered="key"`, that applies to each `order_key` instead, so different keys run concurrently.
 
     A consumer group can have 10,000 unacknowledged messages per queue. At that limit it gets no more from that queue,
     and a warning is logged.
@@ -100,6 +104,9 @@ class PopConsumer:
         """The (topic, replica group) pairs whose last response reported enough backlog for a large pop."""
         self._prefetching: InProcess[tuple[str, str], None] = InProcess()
         """The (topic, replica group) pairs with a prefetch in flight."""
+        self._by_key = options.ordered == "key"
+        self._in_queue_order: set[str] = set()  # membership only
+        """The replica groups that cannot order by key."""
         self._releasing_stale = self._resting = False
         self._attempts_max = inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
         self._loop = self._outstanding.loop
@@ -154,6 +161,8 @@ class PopConsumer:
 
     def _admit(self, message: Received, lease: PopLease) -> bool:
         """Return whether to deliver the message. Dead-letter it if it is past the client-side `max_attempts`."""
+        if self._by_key and lease.batch is None and self._outstanding.hold_back(message, message.order_key):
+            return False
         if not self._outstanding.is_current(lease):
             self._outstanding.suspects.ended(lease)
             return False
@@ -176,7 +185,7 @@ class PopConsumer:
         consumer releases them. `keep_invisible` extends them while one of the blocks runs.
         """
         found: list[Received] = []
-        extra = 0 if self._options.ordered or max < 1 else max - 1
+        extra = 0 if self._options.in_queue_order or max < 1 else max - 1
         self._extra += extra
         try:
             with anyio.move_on_after(wait):
@@ -207,7 +216,7 @@ class PopConsumer:
         (see `Received`). A plain function runs in a worker thread. If `extend` is true, a message stays invisible for
         as long as its handler runs.
 
-        Unless the consumer is ordered, the next handler starts while the previous acknowledgement is being committed.
+        Except in queue order, the next handler starts while the previous acknowledgement is being committed.
         `run` returns only when all acknowledgements are committed or have failed. A failure is logged, never raised.
         """
         check_concurrency(concurrency)
@@ -263,7 +272,7 @@ class PopConsumer:
         return ConsumerRunningInfo(
             properties={
                 "PROP_CONSUME_TYPE": "CONSUME_POP",
-                "PROP_CONSUMEORDERLY": str(self._options.ordered).lower(),
+                "PROP_CONSUMEORDERLY": str(bool(self._options.ordered)).lower(),
                 "PROP_CONSUMER_START_TIMESTAMP": str(self._since_ms),
             },
             subscriptions=list(self._described.subscriptionDataSet),
@@ -355,7 +364,7 @@ class PopConsumer:
         """
         place, options, offered, prefetch = (topic, group), self._options, self._offered, self._outstanding.prefetch
         count, ahead = offered.waiting + self._extra, 0
-        if options.ordered:
+        if options.in_queue_order:
             count = min(count, COUNT_MAX)
         elif place in self._backlogs:
             ahead = prefetch.limit(self._loop.now()) // len(self._backlogs)
@@ -377,7 +386,11 @@ class PopConsumer:
                     max_attempts=options.max_attempts,
                     reports_starts=True,
                 )
-            if more and not options.ordered and self._pollers.is_following(topic):
+            if (
+                more
+                and not (options.in_queue_order or any(popped.handle.ordered for popped in found[:1]))
+                and self._pollers.is_following(topic)
+            ):
                 self._backlogs.add(place)
             else:
                 self._backlogs.discard(place)
@@ -414,7 +427,9 @@ class PopConsumer:
         queues: dict[tuple[int, int], Queue] = {}
         ready: list[Received] = []
         route, outstanding = self._instance.routes.known(topic), self._outstanding
-        tags, ordered, now = tags_of(wanted), self._options.ordered, self._loop.now()
+        tags, ordered, now = tags_of(wanted), self._options.in_queue_order, self._loop.now()
+        if self._by_key and (ordered := any(popped.handle.ordered for popped in found[:1])):
+            self._warn_of_queue_order(group)
         # Other brokers copy a released message, so only a prefetch is worth releasing early there.
         goes_stale = prefetched or any(popped.awaits_start for popped in found[:1])
         stale_at = now + outstanding.prefetch.stale_s if goes_stale else inf
@@ -448,6 +463,14 @@ class PopConsumer:
         elif goes_stale and not self._releasing_stale:
             self._releasing_stale = True
             self._tasks.start_soon(self._release_stale)
+
+    def _warn_of_queue_order(self, group: str) -> None:
+        if group not in self._in_queue_order:
+            self._in_queue_order.add(group)
+            log.warning(
+                "this replica group keeps whole queues in order: order per key needs trimq brokers at feature level 7",
+                extra={"consumer_group": self.group, "group": group},
+            )
 
     # Shutdown
 

@@ -116,10 +116,10 @@ class Outstanding(Leases):
         """The number of tasks that extend the leases of messages in handlers."""
         self._batches: dict[tuple[str, str, int], deque[Received]] = {}
         """For an ordered consumer, the successors in the latest batch of each queue."""
-        self._lite_handlers: dict[Hashable, PopLease] = {}
-        """For each lite topic, its message that is in a handler."""
+        self._key_handlers: dict[Hashable, PopLease] = {}
+        """For each lite topic or order key, its message that is in a handler."""
         self._held_back: dict[Hashable, Received] = {}
-        """For an ordered queue or a lite topic, the next message, while one from before a reset is in a handler."""
+        """For each `PopLease.order`, the next message, while one from before a reset is in a handler."""
         self._withdrawn: list[Received] = []
         """Undelivered messages that are about to be released."""
         self._interrupted: dict[PopLease, Received] = {}
@@ -172,11 +172,11 @@ class Outstanding(Leases):
             self._held_back.pop(queue, None)
             self.offer(first)
 
-    def hold_back_lite(self, message: Received) -> bool:
-        """Hold a message back and return True if its lite topic is still in a handler, for example after a seek."""
+    def hold_back(self, message: Received, key: str | None) -> bool:
+        """Hold a message back and return True if its lite topic or order key is still in a handler, as after a seek."""
         lease = owner_of(message)
-        lease.order = lease.group, message.lite_topic
-        earlier = self._lite_handlers.get(lease.order)
+        lease.order = lease.group, lease.topic, key, lease.handle.queue if key is None else -1
+        earlier = self._key_handlers.get(lease.order)
         if earlier is None or earlier.done or earlier.is_reporting:
             return False
         if earlier.expires <= self.loop.now() and not self.is_extended(earlier):
@@ -197,7 +197,7 @@ class Outstanding(Leases):
             lease.received.has_blocks = True
             lease.received.waiting.pop(lease, None)
         if lease.order is not None and lease.batch is None:
-            self._lite_handlers[lease.order] = lease
+            self._key_handlers[lease.order] = lease
 
     def received(self, messages: Sequence[Received]) -> None:
         """Note that the application gets these messages in one call."""
@@ -212,8 +212,8 @@ class Outstanding(Leases):
             self.suspects.ended(lease)
         if lease.order is None:
             return
-        if self._lite_handlers.get(lease.order) is lease:
-            del self._lite_handlers[lease.order]
+        if self._key_handlers.get(lease.order) is lease:
+            del self._key_handlers[lease.order]
         if (following := self._held_back.pop(lease.order, None)) is not None:
             self.offer(following)
 
@@ -459,7 +459,7 @@ class PopLease(Lease):
         self.is_last = False
         """Whether it is a suspect whose last attempt is about to start, or has started."""
         self.order: Hashable | None = None
-        """The ordered queue or the lite topic, whose messages run one at a time."""
+        """The ordered queue, order key or lite topic whose messages run one at a time."""
         self.pipeline: AckPipeline | None = None
         """Set by `run` when the handler returns, so that leaving the block acknowledges in the background."""
         self._all = outstanding

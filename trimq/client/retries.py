@@ -91,7 +91,7 @@ class Retries:
         name = replica_group or self._instance.routes.owner(message.queue)
         policy = (await self._group_policy(name, must_be_current)).for_consumer(self._options.max_attempts)
         if policy.delays is None:
-            policy = replace(policy, delays=(IN_PLACE_DELAY_S,) if self._options.ordered else DEFAULT_DELAYS)
+            policy = replace(policy, delays=(IN_PLACE_DELAY_S,) if self._options.in_queue_order else DEFAULT_DELAYS)
         return policy
 
     def is_outdated(self, queue: Queue) -> bool:

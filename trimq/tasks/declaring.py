@@ -53,6 +53,8 @@ class TaskOptions(TypedDict, total=False):
     """Whether results are stored. By default they are if the return annotation is other than None."""
     priorities: int
     """The number of priorities. It cannot be added to a topic that exists."""
+    ordered: bool
+    """Run the jobs with the same `order_key` one at a time, in the order in which they were sent."""
     cron: str
     """A cron expression, on which the brokers send a job without arguments."""
     zone: str
@@ -84,6 +86,8 @@ def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSe
         seconds = options.get(option)
         if seconds is not None and not (isinstance(seconds, int | float) and seconds > 0):
             raise BadRequest(f"{option} must be a positive number of seconds, got {seconds!r}")
+    if priorities is not None and options.get("ordered"):
+        raise BadRequest("a task cannot have both priorities and an order")
     if "zone" in options and "cron" not in options:
         raise BadRequest("zone has no effect without cron")
     settings = TaskSettings(
@@ -91,6 +95,7 @@ def settings_of(function: Callable[..., object], options: TaskOptions) -> TaskSe
         group=group,
         results=options.get("results"),
         priorities=priorities,
+        ordered=options.get("ordered", False),
         until_done=options.get("until_done", True),
         cron=options.get("cron"),
         zone=options.get("zone", "UTC"),

@@ -52,6 +52,7 @@ class TaskSettings:
     group: str
     results: bool | None
     priorities: int | None
+    ordered: bool
     until_done: bool
     cron: str | None
     zone: str
@@ -240,6 +241,7 @@ class _Sender(Generic[P]):
         at: datetime | None = None,
         priority: int | None = None,
         idempotency_key: str | None = None,
+        order_key: str | None = None,
         result: bool | None = None,
     ) -> Self:
         """Return the task with options for its sends, as in `task.options(priority=2).send(...)`.
@@ -249,6 +251,7 @@ class _Sender(Generic[P]):
             at: Run the job at this time.
             priority: From 0 up to, but not including, the task's `priorities`. Higher ones run first.
             idempotency_key: Within the topic's window, a second send with this key returns the first job.
+            order_key: For an ordered task, the job starts after those with this key that were sent before it.
             result: False if nobody will ask for the result, which is then not stored.
         """
         priorities = self._task.settings.priorities
@@ -257,7 +260,10 @@ class _Sender(Generic[P]):
             raise BadRequest(
                 f"task {self._task.name} has {known}", advice="set their number with @app.task(priorities=)"
             )
-        given = {"delay": delay, "at": at, "priority": priority, "idempotency_key": idempotency_key}
+        if order_key is not None and not self._task.settings.ordered:
+            raise BadRequest(f"task {self._task.name} is not ordered", advice="declare it with @app.task(ordered=True)")
+        keys = {"idempotency_key": idempotency_key, "order_key": order_key}
+        given = {"delay": delay, "at": at, "priority": priority, **keys}
         changed = copy(self)
         changed._fields = cast(MessageFields, self._fields | {name: it for name, it in given.items() if it is not None})
         changed._wants_result = self._wants_result if result is None else result

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 
 from broker.consuming.cursor import Change, Cursor
+from broker.consuming.pop.keys import KeyChains
 from broker.metadata.leases import Lease
 from broker.server.request import Refused
 from broker.topics.queue import Queue
@@ -45,6 +46,11 @@ class Part:
     """The decompressed size of the records. Measured only for a pop with `expanded_max`."""
     incomplete: bool = False
     """Whether the queue's next message did not fit into `expanded_max`."""
+    chains: KeyChains | None = None
+    """For a pop by key."""
+    keys: dict[int, bytes] = field(default_factory=dict)
+    """With that, the keys of the unread messages that are delivered or parked."""
+    parked: list[int] = field(default_factory=list)
 
     @property
     def gid(self) -> int:
@@ -96,6 +102,7 @@ class Part:
             self.cursor.take_again(change, self.offsets, lease, self.following, dropped)
         else:
             self.cursor.take_unread(change, self.offsets, lease, self.next)
+            self.cursor.park(change, self.parked, self.next)
         self.cursor.finish(change, self.obsolete)
 
     @property

@@ -65,7 +65,8 @@ class PopQueries(Component):
             rest += part.rest
             if left and part.has_more:
                 count, size = self._selector.allowance(part, left), self._config.hot_bytes
-                self._selector.fill(wait, part, await queue.fetch(wait, ALL, part.start, count, size, counted=False))
+                found = await queue.fetch(wait, ALL, part.start, count, size, counted=False)
+                self._selector.fill(wait, part, found, left)
                 parts += part.records
                 left -= len(part.records)
         ext = PopResponse(rest_num=rest).to_ext()

@@ -78,6 +78,8 @@ class PopProcessor(Component):
             self._compile_first(request, reply, self.pop)
             return None
         wait = self._wait(request, reply, header.attempt_id, wanted)
+        if header.by_key and self._cursors.has_states:  # otherwise it is ordered per queue, as for an earlier version
+            wait.by_key, wait.ordered, wait.attempt = True, False, ""
         wait.large = header.count_max > 0
         wait.count = header.count_max if wait.large else header.max_msg_nums
         wait.invisible_ms, wait.init = header.invisible_time, header.init_mode
@@ -86,7 +88,7 @@ class PopProcessor(Component):
         wait.reports_starts, wait.poller = bool(header.reports_starts) and self._cursors.has_states, header.poller
         check_wait(self._admission.view, wait)
         check_permissions(self._config, self._admission.view, wait.subscription)  # a refused pop does not subscribe
-        mode: ConsumeMode = "ordered" if wait.ordered else "pop"
+        mode: ConsumeMode = "ordered" if wait.ordered or wait.by_key else "pop"
         max_attempts = max(header.max_attempts, 0)
         if not self._subscriptions.is_current(wait.group, wait.topic, mode, header.exp, max_attempts):
             usage = Usage(mode, header.exp, header.exp_type, max_attempts)

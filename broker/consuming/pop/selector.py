@@ -6,7 +6,7 @@ memory (the round-robin position, the ranges that a filter did not match) may be
 A consumer group's subscription decides where it starts in a queue, and the group's first pops log that offset for every
 queue. RocketMQ's counterpart is PopMessageProcessor.
 
-Messages that are ready again come before a queue's unread ones.
+Messages that are ready again come before a queue's unread ones. A pop by key takes only the first of each key (`keys`).
 
 In a PRIORITY topic, a pop reads from the last queue down, and reads retries after all of them. It takes nothing from a
 lower queue while a higher one has more messages, even if those must be read from disk.
@@ -26,6 +26,7 @@ from broker.config import BrokerConfig
 from broker.consuming.consumer_groups import RECONNECT_S, GroupMembers
 from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.pop.checks import check_group_name, check_readable, topic_of
+from broker.consuming.pop.keys import AGAIN_S, SCAN_COUNT, WINDOW, KeyOrder, KeysUnknown, key_of
 from broker.consuming.pop.parts import Fetch, Gathered, Part, expanded_size
 from broker.consuming.pop.subscription import Pair, PopWait, Subscription
 from broker.consuming.subscriptions import SubscriptionRegistry
@@ -97,6 +98,7 @@ class PopSelector(Component):
         queues: Queues,
         subscriptions: SubscriptionRegistry,
         cursors: Cursors,
+        key_order: KeyOrder,
         full: set[tuple[int, int]],
     ) -> None:
         self._config = config
@@ -107,6 +109,7 @@ class PopSelector(Component):
         self._queues = queues
         self._subscriptions = subscriptions
         self._cursors = cursors
+        self._key_order = key_order
         self._full = full
         """The (gid, queue key) pairs that reached `IN_FLIGHT_MAX` and have not dropped to half of it since."""
         self._skipped: dict[tuple[int, int, str], tuple[int, int]] = {}
@@ -152,7 +155,7 @@ class PopSelector(Component):
         wait.subscription.turn += 1
         retry = pop_retries(self._admission.view.tables, wait.group, wait.topic)
         again = [(RETRY, queue) for queue in self._queues.served(retry)] if retry and not wait.forwarded else []
-        factor = 0 if wait.ordered else topic.priority_percent(self._admission.ensure_group(wait.group))
+        factor = 0 if wait.ordered or wait.by_key else topic.priority_percent(self._admission.ensure_group(wait.group))
         wait.by_priority = turn * factor % 100 < factor
         # count only non-priority pops, or they might always start at the same queues
         turn = (turn * (100 - factor)) // 100
@@ -194,6 +197,13 @@ class PopSelector(Component):
             return self._gather(wait)
         except NotInMemory as missing:
             return Gathered(fetch=Fetch(partial(_look_up_start, wait, missing.queue), missing.queue.is_remote(0)))
+        except KeysUnknown as unknown:
+            is_remote = unknown.queue.is_remote(unknown.offsets[0])
+            return Gathered(fetch=Fetch(partial(self._read_keys, wait, unknown), is_remote, [unknown.queue.key]))
+
+    async def _read_keys(self, wait: PopWait, unknown: KeysUnknown) -> Gathered:
+        await self._key_order.read(wait.group, unknown)
+        return Gathered()
 
     def _adopt_retries(self, wait: PopWait) -> None:
         """Move redriven dead letters and push retries to the pop retry topics, unless a member pulls them."""
@@ -229,10 +239,12 @@ class PopSelector(Component):
             can_wait = record is not None and _has_fixed_start(record, cursor, queue)
             if is_full and can_wait:
                 continue
-            if not wait.ordered and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
+            if not (wait.ordered or wait.by_key) and (out := self._out(cursor)) >= IN_FLIGHT_MAX:
                 got.unacknowledged = out
                 continue
             if examined >= QUEUES_PER_POP and cursor.committed == queue.bounds()[1] and not cursor.unfinished:
+                continue
+            if wait.by_key and queue.key in wait.subscription.reading:
                 continue
             part = self.part(wait, flag, cursor, queue, left)
             if part is None:
@@ -240,7 +252,7 @@ class PopSelector(Component):
             if left <= 0 or capacity <= 0 or part.key in wait.subscription.reading:
                 got.rest += part.rest
             elif part.returned or part.start < queue.bounds()[1]:
-                in_memory = self._read(wait, part, self.allowance(part, left), capacity, used)
+                in_memory = self._read(wait, part, left, capacity, used)
                 if not in_memory:
                     cold = cold or part
                 elif part.refusal is not None:
@@ -271,11 +283,11 @@ class PopSelector(Component):
             return Gathered()
         try:
             fresh = self.part(wait, part.flag, self._cursors.at(part.gid, part.key), queue, wait.count)
-        except NotInMemory:
+        except (NotInMemory, KeysUnknown):
             return Gathered()
         if fresh is None or (fresh.start, bool(fresh.returned)) != (part.start, bool(part.returned)):
             return Gathered()
-        self.fill(wait, fresh, found)
+        self.fill(wait, fresh, found, wait.count)
         return Gathered([fresh], fresh.rest)
 
     def allowance(self, part: Part, count: int) -> int:
@@ -283,6 +295,8 @@ class PopSelector(Component):
         if part.returned:
             more = count - len(part.returned) if part.continues else 0
             return part.returned[-1] - part.start + 1 + more
+        if part.chains is not None:
+            return max(1, min(max(count, SCAN_COUNT * part.chains.has_parked), WINDOW - part.cursor.unfinished))
         return min(count, max(IN_FLIGHT_MAX - part.cursor.unfinished, COUNT_MAX))
 
     def _out(self, cursor: Cursor) -> int:
@@ -307,28 +321,40 @@ class PopSelector(Component):
         return count
 
     def part(self, wait: PopWait, flag: int, cursor: Cursor, queue: Queue, count: int) -> Part | None:
-        """Return an empty part for `count` messages, or None if the queue is blocked. Raises `NotInMemory`."""
+        """Return an empty part for `count` messages, or None if the queue is blocked.
+
+        Raises `NotInMemory` or `KeysUnknown`.
+        """
         if (holder := cursor.holder) and not self._take_from_holder(wait, cursor, holder):
             return None
         first, leased = queue.bounds()[0], cursor.blocking()
         blocking = {offset: lease for offset, lease in leased.items() if lease.is_held or offset >= first}
         if blocking and not (wait.ordered and wait.attempt and wait.attempt == next(iter(blocking.values())).request):
             return None
+        chains = self._key_order.chains(cursor, queue) if wait.by_key else None
+        if chains is None and (wait.by_key or cursor.has_busy_keys):
+            if wait.by_key and not wait.active:  # nothing wakes the pop when the read may be repeated
+                wait.deadline = min(wait.deadline, trio.current_time() + AGAIN_S)
+            return None
         unread = self._first_unread(wait, cursor, queue)
-        if not leased and not cursor.ready:
+        if not leased and not cursor.ready and chains is None:
             return Part(flag, cursor, queue, unread, unread)
         obsolete = cursor.obsolete(first)
         lowest, most = max(first, cursor.passed), max(count, 1)
-        waiting = (offset for offset in blocking or cursor.ready_offsets() if offset >= lowest)
-        returned = list(islice(waiting, most))
+        ready = cursor.ready_offsets() if chains is None else chains.ready(cursor)
+        returned = list(islice((offset for offset in blocking or ready if offset >= lowest), most))
         if not returned:
-            return None if blocking else Part(flag, cursor, queue, unread, unread, obsolete=obsolete)
+            is_full = chains is not None and cursor.unfinished >= WINDOW and not obsolete
+            if blocking or is_full:
+                return None
+            return Part(flag, cursor, queue, unread, unread, obsolete=obsolete, chains=chains)
         start = returned[0]
         if not blocking:
             returned = list(takewhile(lambda offset: offset < start + max(most, RETURNED_SPAN), returned))
         part = Part(flag, cursor, queue, start, start, returned=returned, unread=unread, obsolete=obsolete)
         part.left_out = 0 if blocking else cursor.ready - len(obsolete) - len(returned)
-        part.continues = not blocking and len(returned) < count and returned == list(range(start, unread)[:most])
+        may_continue = not (blocking or wait.by_key) and len(returned) < count
+        part.continues = may_continue and returned == list(range(start, unread)[:most])
         return part
 
     def _take_from_holder(self, wait: PopWait, cursor: Cursor, holder: str) -> bool:
@@ -356,19 +382,20 @@ class PopSelector(Component):
             at = skipped[1]
         expired = self._counters.expired_messages
         try:
-            found = part.queue.read(wait, wanted, at, count, size, counted=False)
+            found = part.queue.read(wait, wanted, at, self.allowance(part, count), size, counted=False)
         except Refused as refusal:
             part.refusal = refusal
             return True
         part.skipped = self._counters.expired_messages > expired
         if found is not None:
-            self.fill(wait, part, found, used)
+            self.fill(wait, part, found, count, used)
         return found is not None
 
-    def fill(self, wait: PopWait, part: Part, found: Found, used: int = 0) -> None:
-        """Add the found records to a part. `used` is the decompressed size of the preceding parts."""
+    def fill(self, wait: PopWait, part: Part, found: Found, count: int, used: int = 0) -> None:
+        """Add up to `count` of the found records to a part. `used` is the decompressed size of the preceding parts."""
         wait.pay_for_scan(found)
         part.next, finished = found.next_offset, part.cursor.pushed.finished
+        chains, key, taken = part.chains, b"", set[bytes]()
         for raw in found.parts:
             for head in iter_records(raw):
                 if finished and includes(finished, head.queue_offset):
@@ -376,6 +403,14 @@ class PopSelector(Component):
                     continue
                 if part.returned and not part.wants(head.queue_offset):
                     continue
+                if chains is not None:
+                    if len(part.offsets) >= count:
+                        part.next = head.queue_offset
+                        return
+                    if (key := key_of(head)) in taken or key in chains:
+                        part.keys[head.queue_offset] = key
+                        part.parked.append(head.queue_offset)
+                        continue
                 record = bytes(raw[head.at : head.at + head.size])
                 if wait.expanded_max >= 0:
                     before = used + part.expanded
@@ -386,6 +421,9 @@ class PopSelector(Component):
                     part.expanded += size
                 part.records.append(record)
                 part.offsets.append(head.queue_offset)
+                if chains is not None:
+                    part.keys[head.queue_offset] = key
+                    taken.add(key)
 
     def worth_logging(self, wait: PopWait, part: Part) -> bool:
         """Return whether to log the group's position in a queue that yielded no messages.
@@ -393,7 +431,7 @@ class PopSelector(Component):
         A group's start is logged in every queue, even an empty one, so that the next pop does not skip
         messages sent in between. Ranges that a filter skips are logged only once they are large.
         """
-        if part.skipped or part.obsolete or part.cursor.committed is None:
+        if part.skipped or part.obsolete or part.parked or part.cursor.committed is None:
             return True
         if part.next == part.start or part.returned:
             return part.next > part.start
@@ -404,8 +442,10 @@ class PopSelector(Component):
         return part.next - part.start >= SKIPPED_LOGGED
 
     def taken(self, wait: PopWait, parts: Sequence[Part]) -> None:
-        """Drop the cached non-matching ranges of the queues whose new positions have been logged."""
+        """Update what is known of the queues whose new positions have been logged."""
         for part in parts:
+            if part.chains is not None:
+                part.chains.add(part.cursor, part.keys, part.parked)
             self._skipped.pop((part.gid, part.key, wait.filter.expression), None)
 
     def alike(self, wait: PopWait) -> Hashable:
@@ -416,6 +456,7 @@ class PopSelector(Component):
             wait.own_retries,
             wait.forwarded,
             wait.ordered,
+            wait.by_key,
             wait.attempt,
             wait.filter.expression,
             wait.query_only,

@@ -134,7 +134,7 @@ class PopServer(Component):
         state = LeaseState.FETCHED if wait.reports_starts else LeaseState.STARTED
         request = wait.attempt if wait.ordered else ""
         until_ms = self._cursors.steady_time() + wait.invisible_ms
-        lease = Lease(state, pop_ms, until_ms, ordered=wait.ordered, request=request)
+        lease = Lease(state, pop_ms, until_ms, ordered=wait.ordered or wait.by_key, request=request, keyed=wait.by_key)
         found, responses = [part for part in got.parts if part.offsets], []
         if found:
             frame = self._responses.found(wait, found, got.rest, pop_ms)

@@ -57,6 +57,8 @@ class PopWait(HeldRequest):
     count: int = 1
     invisible_ms: int = 0
     ordered: bool = False
+    by_key: bool = False
+    """Whether it is ordered per key, instead of `ordered`."""
     attempt: str = ""
     init: int = INIT_MIN
     client_id: str = ""

@@ -83,6 +83,8 @@ class PopHeader(Header, frozen=True, kw_only=True):
     """trimq extension: a timeout uses an attempt only after the consumer has sent `STARTED` for the message."""
     poller: str = ""
     """trimq extension: the id by which the consumer can cancel this request while it is held."""
+    by_key: bool | None = None
+    """trimq extension, with `order`: keep only each order key in order. The handles are then not marked as ordered."""
 
 
 class CancelPopHeader(Header, frozen=True, kw_only=True):
