@@ -193,6 +193,8 @@ class Wiring:
             before_login=self.extensions.login,
             tables=state.tables,
         )
+        access.has_leader = lambda: bool(self.replicator.leader.leader_id)
+        access.on_refused_send = self.counters.refused
         state.on_accounts.append(access.changed)
         state.on_accounts.append(access.throttle.accounts_changed)
         state.on_groups.append(access.changed)

@@ -173,7 +173,9 @@ class ProgressAdmin(Component):
         async for row in Sliced(backlog, 128):
             queue = row.queue.tail if physical else row.queue
             pulled = self._commits.pulled_to(group.name, info.name, row.queue.number)
-            ready_ms = await self._stored_ms(row, row.next_ready(pulled), lookups) if waits else 0
+            oldest_ms = ready_ms = await self._stored_ms(row, row.oldest, lookups) if waits else 0
+            if oldest_ms and row.next_ready(pulled) != row.oldest:
+                ready_ms = await self._stored_ms(row, row.next_ready(pulled), lookups)
             table[MQ(brokerName=queue.broker_name, queueId=queue.number, topic=info.name)] = OffsetWrapper(
                 brokerOffset=queue.bounds()[1] if physical else row.end,
                 consumerOffset=row.offset,
@@ -182,6 +184,7 @@ class ProgressAdmin(Component):
                 pending=row.pending,
                 origin=UNSET if origin == info.name else origin,
                 waitedMs=max(0, now_ms - ready_ms) if ready_ms else UNSET,
+                oldestMs=max(0, now_ms - oldest_ms) if oldest_ms else UNSET,
                 idleMs=now_ms - used_ms if ready_ms and used_ms <= now_ms else UNSET,
             )
         return table

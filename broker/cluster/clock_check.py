@@ -83,19 +83,25 @@ class ClockCheck(Component):
 def _behind(members: Mapping[str, Reading | None], past_ms: int, before: frozenset[str]) -> frozenset[str]:
     """Return the members whose clocks a majority finds behind.
 
-    A leap is no evidence against a clock that has seen none. If that has seen one too, it is more likely an outage.
-    While a member is silent, `past_ms` takes its place: a time that the group has already reached. And those that
-    were behind `before` count as such until they are seen to have caught up.
+    While a member is silent, `past_ms` takes its place: a time that the group has already reached. And those that were
+    behind `before` count as such until they are seen to have caught up.
     """
-    known = {node: reading for node, reading in members.items() if reading is not None}
+    known = [reading for reading in members.values() if reading is not None]
 
     def is_behind(node: str) -> bool:
         if (own := members[node]) is None:
             return node in before
-        times = [other.wall_ms if own.wall_ms > own.believed_ms else other.believed_ms for other in known.values()]
-        ahead = sum(time_ms - own.wall_ms > BEHIND_MS for time_ms in times)
-        if len(known) == len(members):
-            return 2 * ahead > len(members)
-        return (node in before and ahead > 0) or 2 * (ahead + (past_ms - own.wall_ms > BEHIND_MS)) > len(members)
+        witnesses = sum(_is_ahead(other, own) for other in known)
+        if len(known) < len(members):
+            if witnesses and node in before:
+                return True
+            witnesses += past_ms - own.wall_ms > BEHIND_MS
+        return 2 * witnesses > len(members)
 
     return frozenset(filter(is_behind, members))
+
+
+def _is_ahead(other: Reading, own: Reading) -> bool:
+    """A clock's leap is no evidence against another, unless both found one at their starts, as after an outage."""
+    had_outage = own.after_outage_ms > own.believed_ms
+    return (other.after_outage_ms if had_outage else other.believed_ms) - own.wall_ms > BEHIND_MS

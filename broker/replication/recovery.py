@@ -75,9 +75,9 @@ class UnusedRecovery:
         """Raise `StoreRefused` if the group has had time to continue without this store."""
         if self.term < recovery_term(wall_ms - START_WITHIN_MS, 0, 0):
             raise StoreRefused(
-                "it was recovered more than an hour ago and never started, so its replica group may have continued "
-                "without it. If it has, move this store away. If the others are still stopped or lost, run trimq "
-                "broker recover again, and start this node within an hour"
+                "by the clock, it was recovered over an hour ago and never started, so its replica group may have "
+                "continued without it. If it has, move this store away. If the others are still stopped or lost, run "
+                "trimq broker recover again, and start this node within an hour"
             )
 
 

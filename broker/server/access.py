@@ -26,7 +26,7 @@ import trio
 
 from broker.accounts import CLUSTER, CREATE, DELETE, GET, GROUP, MANAGE, PUB, SEE, SUB, TOPIC, Account, Login
 from broker.auth.decisions import Decider
-from broker.auth.rights import ADMIN, INSPECT, OPEN, SET_UP_CODES, TO_CLIENTS, Need, Right
+from broker.auth.rights import ADMIN, INSPECT, OPEN, SEND, SEND_ALL, SET_UP_CODES, TO_CLIENTS, Need, Right
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
 from broker.metadata.ops import decode_payload
@@ -99,6 +99,9 @@ class Access:
         """Returns another replica in this process that has the cluster's accounts, if any."""
         self.is_suspended: Callable[[str], bool] = lambda name: False
         """Returns whether another replica group has a change to this account that is still to be applied here."""
+        self.has_leader: Callable[[], bool] = lambda: True
+        """Returns whether this replica knows a leader, and so hears of changes to accounts."""
+        self.on_refused_send: Callable[[str], None] = lambda remark: None
         self.refused = 0
         self._accounts = accounts
         self.throttle = Throttle(accounts)
@@ -162,7 +165,13 @@ class Access:
         if refusal is None and right is not OPEN and self._before_login is None and self._is_cacheable(command, right):
             self._cache(command, frame, host_of(reply.peer))
         if refusal is not None:
-            self.refused += refusal.ext != Reason.OVER_QUOTA.ext
+            if refusal.ext != Reason.OVER_QUOTA.ext:
+                self.refused += 1
+                if right is SEND or right is SEND_ALL:
+                    self.on_refused_send(refusal.remark)
+            if refusal.code == ResponseCode.NO_PERMISSION and not self.has_leader() and _is_clients(command, right):
+                remark = f"this replica has no leader, and its accounts may be outdated: {refusal.remark}"
+                refusal = Refused(ResponseCode.SERVICE_NOT_AVAILABLE, remark)
             self._refusal_log.warning("request refused", reply.peer, request=code_name(code), reason=refusal.remark)
             if not command.is_oneway:
                 reply.send(
@@ -420,6 +429,11 @@ def _names(need: Need, command: Command) -> Iterable[str]:
     if callable(need.names):
         return need.names(command)
     return [command.ext[field] for field in need.names if command.ext.get(field)]
+
+
+def _is_clients(command: Command, right: Right) -> bool:
+    """Return whether this is a signed request of a producer or consumer, which can try another replica."""
+    return bool(command.ext.get(SIGNATURE)) and right is not ADMIN and right is not INSPECT
 
 
 def _refused(text: str) -> Refused:

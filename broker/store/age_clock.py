@@ -37,21 +37,27 @@ class Reading(NamedTuple):
     believed_ms: int
     is_new: bool = False
     """Whether its store has no past yet, so that its belief is no evidence."""
+    leapt_ms: int = 0
+    """The part of its doubt that it saw while running. The rest may be an outage."""
+
+    @property
+    def after_outage_ms(self) -> int:
+        """The time, if the leap that it found at its start was an outage."""
+        return self.wall_ms - self.leapt_ms
 
     @property
     def is_sure(self) -> bool:
         return self.believed_ms == self.wall_ms and not self.is_new
 
     def to_ext(self) -> dict[str, str]:
-        return {"clockMs": str(self.wall_ms), "believedMs": str(self.believed_ms)} | (
-            {"isNew": "true"} if self.is_new else {}
-        )
+        ext = {"clockMs": str(self.wall_ms), "believedMs": str(self.believed_ms), "leaptMs": str(self.leapt_ms)}
+        return ext | ({"isNew": "true"} if self.is_new else {})
 
     @classmethod
     def from_ext(cls, ext: Mapping[str, str]) -> Reading | None:
         """Return the reading in a response, or None for an earlier version's."""
         try:
-            return cls(int(ext["clockMs"]), int(ext["believedMs"]), "isNew" in ext)
+            return cls(int(ext["clockMs"]), int(ext["believedMs"]), "isNew" in ext, int(ext["leaptMs"]))
         except (KeyError, ValueError):
             return None
 
@@ -66,7 +72,7 @@ class AgeClock:
         """The size of each leap that is not believed yet, and for how long it has been in doubt. Oldest first."""
         self._saved: int | None = None
         self._is_anchored = False
-        self._moved_ms = self._moved_at_ms = 0
+        self._moved_ms = self._moved_at_ms = self._leapt_ms = 0
         self.awaits_comparison = False
 
     def _monotonic_ms(self) -> int:
@@ -124,6 +130,7 @@ class AgeClock:
         passed_ms = read_ms - self._read_ms
         if abs(step_ms := wall_ms - self._wall_was_ms - passed_ms) >= STEP_MS:
             self._moved_ms, self._moved_at_ms = self._moved_ms + step_ms, read_ms
+            self._leapt_ms += step_ms
         elif read_ms - self._moved_at_ms > REPORT_MS:
             self._moved_ms = 0
         self._read_ms, self._wall_was_ms = read_ms, wall_ms
@@ -131,7 +138,8 @@ class AgeClock:
         self._update_leaps(wall_ms - self._believed_ms, passed_ms)
         if wall_ms - self._believed_ms <= LEAP_MS:
             self._believed_ms, self._leaps = wall_ms, []
-        return Reading(wall_ms, self._believed_ms, self.awaits_comparison)
+        self._leapt_ms = max(0, min(self._leapt_ms, wall_ms - self._believed_ms))
+        return Reading(wall_ms, self._believed_ms, self.awaits_comparison, self._leapt_ms)
 
     def _update_leaps(self, gap_ms: int, passed_ms: int) -> None:
         """Believe the leaps that have had their day, and make the others add up to the gap to the wall clock."""
@@ -153,7 +161,7 @@ class AgeClock:
 
     def doubt_ms(self) -> int:
         """Return how far the wall clock is ahead of `now_ms`."""
-        wall_ms, believed_ms, is_new = self.read()
+        wall_ms, believed_ms, is_new, _ = self.read()
         return wall_ms if is_new else wall_ms - believed_ms
 
     def moved_ms(self) -> int:

@@ -554,6 +554,57 @@ async def _(p):
     await p.follow("group update g --resume")
 
 
+@fault("one job hangs", "group g is late.*unfinished", LATE, minutes=16)
+async def _(p):
+    async def handle(job) -> None:
+        if job.text == "slow":
+            await resumed.wait()
+
+    async def work() -> None:
+        async with p.site.connect() as mq, mq.pop("T", group="g", start=Start.FIRST) as jobs:
+            consumers.append(jobs)
+            await jobs.run(handle)
+
+    resumed, consumers = trio.Event(), []
+    p.site.a.nursery.start_soon(work)
+    await p.site.succeed("send T slow")
+    for _ in range(20):
+        await trio.sleep(30)
+        await p.site.succeed("send T quick")
+    yield
+    p.advises("a handler that hangs")
+    resumed.set()
+    consumers[0].stop()
+    await trio.sleep(5)
+    await p.site.succeed("group delete g --yes")
+
+
+@fault("a producer lacks a right", "keeps refusing sends: .*shop may not send", {"TrimqSendsRefused"}, minutes=7)
+async def _(p):
+    async def insist() -> None:
+        while (await p.site.run("send T x", login("shop"))).exit_code:  # noqa: ASYNC110  (a producer's retries)
+            await trio.sleep(15)
+
+    await p.site.succeed("account create shop --read T --secret secret-of-shop")
+    p.site.a.nursery.start_soon(insist)
+    await trio.sleep(60)
+    yield
+    await p.follow("account grant shop --send T")
+    await trio.sleep(300)  # the alert looks back that far
+
+
+@fault("leaders keep crashing", "keeps losing its leader: .* 4 times", {"TrimqLeadersChange"}, minutes=1)
+async def _(p):
+    for _ in range(4):
+        await p.nodes[0].kill()
+        await trio.sleep(10)
+        await p.nodes[0].start()
+        await trio.sleep(90)  # until it leads again
+    yield
+    p.advises("see their logs")
+    await trio.sleep(900)
+
+
 @fault("leaders are transferred", "", {"TrimqLeadersChange"}, minutes=1)
 async def _(p):
     for _ in range(4):
@@ -562,7 +613,7 @@ async def _(p):
     await trio.sleep(960)  # the alert cannot tell a transfer from a failure
 
 
-@fault("leaders keep stalling", "broker-a keeps losing its leader", {"TrimqLeadersChange"}, minutes=1)
+@fault("leaders keep stalling", "keeps losing its leader: .* 4 times", {"TrimqLeadersChange"}, minutes=1)
 async def _(p):
     for _ in range(4):
         leader = p.site.a.leader()

@@ -13,6 +13,7 @@ import pytest
 import trio
 from msgspec import structs
 
+import trimq
 from broker.admin.http_status import make_pages
 from broker.config import Peer
 from broker.peers import Peers
@@ -22,7 +23,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.broker.machines import Node, node_ip, open_cluster
 from tests.broker.support import SLOW_TIMERS
-from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
+from tests.cli.site import OPERATOR, Processes, Site, login, run_commands_in
 from trimq.admin.replica_groups import BrokerAdmin
 from trimq.admin.session import Session
 from trimq.deploy.directory import ClusterDirectory
@@ -361,6 +362,27 @@ async def test_a_new_machine_is_told_of_the_groups_that_it_lacks(monkeypatch, au
         )
         await site.succeed("machine add 10.0.0.4")
         assert await voters(site) == ["n0", "n1", "n2", "n3"]
+
+
+@pytest.mark.parametrize("fault", ["its disk hangs", "it is cut off"])
+async def test_a_follower_with_outdated_accounts_keeps_no_service_away(monkeypatch, autojump_clock, tmp_path, fault):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("account create root --admin --secret secret-of-root")
+        site.environment = {**login("root"), "NAMESRV_ADDR": ";".join(SERVERS[:2])}
+        if fault == "its disk hangs":
+            for disk in site.a.nodes[2].disks.values():
+                disk.stall("sync", 90, times=1)
+        else:
+            site.world.network.partition("10.0.0.3", ["10.0.0.1", "10.0.0.2"])
+        await trio.sleep(60)
+        await site.succeed("account create new --read jobs --secret secret-of-new")
+        for servers in SERVERS[:1], SERVERS, SERVERS[::-1]:
+            async with (
+                trimq.connect(servers, user="new", secret="secret-of-new") as mq,
+                mq.pop("jobs", group="new", start=trimq.Start.FIRST) as jobs,
+            ):
+                await (await anext(jobs)).ack()
+        site.world.network.heal()
 
 
 async def test_retention_runs_although_the_brokers_cannot_compare_clocks(monkeypatch, autojump_clock, tmp_path, caplog):

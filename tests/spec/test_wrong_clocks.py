@@ -252,6 +252,21 @@ async def test_a_corrected_clock_leads_again_while_a_replica_is_down(sim):
         slow.clock.jump_ms = 0
 
 
+@simulate(seeds=1, settings=SimSettings())
+async def test_clocks_that_leap_after_an_outage_do_not_take_leadership(sim):
+    right, *others = sim.nodes
+    await trio.sleep(15)  # until each has saved its time
+    for node in sim.nodes:
+        await node.kill()
+        node.clock.jump_ms = 7_200_000
+    await sim.heal()
+    assert await sim.until(lambda: sim.leader("broker-a") is right, 60)
+    for node in others:
+        node.clock.jump_ms += MONTH_MS
+    await trio.sleep(30)
+    assert sim.leader("broker-a") is right
+
+
 @pytest.mark.parametrize("errors_ms", [(1_500_000, None), (MONTH_MS, MONTH_MS)])
 @simulate(seeds=1)
 async def test_clocks_that_are_ahead_do_not_take_leadership(sim, errors_ms):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 from shlex import quote
 
 from trimq.admin.consumers import (
@@ -37,7 +38,7 @@ __all__ = ["of_consumer_groups", "of_consumers", "of_dead_letters", "of_member"]
 STALLED_MS = 60_000
 """A consumer is stalled if it has finished no message for this long while messages are waiting."""
 LATE_MS = 600_000
-"""A message is late if it has not been delivered for this long, even if its group works on others."""
+"""A message is late if it is unfinished for this long, even if its group works on others. So says the alert."""
 QUERIED_MAX = 64
 """The maximum number of a group's consumers whose status is requested, per broker."""
 GROWING_MIN = 100
@@ -62,7 +63,7 @@ async def of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[st
 
 
 async def _undelivered(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
-    """Check for messages that connected members do not receive, whatever the cause and the client."""
+    """Check for messages that connected members do not receive or finish, whatever the cause and the client."""
     header = ConsumeStatsHeader(consumer_group=group.group, waits=True)
     parts = await in_parallel(leaders.values(), partial(stats_at, session, header=header))
     found = list(_of_waits(group.group, [each for each in parts if each is not None]))
@@ -75,20 +76,24 @@ async def _undelivered(session: Session, leaders: Mapping[str, str], group: Summ
 
 def _of_waits(group: str, parts: Sequence[ConsumeStats]) -> Iterator[Finding]:
     rows = {mq: row for part in parts for mq, row in part.offsetTable.items()}
-    waited = {mq: row.waitedMs for mq, row in rows.items() if row.waitedMs}
-    if not waited or waited[worst := max(waited, key=waited.__getitem__)] <= STALLED_MS:
-        return
-    seen = (
-        f"the next message in {worst.topic} {worst.brokerName}:{worst.queueId} has waited {waited[worst] // 1000:,} s"
-    )
-    command = f"trimq group show {quote(group)}"
+    undelivered = {mq: row.waitedMs for mq, row in rows.items() if row.waitedMs and row.waitedMs > STALLED_MS}
+    unfinished = {mq: row.oldestMs for mq, row in rows.items() if row.oldestMs and row.oldestMs > LATE_MS}
     has_advanced = any(isinstance(row.idleMs, int) and row.idleMs <= STALLED_MS for row in rows.values())
-    if not has_advanced and not any(part.consumeTps for part in parts):
-        advice = f"check whether its consumers hang, and see their logs; {command}"
-        yield Finding(f"consumer group {group} is connected, but does not consume", seen, advice)
-    elif waited[worst] > LATE_MS:
-        advice = f"if its lag does not shrink, add consumers or look for a message that blocks that queue; {command}"
-        yield Finding(f"consumer group {group} is late", seen, advice)
+    command = f"trimq group show {quote(group)}"
+    if undelivered and not has_advanced and not any(part.consumeTps for part in parts):
+        mq, waited_ms = max(undelivered.items(), key=itemgetter(1))
+        yield Finding(
+            f"consumer group {group} is connected, but does not consume",
+            f"the next message in {mq.topic} {mq.brokerName}:{mq.queueId} has waited {waited_ms // 1000:,} s",
+            f"check whether its consumers hang, or wait to retry a message in order, and see their logs; {command}",
+        )
+    elif unfinished:
+        mq, age_ms = max(unfinished.items(), key=itemgetter(1))
+        yield Finding(
+            f"consumer group {group} is late",
+            f"a message in {mq.topic} {mq.brokerName}:{mq.queueId} is unfinished after {age_ms // 1000:,} s",
+            f"if it has a backlog, add consumers; otherwise look for a handler that hangs or keeps failing; {command}",
+        )
 
 
 async def _growing(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:

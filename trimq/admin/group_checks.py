@@ -13,8 +13,10 @@ from trimq.wire.body.group import ReplicaStatus
 __all__ = ["of_group"]
 
 RECENT_MS = 900_000
-SILENCES_MAX = 3
-"""How many leaders may fall silent within that time. The alert tolerates as many elections."""
+FAILOVERS_MAX = 3
+"""How many leaders may fail within that time. The alert tolerates as many elections."""
+FIRST_TERM = 2
+"""The term in which a new group elects its leader."""
 
 
 def of_group(group: GroupReport) -> Iterator[Finding]:
@@ -60,15 +62,19 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
 
 
 def _of_elections(group: str, replicas: Mapping[str, ReplicaStatus]) -> Iterator[Finding]:
-    """Check for elections that nobody asked for. After a restart or a transfer, the candidate notes no silence."""
-    recent = [role for each in replicas.values() for role in each.roles if role.ago < RECENT_MS]
-    won = {role.term for role in recent if role.role == "leader"}
-    terms = won.intersection(role.term for role in recent if role.role == "candidate" and role.silent)
-    if len(terms) > SILENCES_MAX:
+    """Check for elections that nobody asked for. Unlike a transfer, they begin with a pre-vote in the old term."""
+    failovers = sum(
+        asking.role == standing.role == "candidate" and won.role == "leader" and won.ago < RECENT_MS
+        for each in replicas.values()
+        for asking, standing, won in zip(each.roles, each.roles[1:], each.roles[2:], strict=False)
+        if won.term > FIRST_TERM
+    )
+    if failovers > FAILOVERS_MAX:
         yield Finding(
             f"{group} keeps losing its leader",
-            f"a leader fell silent in {len(terms)} terms in the last 15 minutes",
-            "look for a stalling machine or a network fault; if the machines are only slow, raise raftElectionMs",
+            f"a leader has crashed or fallen silent {failovers} times in the last 15 minutes",
+            "see their logs, and look for a stalling machine or a network fault; if the machines are only slow, raise "
+            "raftElectionMs",
         )
 
 

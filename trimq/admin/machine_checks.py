@@ -113,13 +113,13 @@ def _of_links(
                 "they replicate, but cannot compare their clocks or finish an upgrade",
                 f"let the brokers reach each other at the addresses in trimq broker show {group.name}",
             )
-        for other in sorted(followers & unlinked):
-            if node in followers and node < other:
-                yield Finding(
-                    f"{node} and {other} of {group.name} cannot reach each other",
-                    "both follow the leader, but without it they may be unable to elect another",
-                    f"check the network and the certificates between {replicas[node].peer} and {replicas[other].peer}",
-                )
+        for other in sorted(followers & unlinked) if node in followers else ():
+            first, second = sorted((node, other))
+            yield Finding(
+                f"{first} and {second} of {group.name} cannot reach each other",
+                "both follow the leader, but without it they may be unable to elect another",
+                f"check the network and the certificates between {replicas[first].peer} and {replicas[second].peer}",
+            )
 
 
 def _hand_over(groups: Sequence[GroupReport], group: GroupReport, node: str, name: str) -> str:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import random
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -436,6 +436,9 @@ class Instance:
         async with anyio.create_task_group() as group:
             for addr in addresses:
                 group.start_soon(self._send_heartbeat, addr, responses)
+        for view in self.routes.groups:
+            for addr in _overruled(view, responses):
+                del responses[addr]
         reports: list[ConflictReport] = []
         for addr, response in responses.items():
             refused = response.ext.get("refusedGroups")
@@ -499,6 +502,13 @@ class Instance:
             flag=1,
             remark=f"this client does not serve request code {command.code}",
         )
+
+
+def _overruled(view: GroupView, responses: Mapping[str, Command]) -> list[str]:
+    """Return the followers that deny a heartbeat which another replica accepts. Their accounts may be outdated."""
+    codes = {addr: responses[addr].code for addr in view.all_addresses if addr in responses}
+    denying = [addr for addr, code in codes.items() if code == ResponseCode.NO_PERMISSION and addr != view.leader]
+    return denying if ResponseCode.SUCCESS in codes.values() else []
 
 
 def refusal(response: Command, addr: str) -> TrimqError:

@@ -109,8 +109,10 @@ class OffsetWrapper(Body, frozen=True, kw_only=True):
     """A trimq extension for a retry topic: the topic whose retries `pending` counts, if there is only one."""
     waitedMs: Optional[I64] = UNSET
     """A trimq extension, on request: the age of the next message that waits to be delivered, if there is one."""
+    oldestMs: Optional[I64] = UNSET
+    """The same for the oldest unfinished message."""
     idleMs: Optional[I64] = UNSET
-    """With it, the time since the group last advanced, or gained a member. Unknown after a clock's leap."""
+    """With those, the time since the group last advanced, or gained a member. Unknown after a clock's leap."""
 
     @property
     def lag(self) -> int:
