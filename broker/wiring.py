@@ -523,7 +523,7 @@ class Wiring:
                 queues,
                 subscriptions,
                 cursors,
-                add(KeyOrder(cursors)),
+                add(KeyOrder(cursors, queues)),
                 pops.waking.full,
             )
         )

@@ -80,6 +80,27 @@ async def test_jobs_sent_before_the_first_worker_run_and_return_typed_results(cl
     assert {each.retention.until_done for each in (await mq.admin.topic_info("bill")).brokers.values()} == {True}
 
 
+@in_cluster()
+async def test_an_ordered_task_runs_each_key_in_order_and_a_failing_one_delays_no_other(cluster, mq):
+    app, bill, billed = shop(cluster.connect, ordered=True, retry=RetryPolicy(max_attempts=2, delays=[5]))
+    async with app.open():
+        await bill.options(order_key="a").send(0, amount=Decimal(-1))
+        jobs = [
+            await bill.options(order_key=f"k{number}" if number % 2 else "a").send(number) for number in range(1, 9)
+        ]
+        await trio.sleep(2)
+        assert sorted(billed) == [0, 1, 3, 5, 7]
+        await result_of(jobs[-1])
+    assert billed[5:] == [0, 2, 4, 6, 8]
+
+
+def test_an_order_key_needs_an_ordered_task_which_has_no_priorities():
+    with pytest.raises(BadRequest, match="ordered=True"):
+        shop(None)[1].options(order_key="a")
+    with pytest.raises(BadRequest, match="priorities and an order"):
+        shop(None, ordered=True, priorities=2)
+
+
 @in_cluster(auto_create_topic=False)
 async def test_a_worker_creates_the_results_topic_again(cluster, mq):
     app, bill, billed = shop(cluster.connect, concurrency=1)

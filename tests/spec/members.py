@@ -139,7 +139,7 @@ class LibraryMember(Member):
         options = {
             "group": sub.group,
             "start": trimq.Start(sub.start),
-            "ordered": sub.mode in ORDERED,
+            "ordered": "key" if sub.mode == "pop-key" else sub.mode in ORDERED,
             "max_attempts": MAX_ATTEMPTS,
         }
         if sub.tag is not None:

@@ -25,7 +25,7 @@ from trimq import Client, Received
 from trimq.errors import BrokerError, first_cause
 from trimq.sim import SimSettings, Simulation, run_simulation
 
-MODES = ("pop", "ordered pop", "push", "ordered push")
+MODES = ("pop", "ordered pop", "push", "ordered push", "keyed pop")
 OUTCOMES = ("ack", "retry", "retry", "retry late", "release", "release late", "hold", "hold")
 """A message on "hold" is released when its consumer closes."""
 SOON, LATE = timedelta(seconds=1), timedelta(seconds=5)

@@ -45,7 +45,7 @@ LITE_EXPIRATION_S = 60
 LITE = ("lite", "grpc-lite")
 LITE_TOPICS = ("k1", "k2")
 """In a topic of kind "lite", a message's key is its lite topic."""
-ORDERED = ("ordered", "pop-ordered", "grpc-fifo", *LITE)
+ORDERED = ("ordered", "pop-ordered", "pop-key", "grpc-fifo", *LITE)
 PUSH = ("push", "ordered", "broadcast")
 """Modes that commit offsets periodically and retry some messages in memory."""
 GRPC = ("grpc", "grpc-fifo", "grpc-lite")

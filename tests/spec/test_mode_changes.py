@@ -51,3 +51,7 @@ def test_a_lite_consumer_does_not_end_the_retry_delay_of_another_message():
 
 def test_a_released_retry_that_stays_behind_in_a_move_reaches_a_push_consumer():
     check(1, [Phase("pop", ("retry",), 3), Phase("pop", ("hold",), then_moves=True)], "push")
+
+
+def test_a_key_continues_when_its_delay_has_ended_while_its_queue_was_away():
+    check(2, [Phase("keyed pop", ("retry late", "hold"), 6, then_moves=True), Phase("push", (), 0, True)], "keyed pop")

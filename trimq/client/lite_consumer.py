@@ -63,6 +63,7 @@ class _LitePopApi(PopApi):
             invisible_time=header.invisible_time,
             poll_time=header.poll_time,
             born_time=header.born_time,
+            count_max=header.count_max,
             max_attempts=header.max_attempts,
             reports_starts=header.reports_starts,
             poller=header.poller,

@@ -156,7 +156,7 @@ class PushConsumer:
 
     def __init__(self, instance: Instance, options: PushOptions, tasks: anyio.abc.TaskGroup) -> None:
         self.group = options.group
-        self._ordered = options.in_queue_order
+        self._ordered: bool = options.in_queue_order
         per_second = options.limits.per_second
         self._pace = RateLimiter(per_second) if per_second != inf else None
         self._stopped = anyio.Event()

@@ -237,6 +237,12 @@ class LiteBacklog:
                 del self.ready[subqueue]
             self._on_ready(subqueue, ready)
 
+    def taken(self, subqueues: Iterable[Subqueue]) -> None:
+        """Note that the first messages of these subqueues have just been leased."""
+        for subqueue in subqueues:
+            self._scans[subqueue.key].in_flight[subqueue.offsets[0]] = subqueue
+            self._set_ready(subqueue, False)
+
     def left_flight(self, key: int, offsets: Iterable[int]) -> None:
         """Update the subqueues after messages were acknowledged, dead-lettered or set to wait for another attempt."""
         if (scan := self._scans.get(key)) is not None:
@@ -367,10 +373,20 @@ class LiteBacklog:
             self._enqueue(
                 key, {message.offset: message.name for message in wanted if message.offset >= unread}, following
             )
+        cursor, expires = self._cursors.at(self.gid, key), self.expiration_ms > 0
         try:
             for message in messages:
-                if self._lease(key, message.offset) is not None and not self.unreadable.is_incomplete(message.name):
+                lease = cursor.lease(message.offset)
+                if lease is None or self.unreadable.is_incomplete(message.name):
+                    continue
+                if message.offset < unread and cursor.was_passed(message.offset, lease):
+                    continue
+                if expires or (known := scan.subqueues.get(message.name)) is None:
                     self._append(key, scan, message)
+                else:  # its first message is unchanged
+                    known.offsets.append(message.offset)
+                    known.last_ms = max(known.last_ms, message.store_ms)
+                    scan.subqueues.move_to_end(message.name)
         except BaseException:
             self.drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
             raise

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import trio
 
@@ -33,6 +33,8 @@ __all__ = ["EVICTED_MAX", "LiteSelector"]
 
 EVICTED_MAX: Final = 128
 """The maximum number of taken-over lite topics listed in one response."""
+GAP_MAX: Final = 16
+"""Messages of a queue that are no further apart are read together."""
 
 
 class _Head(NamedTuple):
@@ -41,6 +43,10 @@ class _Head(NamedTuple):
     subqueue: Subqueue
     queue: Queue
     offset: int
+
+
+_Run: TypeAlias = list[_Head]
+"""First messages of one queue, ascending."""
 
 
 class _Response:
@@ -55,6 +61,10 @@ class _Response:
     @property
     def is_full(self) -> bool:
         return self._left < 0
+
+    @property
+    def left(self) -> int:
+        return max(1, self._left)
 
     def add(self, head: _Head, record: bytes) -> None:
         """Add a record if it fits or is the first."""
@@ -93,42 +103,51 @@ class LiteSelector:
         self._report_evictions(wait)
         ready, reading = self._ready(wait), wait.subscription.reading
         subqueues = list(islice((subqueue for subqueue in ready if subqueue not in reading), wait.count))
-        response = _Response(wait, self._config.hot_bytes)
-        for subqueue in subqueues:
-            if response.is_full:
-                break
-            if (head := self._head(subqueue)) is None:
-                continue
+        response, runs = _Response(wait, self._config.hot_bytes), self._runs(subqueues)
+        while runs and not response.is_full:
+            queue, first, count = _span(run := runs.popleft())
             try:
-                found = head.queue.read(wait, ALL, head.offset, 1, 1, counted=False)
+                found = queue.read(wait, ALL, first, count, response.left, counted=False)
             except Refused as refusal:
-                self._refused(wait, response, subqueue, refusal)
+                self._failed(wait, response, runs, run, refusal)
                 continue
             if found is None:
-                fetch = Fetch(partial(self._fetch, wait, subqueues), head.queue.is_remote(head.offset), subqueues)
+                runs.appendleft(run)
+                fetch = Fetch(partial(self._fetch, wait, response, runs), queue.is_remote(first), subqueues)
                 return Gathered(fetch=fetch)
-            self._add(response, head, found)
+            self._add(response, run, found)
         got = self._gathered(wait, response)
         got.more = bool(subqueues)
         got.is_preparing = got.more or is_scanning
         return got
 
-    async def _fetch(self, wait: PopWait, subqueues: Sequence[Subqueue]) -> Gathered:
-        response = _Response(wait, self._config.hot_bytes)
-        for subqueue in subqueues:
-            if response.is_full:
-                break
-            if (head := self._head(subqueue)) is None:
-                continue
+    async def _fetch(self, wait: PopWait, response: _Response, runs: deque[_Run]) -> Gathered:
+        while runs and not response.is_full:
+            queue, first, count = _span(run := runs.popleft())
             try:
-                found = await head.queue.fetch(wait, ALL, head.offset, 1, 1, counted=False)
-            except Refused as refusal:
-                self._refused(wait, response, subqueue, refusal)
-            except (OSError, StoreError) as error:
-                self._backlog.set_aside(subqueue, head.offset, error)
+                found = await queue.fetch(wait, ALL, first, count, response.left, counted=False)
+            except (Refused, OSError, StoreError) as error:
+                self._failed(wait, response, runs, run, error)
             else:
-                self._add(response, head, found)
+                self._add(response, [head for head in run if self._is_next(head)], found)
+        response.records = [(head, record) for head, record in response.records if self._is_next(head)]
         return self._gathered(wait, response)
+
+    def _runs(self, subqueues: Sequence[Subqueue]) -> deque[_Run]:
+        """Group the first messages that one read can get. The run of the longest waiting one comes first."""
+        heads = [head for subqueue in subqueues if (head := self._head(subqueue)) is not None]
+        runs: list[_Run] = []
+        for head in sorted(heads, key=lambda head: (head.subqueue.key, head.offset)):
+            last = runs[-1][-1] if runs else None
+            if last is not None and last.queue is head.queue and head.offset - last.offset <= GAP_MAX:
+                runs[-1].append(head)
+            else:
+                runs.append([head])
+        places = {head.subqueue: place for place, head in enumerate(heads)}
+        return deque(sorted(runs, key=lambda run: min(places[head.subqueue] for head in run)))
+
+    def _is_next(self, head: _Head) -> bool:
+        return self._backlog.refresh(head.subqueue) == head.offset
 
     def _report_evictions(self, wait: PopWait) -> None:
         """End the pop if its member has lost lite topics to another, and does not know yet."""
@@ -160,34 +179,41 @@ class LiteSelector:
             return None
         return _Head(subqueue, queue, offset)
 
-    def _add(self, response: _Response, head: _Head, found: Found) -> None:
-        for raw in found.parts:
-            for record in iter_records(raw):
-                if record.queue_offset == head.offset:
-                    response.add(head, bytes(raw[record.at : record.at + record.size]))
-                    return
-        if found.next_offset <= head.offset:
-            self._backlog.set_aside(head.subqueue, head.offset, OSError("the read returned nothing"))
-        else:
-            self._skip(head.subqueue, head.offset)
+    def _add(self, response: _Response, run: _Run, found: Found) -> None:
+        """Add the records of a run, as far as the read has got."""
+        data = b"".join(found.parts)
+        records = {record.queue_offset: record for record in iter_records(data)}
+        for head in run:
+            if (record := records.get(head.offset)) is not None:
+                response.add(head, data[record.at : record.at + record.size])
+            elif head.offset < found.next_offset:
+                self._skip(head.subqueue, head.offset)
+            elif head is run[0] and not found.count:
+                self._backlog.set_aside(head.subqueue, head.offset, OSError("the read returned nothing"))
 
     def _skip(self, subqueue: Subqueue, offset: int) -> None:
         """Finish a message that is deleted, past its time to live, or dropped by an extension."""
         self._backlog.finish(subqueue.key, [offset])
         self._backlog.refresh(subqueue)
 
-    def _refused(self, wait: PopWait, response: _Response, subqueue: Subqueue, refusal: Refused) -> None:
-        """Note an extension's error, which must not block the other lite topics."""
-        response.refusal = refusal
-        if subqueue in (ready := self._ready(wait)):
-            ready.move_to_end(subqueue)
+    def _failed(self, wait: PopWait, response: _Response, runs: deque[_Run], run: _Run, error: Exception) -> None:
+        """Note the error of a disk or an extension, which must not block the other lite topics."""
+        subqueue, _, offset = run[0]
+        if len(run) > 1:
+            runs.extendleft([head] for head in reversed(run))
+        elif not isinstance(error, Refused):
+            self._backlog.set_aside(subqueue, offset, error)
+        else:
+            response.refusal = error
+            if subqueue in (ready := self._ready(wait)):
+                ready.move_to_end(subqueue)
 
     def _gathered(self, wait: PopWait, response: _Response) -> Gathered:
-        """Return the records that are still the first of a lite topic to which the member subscribes."""
+        """Return the records that belong to lite topics to which the member still subscribes."""
         ready, by_key = self._ready(wait), dict[int, Part]()
         self._selected.clear()
         for (subqueue, queue, offset), record in sorted(response.records, key=lambda item: item[0].offset):
-            if subqueue not in ready or self._backlog.refresh(subqueue) != offset:
+            if subqueue not in ready:
                 continue
             if (part := by_key.get(queue.key)) is None:
                 flag = GROUP_RETRY if queue.topic.holds_copies else NORMAL
@@ -197,7 +223,8 @@ class LiteSelector:
             part.records.append(record)
             part.offsets.append(offset)
             self._selected.append(subqueue)
-        return Gathered(list(by_key.values()), refusal=response.refusal)
+        rest = len(ready) + sum(len(subqueue.offsets) - 2 for subqueue in self._selected)
+        return Gathered(list(by_key.values()), rest if by_key else 0, refusal=response.refusal)
 
     def alike(self, wait: PopWait) -> Hashable:
         """The pops of all members are alike while they have nothing to receive or report, and time to wait."""
@@ -208,7 +235,11 @@ class LiteSelector:
 
     def taken(self, wait: PopWait, parts: Sequence[Part]) -> None:
         """Note that the subqueues of these parts have a message in flight."""
-        for subqueue in self._selected:
-            self._backlog.refresh(subqueue)
+        self._backlog.taken(self._selected)
         if (member := self._members.by_id.get(wait.client_id)) is not None:
             member.consumed_ms = self._clock.wall_ms()
+
+
+def _span(run: _Run) -> tuple[Queue, int, int]:
+    """Return the queue, the first offset and the number of messages to read."""
+    return run[0].queue, run[0].offset, run[-1].offset - run[0].offset + 1

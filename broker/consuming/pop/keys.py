@@ -20,7 +20,9 @@ from broker.hooks import Component, on_term_end
 from broker.log.requests import Refused
 from broker.metadata.pop import Place
 from broker.store.errors import StoreError
+from broker.topics.chained import ChainedQueue
 from broker.topics.queue import Queue
+from broker.topics.resolver import Queues
 from trimq.logs import ThrottledLog
 from trimq.message import properties
 from trimq.message.record import RecordHead, iter_records
@@ -134,12 +136,13 @@ class KeyChains:
 class KeyOrder(Component):
     """The chains of one replica, while it is the leader."""
 
-    def __init__(self, cursors: Cursors) -> None:
+    def __init__(self, cursors: Cursors, queues: Queues) -> None:
         self._cursors = cursors
         self._places: dict[Place, KeyChains] = {}
         self._most = IDLE_MAX
         self._log = ThrottledLog(log)
         cursors.on_settled.append(self._settled)
+        queues.on_arrived.append(self._arrived)
 
     def chains(self, cursor: Cursor, queue: Queue) -> KeyChains | None:
         """Return a queue's chains, or None after a failed read. Raises `KeysUnknown`."""
@@ -182,6 +185,11 @@ class KeyOrder(Component):
     def _settled(self, gid: int, key: int, offsets: Sequence[int]) -> None:
         if (chains := self._places.get((gid, key))) is not None:
             chains.settled(self._cursors.at(gid, key), offsets)
+
+    def _arrived(self, queues: Sequence[ChainedQueue]) -> None:
+        """Forget what was known of logical queues before they left."""
+        keys = {queue.key for queue in queues}
+        self._places = {place: chains for place, chains in self._places.items() if place[1] not in keys}
 
     @on_term_end
     def end_term(self) -> None:

@@ -22,7 +22,8 @@ def opening(mq, mode):
     if mode == "lite":
         return mq.lite("jobs", group="g", lite_topics="a")
     open_consumer = mq.pop if mode.endswith("pop") else mq.subscribe
-    return open_consumer("jobs", group="g", start=Start.FIRST, ordered=mode.startswith("ordered"))
+    ordered = "key" if mode == "keyed pop" else mode.startswith("ordered")
+    return open_consumer("jobs", group="g", start=Start.FIRST, ordered=ordered)
 
 
 async def letters(mq):

@@ -36,7 +36,7 @@ REFUSED_QUOTA = "quota"
 class PopLiteHeader(Header, frozen=True, kw_only=True):
     """Code 200070. The response is the same as for a pop."""
 
-    quiet = frozenset({"expanded_max", "max_attempts"})
+    quiet = frozenset({"count_max", "expanded_max", "max_attempts"})
 
     client_id: str
     consumer_group: str
@@ -46,6 +46,8 @@ class PopLiteHeader(Header, frozen=True, kw_only=True):
     invisible_time: I64
     poll_time: I64
     born_time: I64 = 0
+    count_max: I32 = -1
+    """trimq extension, as in `PopHeader`."""
     expanded_max: I32 = -1
     """trimq extension, as in `PopHeader`."""
     max_attempts: I32 = -1

@@ -1,0 +1,151 @@
+"""`ordered="key"`: the keys of one queue run concurrently, each in order."""
+
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+import trio
+
+from broker.consuming.pop import selector
+from tests.client.helpers.jobs import ADMIN, ONE
+from tests.spec.key_order import check
+from tests.support.seeds import tiered
+from trimq import Start
+from trimq.errors import BadRequest
+from trimq.sim import SimSettings, run_simulation, simulate
+
+LATER = timedelta(seconds=30)
+
+
+async def fill(mq, keys):
+    await mq.admin.create_topic("jobs", queues=1)
+    await trio.sleep(0.5)
+    for number, key in enumerate(keys):
+        await mq.send("jobs", f"{key}{number}", order_key=None if key == "-" else key)
+
+
+def opening(mq, ordered="key"):
+    return mq.pop("jobs", group="g", start=Start.FIRST, ordered=ordered)
+
+
+async def available(jobs):
+    found = {}
+    while batch := await jobs.receive(wait=3):
+        found |= {message.text: message for message in batch}
+    return found
+
+
+@pytest.mark.parametrize("seed", tiered(8, in_ci=2))
+def test_a_random_history(seed):
+    check(seed)
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_only_the_first_message_of_each_key_is_delivered(sim):
+    async with sim.client() as mq:
+        await fill(mq, "aab--ba")
+        async with opening(mq) as jobs:
+            first = await available(jobs)
+            assert list(first) == ["a0", "b2", "-3"]
+            await first["a0"].retry(LATER)
+            await first["b2"].dead_letter("rejected")
+            await first["-3"].ack()
+            assert sorted(await available(jobs)) == ["-4", "b5"]
+            assert (await mq.admin.lag("g")).messages == 5
+            await trio.sleep(LATER.seconds - 6)
+            again = await available(jobs)
+            assert {text: message.attempt for text, message in again.items()} == {"a0": 2}
+
+
+@simulate(seeds=1, settings=SimSettings(groups=1))
+async def test_a_new_leader_knows_which_keys_are_in_flight(sim):
+    async with sim.client() as mq:
+        await fill(mq, "aabb")
+        async with opening(mq) as jobs:
+            first = await available(jobs)
+            await first["b2"].ack()
+            second = await available(jobs)
+            await sim.leader("broker-a").kill()
+            await mq.send("jobs", "a4", order_key="a")
+            await mq.send("jobs", "c5", order_key="c")
+            assert (list(second), list(await available(jobs))) == (["b3"], ["c5"])
+            await first["a0"].ack()
+            assert list(await available(jobs)) == ["a1"]
+
+
+def test_a_full_window_holds_up_the_later_keys(monkeypatch):
+    async def scenario(sim):
+        async with sim.client() as mq:
+            await fill(mq, "aaab")
+            async with opening(mq) as jobs:
+                first = await available(jobs)
+                assert list(first) == ["a0"]
+                await first["a0"].ack()
+                assert list(await available(jobs)) == ["a1", "b3"]
+
+    monkeypatch.setattr(selector, "WINDOW", 3)
+    run_simulation(scenario, seed=1, settings=ONE)
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_key_continues_after_a_purge_and_a_reset(sim):
+    async with sim.client() as mq:
+        await fill(mq, "aaa")
+        async with opening(mq) as jobs:
+            await (await anext(jobs)).retry(LATER)
+            await available(jobs)
+            await mq.admin.purge_topic("jobs")
+            await mq.send("jobs", "a3", order_key="a")
+            await mq.send("jobs", "a4", order_key="a")
+            for _ in range(2):
+                assert list(await available(jobs)) == ["a3"]
+                await mq.admin.reset("g", "jobs", to=Start.FIRST)
+
+
+def test_an_earlier_feature_level_keeps_the_queue_in_order_with_a_warning(caplog):
+    async def scenario(sim):
+        async with sim.client() as mq:
+            await fill(mq, "ab")
+            async with opening(mq) as jobs:
+                first = await available(jobs)
+                assert list(first) == ["a0"]
+                await first["a0"].ack()
+                assert list(await available(jobs)) == ["b1"]
+
+    run_simulation(scenario, seed=1, settings=replace(ONE, broker={**ADMIN, "max_feature_level": 6}))
+    assert caplog.text.count("keeps whole queues in order") == 1
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_other_values_and_push_consumers_are_refused(sim):
+    async with sim.client() as mq:
+        with pytest.raises(BadRequest, match="a pop consumer"):
+            mq.subscribe("jobs", group="g", ordered="key")
+        with pytest.raises(BadRequest, match="order per queue"):
+            opening(mq, "keys")
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_a_backlog_of_many_keys_takes_few_entries(sim):
+    """The speed of both kinds rests on large pops and batched acknowledgements."""
+    log = sim.nodes[0].replicas
+    async with sim.client() as mq:
+        for topic, field, opened in (
+            ("keys", "order_key", lambda: mq.pop("keys", group="g", start=Start.FIRST, ordered="key")),
+            ("lite", "lite_topic", lambda: mq.lite("lite", group="l", lite_topics="*")),
+        ):
+            await mq.admin.create_topic(topic, queues=2, lite=topic == "lite")
+            await trio.sleep(0.5)
+            async with trio.open_nursery() as nursery:
+                for number in range(1_500):
+                    nursery.start_soon(lambda t=topic, f={field: f"k{number % 300}"}: mq.send(t, b"x", **f))
+            before, left = log()[0].store.log.last.index, [1_500]
+            async with opened() as jobs:
+
+                async def handle(_, left=left, jobs=jobs):
+                    left[0] -= 1
+                    if not left[0]:
+                        jobs.stop()
+
+                await jobs.run(handle, concurrency=64)
+            assert log()[0].store.log.last.index - before < 60
