@@ -214,6 +214,7 @@ async def open_replica(
                     await nursery.start(joining.run)
                 elif config.peers and not replicator.formed:
                     nursery.start_soon(joining.find_members)
+                await wired.parts.crashes.note_start()
                 await wired.start(nursery)
                 metrics_port = 0
                 if config.metrics_port >= 0:
@@ -292,6 +293,8 @@ async def _leave(replica: Replica, registration: Registration, server: RemotingS
             log.info("leadership was not transferred", extra={"reason": str(error)})
     await registration.unregister()
     await server.drain()
+    with trio.move_on_after(DRAIN_S):
+        await replica.parts.crashes.note_stop()
 
 
 class Listeners:

@@ -77,6 +77,7 @@ from broker.consuming.rewinding import RecoveryRewind
 from broker.consuming.send_back import SendBackProcessor
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.consuming.unfinished import Unfinished
+from broker.crashes import Crashes
 from broker.deferred.cron_schedules import CronSchedules
 from broker.deferred.delay import DelayLevels
 from broker.deferred.delay_routing import DelayRouter, Wheel
@@ -645,6 +646,7 @@ class Wiring:
             broker_id=lambda: self.registration.broker_id,
             logical_topics=self.queues.count_logical,
             registration_problems=self.registration.problems,
+            crashes=Crashes(self.fs, clock),
             tls=self.tls,
             connections=self.connections,
             resident_bytes=self.env.resident_bytes,

@@ -30,6 +30,7 @@ from broker.cluster.wire_forms import data_version
 from broker.config import BrokerConfig, BrokerRole, ConfigError, FlushDiskType, Strategy
 from broker.consuming.consumer_groups import GroupMembers
 from broker.consuming.long_poll import HoldTable
+from broker.crashes import Crashes
 from broker.deferred.delay import DelayLevels
 from broker.histogram import Timings
 from broker.hooks import Component
@@ -121,6 +122,7 @@ class Parts:
     """Returns the id under which this replica is registered. The leader's is 0."""
     logical_topics: Callable[[], int]
     registration_problems: Callable[[], Mapping[str, str]]
+    crashes: Crashes
     tls: ServerTls | None
     """The TLS settings that the client port uses."""
     connections: Callable[[], int]
@@ -261,6 +263,7 @@ class BrokerAdmin(Component):
             "quotaRefusals": json.dumps(parts.access.throttle.recently_refused()[:REFUSALS_MAX]),
             "unlinkedVoters": " ".join(parts.replicator.unlinked_voters),
             "lastRefusal": counters.last_refusal if rates.lasts("put_refused") else "",
+            "recentCrashes": str(parts.crashes.recent()),
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),

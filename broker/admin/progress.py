@@ -98,10 +98,9 @@ class ProgressAdmin(Component):
             topics += [pop_retries(self._state.tables, group.name, name) for name in header.topics()]
         budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
         table: dict[MQ, OffsetWrapper] = {}
-        page, listed = (
-            Page(request.ext),
-            [each for each in topics if each is not None] if topics else await self._read_by(group),
-        )
+        page, listed = Page(request.ext), [each for each in topics if each is not None]
+        if not topics:
+            listed = await (self._backlog.topics(group) if header.waits else self._read_by(group))
         for info in page.select(sorted(listed, key=_NAME), _NAME):
             if self._access.sees(request, TOPIC, subscribed_topic(info.name)):
                 physical = request.command.is_from_java_5

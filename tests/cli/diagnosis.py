@@ -547,8 +547,9 @@ async def _(p):
     p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), 0)
     await trio.sleep(5)
     await p.site.succeed("group update g --pause")
-    await p.site.succeed("send work job")
-    await trio.sleep(30)
+    for _ in range(3):
+        await p.site.succeed(f"send work {'job ' * 60}")
+        await trio.sleep(10)
     yield
     resumed.set()
     await p.follow("group update g --resume")
@@ -603,6 +604,34 @@ async def _(p):
     yield
     p.advises("see their logs")
     await trio.sleep(900)
+
+
+@fault("each leader crashes in turn", "brokers of broker-a keep crashing", {"TrimqLeadersChange"}, minutes=1)
+async def _(p):
+    for _ in range(4):
+        leader = await p.site.a.ready()
+        await leader.kill()
+        await trio.sleep(5)
+        await leader.start()
+        await trio.sleep(15)
+    yield
+    p.advises("see their logs")
+    await trio.sleep(960)
+
+
+@fault("one of a group's services is down", "no member of g reads other", LATE, minutes=16)
+async def _(p):
+    await p.site.succeed("send other first")
+    await p.site.succeed("topic create work -q 1")
+    async with p.site.connect() as mq, mq.pop("other", group="g", start=Start.FIRST) as jobs:
+        await (await anext(jobs)).ack()
+    await p.site.succeed("send other second")
+    p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), 0)
+    await trio.sleep(30)
+    yield
+    await p.follow("group skip g other", "--yes")
+    resumed.set()
+    await p.site.succeed("send work last")
 
 
 @fault("leaders are transferred", "", {"TrimqLeadersChange"}, minutes=1)

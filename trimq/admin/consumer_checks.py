@@ -29,7 +29,7 @@ from trimq.message.names import is_derived
 from trimq.plural import plural
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import ConsumerRunningInfo
-from trimq.wire.body.stats import ConsumeStats, TimeSpans
+from trimq.wire.body.stats import OffsetWrapper, TimeSpans
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import ConsumeStatsHeader, TimeSpanHeader
 
@@ -54,19 +54,17 @@ NEW_MS = 3_600_000
 async def of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
     """Check consumer groups at these leaders. Replica groups without a leader have their own findings."""
     consumers = await summaries(session, leaders=leaders)
-    late = [each for each in consumers if each.behind and each.consumers and not is_internal_group(each.group)]
-    stalled = await in_parallel(late, partial(_stalled_members, session, clock, leaders))
-    growing = await in_parallel(late, partial(_growing, session, leaders))
-    unexplained = [group for group, *found in zip(late, stalled, growing, strict=True) if not any(found)]
-    undelivered = await in_parallel(unexplained, partial(_undelivered, session, leaders))
-    return [*of_consumers(consumers), *(finding for each in stalled + growing + undelivered for finding in each)]
+    online = [each for each in consumers if each.consumers and not is_internal_group(each.group)]
+    delays = await in_parallel(online, partial(_of_delays, session, clock, leaders))
+    return [*of_consumers(consumers), *(finding for each in delays for finding in each)]
 
 
-async def _undelivered(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
-    """Check for messages that connected members do not receive or finish, whatever the cause and the client."""
-    header = ConsumeStatsHeader(consumer_group=group.group, waits=True)
-    parts = await in_parallel(leaders.values(), partial(stats_at, session, header=header))
-    found = list(_of_waits(group.group, [each for each in parts if each is not None]))
+async def _of_delays(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
+    """Check a group that has members, and name the most specific cause."""
+    found = []
+    if group.behind:
+        found = [*await _stalled_members(session, clock, leaders, group), *await _growing(session, leaders, group)]
+    found = found or await _of_old_messages(session, leaders, group.group)
     settings = await in_parallel(leaders.values() if found else (), partial(settings_at, session, group.group))
     if not all(each.get("consumeEnable", True) for each in settings):
         advice = f"trimq group update {quote(group.group)} --resume"
@@ -74,13 +72,35 @@ async def _undelivered(session: Session, leaders: Mapping[str, str], group: Summ
     return found
 
 
-def _of_waits(group: str, parts: Sequence[ConsumeStats]) -> Iterator[Finding]:
-    rows = {mq: row for part in parts for mq, row in part.offsetTable.items()}
+async def _of_old_messages(session: Session, leaders: Mapping[str, str], group: str) -> list[Finding]:
+    """Check for messages that the members do not receive or finish, whatever the cause and the client."""
+    header = ConsumeStatsHeader(consumer_group=group, waits=True)
+    parts = [each for each in await in_parallel(leaders.values(), partial(stats_at, session, header=header)) if each]
+    rows = {mq: row for part in parts for mq, row in part.offsetTable.items() if (row.oldestMs or 0) > STALLED_MS}
+    if not rows:
+        return []
+    read = {mq.topic for part in await whole_progress(session, group, "", leaders.values()) for mq in part.offsetTable}
+    unread: Counter[str] = Counter()
+    for mq in [mq for mq in rows if mq.topic not in read]:
+        row = rows.pop(mq)
+        unread[row.origin or mq.topic] += row.lag
+    found = [
+        Finding(
+            f"no member of {group} reads {topic}",
+            f"its backlog is {plural(count, 'message')}",
+            f"start a consumer of that topic, or drop the backlog with trimq group skip {quote(group)} {quote(topic)}",
+        )
+        for topic, count in sorted(unread.items())
+    ]
+    return [*found, *_of_waits(group, rows, is_consuming=any(part.consumeTps for part in parts))]
+
+
+def _of_waits(group: str, rows: Mapping[MQ, OffsetWrapper], *, is_consuming: bool) -> Iterator[Finding]:
     undelivered = {mq: row.waitedMs for mq, row in rows.items() if row.waitedMs and row.waitedMs > STALLED_MS}
     unfinished = {mq: row.oldestMs for mq, row in rows.items() if row.oldestMs and row.oldestMs > LATE_MS}
     has_advanced = any(isinstance(row.idleMs, int) and row.idleMs <= STALLED_MS for row in rows.values())
     command = f"trimq group show {quote(group)}"
-    if undelivered and not has_advanced and not any(part.consumeTps for part in parts):
+    if undelivered and not has_advanced and not is_consuming:
         mq, waited_ms = max(undelivered.items(), key=itemgetter(1))
         yield Finding(
             f"consumer group {group} is connected, but does not consume",

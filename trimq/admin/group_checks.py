@@ -10,7 +10,7 @@ from trimq.admin.replica_groups import LAG_BYTES, GroupReport
 from trimq.plural import plural
 from trimq.wire.body.group import ReplicaStatus
 
-__all__ = ["of_group"]
+__all__ = ["FAILOVERS_MAX", "of_group"]
 
 RECENT_MS = 900_000
 FAILOVERS_MAX = 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -12,6 +13,7 @@ from statistics import median_high, median_low
 import anyio
 
 from trimq.admin.findings import Finding, unchecked
+from trimq.admin.group_checks import FAILOVERS_MAX
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.machines import can_do_without
 from trimq.admin.replica_groups import GroupReport
@@ -202,6 +204,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             "topic table, use trimq's name servers of this version"
         )
         yield Finding(f"a name server may lack the routes of {', '.join(names)}", problems, advice)
+    yield from _of_crashes(machines)
     checks = (_of_service, _of_tier, partial(_of_certificates, usual_ms=usual), _of_quotas)
     yield from dict.fromkeys(finding for check in checks for machine in machines for finding in check(machine))
     if stranded := ", ".join(stranded_groups((machine.group, machine.figures) for machine in machines)):
@@ -225,6 +228,20 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             "; ".join(f"{version}: {', '.join(names)}" for version, names in sorted(versions.items())),
             "install the latest version on every machine, then restart the brokers one at a time",
         )
+
+
+def _of_crashes(machines: Sequence[Machine]) -> Iterator[Finding]:
+    by_group: dict[str, Counter[str]] = {}
+    for machine in machines:
+        if count := int(machine.figures.get("recentCrashes", 0)):
+            by_group.setdefault(machine.group, Counter())[machine.host] += count
+    for group, counts in by_group.items():
+        if sum(counts.values()) > FAILOVERS_MAX:
+            yield Finding(
+                f"the brokers of {group} keep crashing",
+                f"they have started {sum(counts.values())} times after a crash in 15 minutes, on {', '.join(counts)}",
+                "see their logs, and the system's for a shortage of memory",
+            )
 
 
 def _of_service(machine: Machine) -> Iterator[Finding]:

@@ -164,6 +164,9 @@ class Machines:
                 f"{name} is not a machine of this cluster",
                 advice="see trimq machine list; if its replacement was interrupted, start its node first",
             )
+        for report in machine.groups if machine is not None else ():
+            if report.leader is None:
+                self._report(f"{report.name} has no leader: see trimq doctor")
         self._report(f"waiting for {machine or name}")
         addresses = [*filter(None, places.values())]
         address = await self.wait_for_start(*sorted(addresses, key=_port_of))
