@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.loads import Figure, SideBySide
-from bench.peers import grpc, kafka, nats, rabbitmq, rocketmq, trimq
+from bench.peers import grpc, kafka, nats, rabbitmq, rocketmq, trimq, trimq_node
 from bench.peers.base import Open
 from trimq.wire.signature import Credentials
 
@@ -25,6 +25,8 @@ BROKERS: Mapping[str, Open] = {
     "trimq, accounts": trimq.opener("trimq with accounts", account=Credentials("bench", "s3cret-of-bench")),
     "trimq, TLS": trimq.opener("trimq over TLS", tls=True),
     "trimq, gRPC": trimq.opener("trimq by gRPC", grpc=True),
+    "trimq, two processes": trimq_node.opener(2),
+    "trimq, one process": trimq_node.opener(1),
     "NATS, synced": nats.opener(always=True),
     "NATS, cached": nats.opener(always=False),
     "RabbitMQ": rabbitmq.rabbitmq,
@@ -69,6 +71,7 @@ _LIBRARY = "library, 1 KiB, 256 in flight"
 _POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
 _SEND, _CONNECTIONS = "mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"
 _SLOW = "mq.pop in order per {}, 256 handlers of 10 ms"
+_GROUPS = "one unreplicated node, two replica groups"
 _RECEIVE = "Java gRPC, receive and acknowledge"
 _CELERY = "Celery, empty tasks"
 _JAVA = {
@@ -86,6 +89,7 @@ GOALS: Sequence[Goal] = (
     Goal("mq.pop in order per queue, 64 handlers", baseline=_POP),
     Goal("mq.lite, 64 handlers", "", 0.5, 0.8, baseline=_POP),
     Goal(_SLOW.format("key"), "", 10, 20, baseline=_SLOW.format("queue")),
+    Goal(_GROUPS, "trimq, one process", 1.5, 1.8, subject="trimq, two processes"),
     Goal(_SUBSCRIBE, "NATS, synced", 2.5, 3),
     Goal(_SUBSCRIBE, "NATS, synced", figure="client_cpu_ms"),
     Goal(_SUBSCRIBE, "NATS, synced", figure="nodes_cpu_ms"),

@@ -8,6 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -75,6 +76,7 @@ LOADS: Mapping[str, Load] = {
     "Celery, empty tasks": Load(kind="celery"),
     "1 KiB, 200 connections, one in flight each": Load(kind="connections", window=200),
     "1 KiB, 256 in flight": Load(),
+    "one unreplicated node, two replica groups": Load(kind="groups"),
     "100 B, 256 in flight": Load(body_bytes=100),
     "1 KiB, one by one": Load(window=1),
     "batches of 32 × 100 B, 16 in flight": Load(body_bytes=100, window=16, batch=32),
@@ -144,6 +146,18 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
         before = _cpu_s(peer)
         found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client(words, seconds)
         spent = _cpu_s(peer)
+    elif load.kind == "groups":
+        targets, before = peer.group_sends(load.body_bytes), _cpu_s(peer)
+        with ProcessPoolExecutor(len(targets)) as clients:
+            started = [clients.submit(drive, *each, window=load.window, seconds=seconds) for each in targets]
+            runs = [each.result() for each in started]
+        spent = _cpu_s(peer)
+        found = {
+            "per_second": sum(run.per_second for run in runs),
+            "p50_ms": max(run.p50_ms for run in runs),
+            "p99_ms": max(run.p99_ms for run in runs),
+            "messages": sum(run.all_messages for run in runs),
+        }
     else:
         if load.kind == "pull":
             address, dialect = peer.pulls(load.body_bytes, batch=load.batch, messages=_PULLED)

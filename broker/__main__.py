@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -26,7 +27,8 @@ import trio
 from broker.collector import keep_heap_small, quiet_collector
 from broker.config import BrokerConfig, ConfigError, Loaded, load_config
 from broker.log.compiled import make_run
-from broker.process import Broker, Env, StartError, open_broker
+from broker.process import Broker, Env, StartError, check_configs, open_broker
+from broker.processes import READY, STARTED, die_with_parent, report, run_processes
 from broker.replication.readiness import why_not_ready
 from broker.store.dispatch import COMPILED
 from broker.store.fs import open_file_system
@@ -40,7 +42,7 @@ from trimq.version import full_version
 log = logging.getLogger("broker")
 
 
-def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
+def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="trimq-broker", description="Run a trimq broker.")
     parser.add_argument(
         "-c", "--config", type=Path, metavar="FILE", action="append", required=True, dest="files",
@@ -50,6 +52,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--log-level", default="INFO", choices=["DEBUG", "INFO", "WARNING", "ERROR"])
     parser.add_argument("--version", action="version", version=f"trimq {full_version()}")
     parser.add_argument("--seed", help=argparse.SUPPRESS)
+    parser.add_argument("--process", type=int, help=argparse.SUPPRESS)  # for `broker.processes`
     return parser.parse_args(argv)
 
 
@@ -101,7 +104,7 @@ def _load(arguments: argparse.Namespace) -> list[Loaded]:
             config = replace(config, namesrv=address_list().parse("--namesrv", arguments.namesrv))
         if not config.broker_ip and config.listens_everywhere:
             config = replace(config, broker_ip=_own_address(config.namesrv))
-        for notice in one.notices:
+        for notice in one.notices if arguments.process is None else ():
             log.warning("configuration: %s", notice, extra={"file": str(path)})
         loaded.append(replace(one, config=config))
     return loaded
@@ -127,9 +130,11 @@ def system_env(seed: str | None = None, replicas: int = 1) -> Env:
     )
 
 
-async def _run(loaded: Sequence[Loaded], seed: str | None, surround: Surround) -> None:
+async def _run(loaded: Sequence[Loaded], argv: Sequence[str], surround: Surround) -> None:
     """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
-    plain = system_env(seed, len(loaded))
+    arguments, every = _arguments(argv), [one.config for one in loaded]
+    configs = [config for config in every if arguments.process in (None, config.node_process)]
+    plain = system_env(arguments.seed, len(configs))
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with surround(plain) as env, trio.open_nursery() as nursery:
 
@@ -139,14 +144,28 @@ async def _run(loaded: Sequence[Loaded], seed: str | None, surround: Surround) -
                     nursery.cancel_scope.cancel()
 
             nursery.start_soon(stop_on_signal)
-            configs = [one.config for one in loaded]
-            # Freeze the modules now, while no peer waits for this node. The stores' objects are frozen below.
-            quiet_collector()
-            async with open_broker(configs, env) as broker:
-                quiet_collector()
-                await _wait_until_ready(broker)
-                _print_ready(broker)
-                await keep_heap_small()
+            if len(numbers := {config.node_process for config in configs}) > 1:
+                check_configs(configs)
+                await run_processes(argv, numbers, partial(_print_ready, configs[0]))
+            else:
+                await _serve(configs, [config for config in every if config not in configs], env)
+
+
+async def _serve(configs: Sequence[BrokerConfig], beside: Sequence[BrokerConfig], env: Env) -> None:
+    # Freeze the modules now, while no peer waits for this node. The stores' objects are frozen below.
+    quiet_collector()
+    async with open_broker(configs, env, beside) as broker:
+        quiet_collector()
+        if beside:
+            report(STARTED)
+        await _wait_until_ready(broker)
+        where = ", ".join(f"{replica.config.broker_name} at {replica.address}" for replica in broker.replicas)
+        if beside:
+            report(READY, where)
+        else:
+            _print_ready(configs[0], where)
+        _warn_if_open(broker)
+        await keep_heap_small()
 
 
 def warn_if_not_compiled() -> None:
@@ -176,10 +195,11 @@ def _reasons_not_ready(broker: Broker) -> list[str]:
     ]
 
 
-def _print_ready(broker: Broker) -> None:
-    where = ", ".join(f"{replica.config.broker_name} at {replica.address}" for replica in broker.replicas)
-    servers = ";".join(broker.replicas[0].config.namesrv) or "no name server"
-    print(f"The broker is ready: {where} ({servers})", flush=True)
+def _print_ready(first: BrokerConfig, where: str) -> None:
+    print(f"The broker is ready: {where} ({';'.join(first.namesrv) or 'no name server'})", flush=True)
+
+
+def _warn_if_open(broker: Broker) -> None:
     open_to_all = [each for each in broker.replicas if not each.parts.access.on and not _on_loopback(each.config)]
     if open_to_all:
         log.warning(
@@ -195,16 +215,19 @@ def _on_loopback(config: BrokerConfig) -> bool:
 
 def main(argv: Sequence[str] | None = None, *, surround: Surround = nullcontext) -> None:
     """Run the `trimq-broker` console script."""
-    arguments = _arguments(argv)
+    arguments = _arguments(argv := sys.argv[1:] if argv is None else argv)
     setup(arguments.log_level)
+    if arguments.process is not None:
+        die_with_parent()
     try:
         loaded = _load(arguments)
     except ConfigError as error:
         sys.exit(f"broker: {error}")
-    warn_if_not_compiled()
+    if arguments.process is None:
+        warn_if_not_compiled()
     why = ""
     try:
-        trio.run(_run, loaded, arguments.seed, surround)
+        trio.run(_run, loaded, argv, surround)
     except* StartError as group:
         why = str(first_cause(group))
     if why:  # Exit outside the handler: early Python 3.11 releases wrap an exception raised in `except*` in a group.

@@ -400,6 +400,8 @@ class BrokerConfig:
     tier_region: str = _key("tierRegion", values.text(r"[\w-]{1,63}", "a region name"), "")
     """If empty, see `bucket_region`."""
     tier_addressing: str = _key("tierAddressing", values.text("auto|path|virtual", "auto, path or virtual"), "auto")
+    node_process: int = _key("nodeProcess", values.integer(1, 1_024), 1)
+    """Configurations with different numbers run in different processes (`broker.processes`)."""
 
     # --- topics and consumer groups
     default_topic_queues: int = _key("defaultTopicQueueNums", values.integer(1, 65_536), 8)

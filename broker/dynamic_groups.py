@@ -11,6 +11,7 @@ import errno
 import json
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -105,13 +106,20 @@ class DynamicGroups:
     """Adds and removes the replica groups of a running process."""
 
     def __init__(
-        self, broker: Broker, configs: Sequence[BrokerConfig], node: RaftNode, env: Env, nursery: trio.Nursery
+        self,
+        broker: Broker,
+        configs: Sequence[BrokerConfig],
+        beside: Sequence[BrokerConfig],
+        node: RaftNode,
+        env: Env,
+        nursery: trio.Nursery,
     ) -> None:
         self._broker = broker
         self.hosted: list[ClusterAccounts] = []
         self._base = configs[0]
         self._configured = {config.broker_name for config in configs}
-        self._ports = {config.listen_port for config in configs}
+        self._beside = {config.broker_name: config.listen_port for config in beside}
+        self._ports = {config.listen_port for config in (*configs, *beside)}
         self._node = node
         self._env = env
         self._nursery = nursery
@@ -124,6 +132,13 @@ class DynamicGroups:
         except (OSError, ValueError, TypeError) as error:
             log.error("cannot load the replica groups added at run time", extra={"error": str(error)})
             return
+        for replica in self._broker.replicas[1:]:
+            with suppress(OSError, ValueError, TypeError):
+                if lost := ", ".join(each.group for each in await load_added(replica.parts.fs) if each.peers):
+                    log.error(
+                        "replica groups added at run time stay closed until their broker is the first of its process",
+                        extra={"groups": lost, "broker": replica.config.broker_name},
+                    )
         for each in [each for each in added if each.peers]:
             self._ports.add(each.port)
             try:
@@ -148,7 +163,9 @@ class DynamicGroups:
                 if str(replica.config.self_id) == header.node:
                     return replica.address  # a retried request
                 raise Refused(ResponseCode.ILLEGAL_OPERATION, f"this process already hosts a replica of {header.group}")
-        if header.group in self._configured:
+        if header.group in self._beside and self._broker.replicas:  # that process may still be starting
+            return f"{self._broker.replicas[0].address.rpartition(':')[0]}:{self._beside[header.group]}"
+        if header.group in self._configured or header.group in self._beside:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
                 f"replica group {header.group} is already configured in a -c file of this process, but is not running: "
@@ -200,7 +217,7 @@ class DynamicGroups:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
                 f"cannot remove {header.group}, the first replica group of this process, which supplies its "
-                "settings: stop the process instead",
+                "settings: stop the process instead, or in a node, remove its file and restart",
             )
         async with self._one_at_a_time:
             fs = self._first_store()

@@ -27,7 +27,7 @@ from trimq.remoting.tls import TlsNetwork
 if TYPE_CHECKING:
     from trimq.env import Network
 
-__all__ = ["Broker", "Env", "Replica", "StartError", "open_broker"]
+__all__ = ["Broker", "Env", "Replica", "StartError", "check_configs", "open_broker"]
 
 
 log = logging.getLogger(__name__)
@@ -43,8 +43,10 @@ def _tick_ms(config: BrokerConfig, *, grouped: bool) -> int:
 
 
 @asynccontextmanager
-async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterator[Broker]:
-    """Run the replicas of `configs` for the duration of the block.
+async def open_broker(
+    configs: Sequence[BrokerConfig], env: Env, beside: Sequence[BrokerConfig] = ()
+) -> AsyncIterator[Broker]:
+    """Run the replicas of `configs` for the duration of the block. Other processes of the node run those `beside`.
 
     The block is entered once all stores are recovered and all listeners are bound; an election may still be in
     progress. Leaving it shuts down gracefully: each replica transfers leadership, completes in-flight requests, flushes
@@ -52,7 +54,7 @@ async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterato
 
     Raises `StartError` with a one-line reason, such as a port in use, or a store of another cluster or a newer format.
     """
-    _check(configs)
+    check_configs(configs)
     broker = Broker(len(configs))
     failure: StartError | None = None
     async with trio.open_nursery() as nursery:
@@ -62,7 +64,7 @@ async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterato
             # This nursery waits for the replicas. Each is shielded and has its own shutdown deadlines.
             async with trio.open_nursery() as supervised:
                 try:
-                    hosting = DynamicGroups(broker, configs, node, env, supervised)
+                    hosting = DynamicGroups(broker, configs, beside, node, env, supervised)
                     supervisors = [
                         Supervisor(broker, number, config, node, env, hosting) for number, config in enumerate(configs)
                     ]
@@ -136,7 +138,7 @@ def _replicated(configs: Sequence[BrokerConfig]) -> list[BrokerConfig]:
     return [config for config in configs if config.replication is not Strategy.LOCAL]
 
 
-def _check(configs: Sequence[BrokerConfig]) -> None:
+def check_configs(configs: Sequence[BrokerConfig]) -> None:
     """Validate the configurations before anything is opened. Raises `StartError`."""
     if not configs:
         raise StartError("no configuration: pass at least one -c FILE")
@@ -160,6 +162,15 @@ def _check(configs: Sequence[BrokerConfig]) -> None:
             raise StartError(
                 "raftHeartbeatMs and raftElectionMs must be the same in all configuration files of a process"
             )
+    owners: dict[int, BrokerConfig] = {}
+    for config in configs:
+        if (own := config.own_peer) is not None and own.port:
+            other = owners.setdefault(own.port, config)
+            if other.node_process != config.node_process:
+                raise StartError(
+                    f"{other.broker_name} and {config.broker_name} share the replication port {own.port} "
+                    "(dLegerPeers), so they need the same nodeProcess"
+                )
     secrets: dict[tuple[str, str], str] = {}
     for config in configs:
         for each in filter(None, (config.first_account, config.inner_account, config.monitoring_account)):

@@ -34,9 +34,12 @@ RESOLVE_S = 30.0
 
 
 async def with_added(configs: Sequence[BrokerConfig], env: Env) -> list[BrokerConfig]:
-    """Return a process's configurations, followed by those of the replica groups that were added to it."""
-    async with env.open_fs(configs[0].store_dir) as fs:
-        return [*configs, *(each.moved(configs[0]).config(configs[0]) for each in await load_added(fs) if each.peers)]
+    """Return a node's configurations, followed by those of the replica groups that were added to its processes."""
+    found = list(configs)
+    for base in configs:
+        async with env.open_fs(base.store_dir) as fs:
+            found += [each.moved(base).config(base) for each in await load_added(fs) if each.peers]
+    return found
 
 
 @asynccontextmanager

@@ -61,6 +61,10 @@ class Peer(ABC):
         """Return the address and dialect for sending with the thin client."""
         raise Unavailable("not measured with a thin client")
 
+    def group_sends(self, body_bytes: int) -> Sequence[tuple[Address, Dialect]]:
+        """Like `sends`, for each of several replica groups."""
+        raise Unavailable("it has one replica group")
+
     def pulls(self, body_bytes: int, *, batch: int, messages: int) -> tuple[Address, Dialect]:
         """Store at least `messages` messages, and return the address and dialect for reading with the thin client."""
         raise Unavailable("not measured with a thin client")

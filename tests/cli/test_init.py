@@ -6,7 +6,7 @@ import shutil
 import ssl
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import chdir, suppress
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 import namesrv.config
 from broker.config import ConfigError, Strategy, load_config, parse_settings
+from broker.process import check_configs
 from trimq.cli import main
 from trimq.deploy.certificates import issue
 from trimq.deploy.directory import ClusterDirectory
@@ -74,6 +75,24 @@ def test_each_machine_has_a_complete_secured_configuration(written):
         with pytest.raises(ssl.SSLCertVerificationError):
             handshake(*files, "10.0.0.9")
     assert len(keys) == 1
+
+
+def test_replica_groups_get_their_own_ports_leaders_and_processes_which_a_new_machine_keeps(tmp_path):
+    assert run("init", *HOSTS, "--dir", tmp_path / "no", "--processes", 2).exit_code == 2
+    assert run("init", *HOSTS, "--dir", tmp_path, "--groups", 3, "--processes", 2).exit_code == 0
+    ClusterDirectory(tmp_path).add("10.0.0.4", HOSTS, [])
+    for host in HOSTS[0], "10.0.0.4":
+        with chdir(tmp_path / host):
+            configs = [load_config(path).config for path in sorted(Path().glob("broker*.conf"))]
+            check_configs(configs)
+        assert [
+            (c.broker_name, c.listen_port, c.own_peer.port, c.node_process, c.preferred_leader) for c in configs
+        ] == [
+            ("broker-a", 10911, 40911, 1, "n0"),
+            ("broker-b", 10931, 40912, 2, "n1"),
+            ("broker-c", 10951, 40911, 1, "n2"),
+        ]
+    assert "10.0.0.1:10959" in (tmp_path / "prometheus/prometheus.yml").read_text()
 
 
 def test_clients_and_prometheus_have_their_accounts(written):

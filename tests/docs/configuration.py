@@ -63,6 +63,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "fetchNamesrvAddrByAddressServer": "without `namesrvAddr`, fetch the name servers from `http://rmqAddressServerDomain:8080/rocketmq/nsaddr`",
         "rmqAddressServerDomain": "the host in that URL",
         "rmqAddressServerSubGroup": "the last part of its path",
+        "nodeProcess": "the files of a node or broker with different numbers run in [separate processes](deployment.md#use-several-cores)",
         "listenPort": "the client port, from which the other ports are derived. 0 picks a free one",
         "bindAddress": "the address to listen on",
         "brokerIP1": "the address advertised to clients: a host, or `host:port` if NAT maps the port. Defaults to the local address from which this host reaches its name server",

@@ -175,11 +175,11 @@ async def lose_two(site: Site) -> None:
 
 
 async def drill(site: Site) -> None:
-    await site.run("init {a} {b} {c}")
+    await site.run("init {a} {b} {c} --groups 2")
     for name in "abc":
         site.start(name)
     await site.healthy()
-    await site.run("broker create broker-b --on {a}:10911 --on {b}:10911 --on {c}:10911")
+    await site.run("broker create broker-c --on {a}:10931 --on {b}:10931 --on {c}:10931")
     await site.healthy()
     await site.run("topic create jobs")
     async with trio.open_nursery() as nursery:
@@ -190,7 +190,7 @@ async def drill(site: Site) -> None:
         nursery.cancel_scope.cancel()
 
 
-def main() -> None:
+def run_drill(drill) -> None:
     enter()
     with tempfile.TemporaryDirectory(prefix="trimq-machines-") as folder, open_namespaces(NAMES) as namespaces:
         os.chdir(folder)
@@ -208,4 +208,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_drill(drill)

@@ -148,6 +148,7 @@ class Machines:
                 listing = ";".join(f"{each}-{peer}" for each, peer in sorted((peers | {node: own.peer}).items()))
                 header = CreateGroupHeader(group=name, node=node, peers=listing)
                 at = (await session.request(address, RequestCode.CREATE_GROUP, header.to_ext())).ext["addr"]
+                await self.wait_for_start(at)  # another process of the node may have it
             await self._join_one(name, node, at, listed, instead_of)
 
     async def refill(self, name: str) -> None:

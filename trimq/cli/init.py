@@ -25,14 +25,16 @@ __all__ = ["init"]
     show_default=True,
     help="Output directory. Must be new or empty.",
 )
-def init(hosts: tuple[str, ...], directory: Path) -> None:
+@click.option("--groups", default=1, show_default=True, help="Replica groups. Each can use one core of every machine.")
+@click.option("--processes", type=int, help="Broker processes on each machine.  [default: one for each group]")
+def init(hosts: tuple[str, ...], directory: Path, groups: int, processes: int | None) -> None:
     """Generate the files for a secure three-machine cluster.
 
     Each HOST is the name or IP address that clients and the other machines use to reach a machine. The cluster
     replicates with Raft, and requires TLS and authentication. Nothing is started, and no machine is contacted.
     """
     try:
-        machines = write_cluster(directory, hosts)
+        machines = write_cluster(directory, hosts, groups, processes)
     except BadRequest as error:
         fail(str(error), 2)
     except OSError as error:

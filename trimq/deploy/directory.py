@@ -99,9 +99,12 @@ class ClusterDirectory:
 
     def _point(self, host: str, hosts: Sequence[str]) -> None:
         """Make a machine's brokers list these machines as their peers and name servers."""
-        peers = ";".join(f"{node}-{address_of(each, PEER_PORT)}" for each in hosts if (node := self.node_of(each)))
         for path in (self.path / host).glob("broker*.conf"):
-            text, settings = _read(path), {"dLegerPeers": peers, "namesrvAddr": ";".join(self.name_servers_of(hosts))}
+            text = _read(path)
+            ports = re.findall(r":([0-9]+)\s*(?:;|#|$)", "".join(_line("dLegerPeers").findall(text)[-1:]))
+            port = int(ports[0]) if ports else PEER_PORT  # each process of a node has its own
+            peers = ";".join(f"{node}-{address_of(each, port)}" for each in hosts if (node := self.node_of(each)))
+            settings = {"dLegerPeers": peers, "namesrvAddr": ";".join(self.name_servers_of(hosts))}
             for key in ("preferredLeaderId", "preferredLeaderIds"):
                 if not {each.strip() for each in _line(key).findall(text)} <= set(map(self.node_of, hosts)):
                     settings[key] = ""  # it must name a peer

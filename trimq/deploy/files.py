@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from importlib.resources import files
 from pathlib import Path
+from string import ascii_lowercase
 from tempfile import TemporaryDirectory
 
 from trimq.deploy.certificates import check_host, is_address, issue
@@ -34,6 +35,9 @@ __all__ = [
 
 NAMESRV_PORT, BROKER_PORT, METRICS_PORT, PEER_PORT = 9876, 10911, 10919, 40911
 HOSTS_MIN, HOSTS_MAX = 3, 7
+GROUPS_MAX = len(ascii_lowercase)
+PORT_STRIDE = 20
+"""The distance between the client ports of a machine's replica groups."""
 ADMIN, BROKERS, MONITORING = "admin", "brokers", "prometheus"
 """The names of the accounts."""
 
@@ -45,6 +49,8 @@ def _new_secret() -> str:
 @dataclass(frozen=True, slots=True)
 class _Cluster:
     hosts: Sequence[str]
+    groups: int
+    processes: int
     admin_secret: str = field(default_factory=_new_secret)
     cluster_key: str = field(default_factory=_new_secret)
     monitoring_secret: str = field(default_factory=_new_secret)
@@ -67,14 +73,21 @@ def bind_address(host: str) -> str:
     return host if is_address(host) else "0.0.0.0"  # noqa: S104
 
 
-def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
+def write_cluster(directory: Path, hosts: Sequence[str], groups: int = 1, processes: int | None = None) -> list[str]:
     """Write the files into a new or empty directory, and return the names of the machines' subdirectories.
 
-    Writes nothing on failure. Raises `BadRequest` for invalid hosts, and `OSError`.
+    Each machine runs every replica group, by default in a process of its own. Writes nothing on failure.
+    Raises `BadRequest` for invalid hosts, and `OSError`.
     """
     if not HOSTS_MIN <= len(hosts) <= HOSTS_MAX:
         raise BadRequest(f"a replicated cluster needs {HOSTS_MIN} to {HOSTS_MAX} hosts, not {len(hosts)}")
-    cluster = _Cluster(checked_hosts(hosts))
+    if not 1 <= groups <= GROUPS_MAX:
+        raise BadRequest(f"a new cluster has 1 to {GROUPS_MAX} replica groups, not {groups}")
+    if processes is not None and not 1 <= processes <= groups:
+        raise BadRequest(
+            f"each of the {processes} processes needs a replica group, and there are {groups}: see --groups"
+        )
+    cluster = _Cluster(checked_hosts(hosts), groups, processes or groups)
     if directory.exists() and any(directory.iterdir()):
         raise FileExistsError(f"{directory} is not empty, so nothing was written: choose another --dir")
     directory.mkdir(0o700, parents=True, exist_ok=True)
@@ -87,7 +100,7 @@ def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
             write_private(
                 work / host,
                 {
-                    "broker.conf": _broker_conf(cluster, number),
+                    **{_broker_file(group): _broker_conf(cluster, number, group) for group in range(groups)},
                     "namesrv.conf": _namesrv_conf(cluster, host),
                     "trimq.service": _template("trimq.service"),
                     "ca.pem": authority,
@@ -164,22 +177,30 @@ kvConfigPath=data/kvConfig.json
 {_server_conf(cluster, host)}"""
 
 
-def _broker_conf(cluster: _Cluster, number: int) -> str:
-    host = cluster.hosts[number]
-    peers = ";".join(f"n{each}-{address}" for each, address in enumerate(cluster.addresses(PEER_PORT)))
+def _broker_file(group: int) -> str:
+    """The names sort in the order of the groups."""
+    return f"broker_{ascii_lowercase[group]}.conf" if group else "broker.conf"
+
+
+def _broker_conf(cluster: _Cluster, number: int, group: int) -> str:
+    host, name, process = cluster.hosts[number], f"broker-{ascii_lowercase[group]}", group % cluster.processes
+    peers = ";".join(f"n{each}-{address}" for each, address in enumerate(cluster.addresses(PEER_PORT + process)))
+    spread = (
+        f"preferredLeaderId=n{group % len(cluster.hosts)}\nnodeProcess={process + 1}\n" if cluster.groups > 1 else ""
+    )
     return f"""\
 # The broker on {host}. Paths are relative to this directory.
-brokerName=broker-a
+brokerName={name}
 namesrvAddr={";".join(cluster.addresses(NAMESRV_PORT))}
-storePathRootDir=data/broker-a
+storePathRootDir=data/{name}
 fileReservedTime=72h
 
 enableDLegerCommitLog=true
 dLegerPeers={peers}
 dLegerSelfId=n{number}
-
+{spread}
 brokerIP1={host}
-listenPort={BROKER_PORT}
+listenPort={BROKER_PORT + PORT_STRIDE * group}
 {_server_conf(cluster, host)}
 authenticationEnabled=true
 peerAuthenticationRequired=true
@@ -190,6 +211,7 @@ initMonitoringUser={json.dumps({"username": MONITORING, "password": cluster.moni
 
 
 def _prometheus_yml(cluster: _Cluster) -> str:
+    ports = [METRICS_PORT + PORT_STRIDE * group for group in range(cluster.groups)]
     return f"""\
 # Paths are relative to this file.
 scrape_configs:
@@ -202,7 +224,7 @@ scrape_configs:
       username: {MONITORING}
       password_file: secret
     static_configs:
-      - targets: {json.dumps(cluster.addresses(METRICS_PORT))}
+      - targets: {json.dumps([address for port in ports for address in cluster.addresses(port)])}
 rule_files: [alerts.yml]
 """
 
