@@ -1,4 +1,4 @@
-"""Records when a replica has started after a crash, so that `trimq doctor` can report one that keeps crashing.
+"""Records when a replica has started after a crash or a failure, so that one that keeps failing is reported.
 
 The file is not synced, and its errors are ignored: it serves only the diagnosis.
 """

@@ -214,7 +214,7 @@ async def open_replica(
                     await nursery.start(joining.run)
                 elif config.peers and not replicator.formed:
                     nursery.start_soon(joining.find_members)
-                await wired.parts.crashes.note_start()
+                nursery.start_soon(wired.parts.crashes.note_start)
                 await wired.start(nursery)
                 metrics_port = 0
                 if config.metrics_port >= 0:
@@ -226,6 +226,8 @@ async def open_replica(
                 front.open(wired)
                 try:
                     yield replica
+                    with trio.move_on_after(DRAIN_S):
+                        await wired.parts.crashes.note_stop()
                 finally:
                     with trio.CancelScope(shield=True):
                         await _leave(replica, registration, server)
@@ -293,8 +295,6 @@ async def _leave(replica: Replica, registration: Registration, server: RemotingS
             log.info("leadership was not transferred", extra={"reason": str(error)})
     await registration.unregister()
     await server.drain()
-    with trio.move_on_after(DRAIN_S):
-        await replica.parts.crashes.note_stop()
 
 
 class Listeners:

@@ -100,6 +100,10 @@ class GroupHost(Protocol):
         """Called on every tick, for periodic checks."""
         ...
 
+    def waiting(self) -> None:
+        """Called at least on every tick while there is no core, because the log is empty or under repair."""
+        ...
+
     def link_changed(self, node: NodeId, *, up: bool) -> None: ...
 
     def app_frame(self, node: NodeId, fields: Sequence[Any], body: memoryview) -> None:
@@ -399,6 +403,8 @@ class RaftGroup:
             await self._wake.wait()
             if self._failure is not None:
                 raise self._failure
+            if self.core is None:
+                self._host.waiting()
             if self.core is not None and (self._held or self.storage.damage is not None):
                 await self._stop_core()
             elif self._held and not self._repairing:

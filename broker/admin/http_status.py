@@ -262,6 +262,9 @@ def _of_replica(parts: Parts) -> list[Family]:
     written, synced = parts.store.log.last.end, parts.store.log.durable.end
     return [
         Family("trimq_build_info", "gauge", "Always 1; labelled with the version.", [({"version": parts.version}, 1)]),
+        gauge(
+            "trimq_recent_crashes", "Starts after a crash or failure in the last 15 minutes.", parts.crashes.recent()
+        ),
         gauge("trimq_term", "Current term, which increases with each election.", status.term),
         gauge("trimq_leader", "1 if this replica is the ready leader.", int(status.ready)),
         gauge("trimq_log_last_index", "Index of the last entry in this replica's log.", status.last),

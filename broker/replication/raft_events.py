@@ -347,6 +347,9 @@ class GroupTurns:
 
     # damage and installation
 
+    def waiting(self) -> None:
+        self._forwarder.tick(trio.current_time())
+
     def core_stopped(self) -> None:
         self._stop_leading(NO_LEADER)
         self.role_state.hint = NO_LEADER

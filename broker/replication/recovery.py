@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -38,6 +38,7 @@ from trimq.message.record import AHEAD_MS, unpack_record
 __all__ = ["Survivor", "UnusedRecovery", "open_survivor", "unused_recovery"]
 
 FORMER_PATH: Final = "former-members"
+TIME_PATH: Final = "recovered"
 TERM_STEP: Final = 1 << 24
 """No group reaches this term by elections. A recovery advances by as much if the clock is behind the log."""
 TERM_MAX: Final = (1 << 39) - (1 << 32)
@@ -66,6 +67,7 @@ class UnusedRecovery:
     used_term: int
     """The term of its last entry from before the recovery."""
     term: int
+    time_ms: int
 
     def has_missed(self, recovered: int) -> bool:
         """Return whether the recovery in that term is another store's, and began after this one was last used."""
@@ -73,11 +75,11 @@ class UnusedRecovery:
 
     def check_recent(self, wall_ms: int) -> None:
         """Raise `StoreRefused` if the group has had time to continue without this store."""
-        if self.term < recovery_term(wall_ms - START_WITHIN_MS, 0, 0):
+        if abs(wall_ms - self.time_ms) > START_WITHIN_MS:
             raise StoreRefused(
-                "by the clock, it was recovered over an hour ago and never started, so its replica group may have "
-                "continued without it. If it has, move this store away. If the others are still stopped or lost, run "
-                "trimq broker recover again, and start this node within an hour"
+                "it has never started since its recovery, which is over an hour from now by this clock, so its replica "
+                "group may have continued without it. If it has, move this store away. If the others are still stopped "
+                "or lost, run trimq broker recover again, and start this node within an hour"
             )
 
 
@@ -93,7 +95,10 @@ async def unused_recovery(log: CommitLog, fs: FileSystem) -> UnusedRecovery | No
         former = (await read_whole(fs, FORMER_PATH)).decode(errors="replace").split()
     except FileNotFoundError:  # it has copied that entry, or never had other members
         return None
-    return UnusedRecovery(log.lineage, former, used.term, log.last.term)
+    time_ms = 0
+    with suppress(FileNotFoundError, ValueError):
+        time_ms = int(await read_whole(fs, TIME_PATH))
+    return UnusedRecovery(log.lineage, former, used.term, log.last.term, time_ms)
 
 
 async def _is_recovery(log: CommitLog, index: int) -> bool:
@@ -128,8 +133,6 @@ class Survivor:
             return "fenced: the group has continued without this store, which lacks its later messages"
         if self.membership.recovered == self.log.last.term > 0:
             return "recovered, and never started since: its term does not mean that it is recent"
-        if self.membership.member(self.config.node_id) is None:
-            return "removed: it had left the group, and lacks whatever was stored since"
         if self.log.suspect or self._hard.state.suspect:
             return "suspect: it may lack entries that it had acknowledged"
         return "intact"
@@ -147,6 +150,7 @@ class Survivor:
 
         if self.others:
             await write_whole(self._fs, FORMER_PATH, [f"{each.client_address}\n".encode() for each in self.others])
+        await write_whole(self._fs, TIME_PATH, [b"%d\n" % self._clock.wall_ms()])
         self._hard.peers = {}
         await self._hard.save(state)
         entries = self._storage.maker.membership(EntryId(last.index, last.term, last.crc, last.end), term, 0, alone)

@@ -262,7 +262,7 @@ class RaftReplicator:
     @property
     def serves_reads(self) -> bool:
         if self._turns.plain:
-            return self._turns.serves
+            return self._turns.serves and not self.gone  # it would never hear of a revoked account
         core = self._core
         if core is None:
             return self._turns.had_core and not self._turns.rewinding.begun

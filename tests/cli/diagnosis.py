@@ -594,7 +594,36 @@ async def _(p):
     await trio.sleep(300)  # the alert looks back that far
 
 
-@fault("leaders keep crashing", "keeps losing its leader: .* 4 times", {"TrimqLeadersChange"}, minutes=1)
+CRASHES = {"TrimqLeadersChange", "TrimqCrashLoop"}
+
+
+@fault("a disk fails now and then", "keep crashing.*10.0.0.2", {"TrimqCrashLoop"}, minutes=1)
+async def _(p):
+    for _ in range(4):
+        p.disk(1).fail("sync", times=1)
+        await p.site.succeed("send T x")
+        await trio.sleep(20)
+    yield
+    p.advises("disk errors")
+    await trio.sleep(900)
+
+
+@fault("every group is read-only", "no replica group accepts sends", set())
+async def _(p):
+    async def restart(permission: int) -> None:
+        p.site.a.changes["permission"] = permission
+        await p.site.lose_group()
+        for node in p.nodes:
+            await node.start()
+
+    await restart(4)
+    yield
+    p.advises("brokerPermission=6")
+    await trio.sleep(960)  # so that the two restarts are not four failures
+    await restart(6)
+
+
+@fault("leaders keep crashing", "keeps losing its leader: .* 4 times", CRASHES, minutes=1)
 async def _(p):
     for _ in range(4):
         await p.nodes[0].kill()
@@ -606,7 +635,7 @@ async def _(p):
     await trio.sleep(900)
 
 
-@fault("each leader crashes in turn", "brokers of broker-a keep crashing", {"TrimqLeadersChange"}, minutes=1)
+@fault("each leader crashes in turn", "brokers of broker-a keep crashing", CRASHES, minutes=1)
 async def _(p):
     for _ in range(4):
         leader = await p.site.a.ready()

@@ -29,6 +29,9 @@ from trimq.admin.session import Session
 from trimq.deploy.directory import ClusterDirectory
 from trimq.deploy.files import metrics_address
 from trimq.errors import NoRoute
+from trimq.remoting.client import open_remoting_client
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
 
 pytestmark = [pytest.mark.trio, pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")]
 SERVERS = tuple(f"{node_ip(number)}:9876" for number in range(3))
@@ -383,6 +386,39 @@ async def test_a_follower_with_outdated_accounts_keeps_no_service_away(monkeypat
             ):
                 await (await anext(jobs)).ack()
         site.world.network.heal()
+
+
+async def test_an_empty_or_removed_replica_neither_keeps_requests_nor_serves_reads(
+    monkeypatch, autojump_clock, tmp_path
+):
+    async def ask(code, body=b"", **ext):
+        async with open_remoting_client(site.world.at(OPERATOR)) as client:
+            with trio.fail_after(15):
+                return (await client.invoke("10.0.0.3:10911", Command(code=code, ext=ext, body=body))).code
+
+    pull = {
+        "consumerGroup": "g",
+        "topic": "own",
+        "queueId": "0",
+        "queueOffset": "0",
+        "maxMsgNums": "1",
+        "sysFlag": "4",
+    }
+    pull |= {"commitOffset": "0", "suspendTimeoutMillis": "0", "subscription": "*", "subVersion": "0"}
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("topic create own --broker broker-a")
+        await trio.sleep(1)
+        assert await ask(RequestCode.PULL_MESSAGE, **pull) in (ResponseCode.SUCCESS, ResponseCode.PULL_NOT_FOUND)
+        await site.succeed("broker remove-replica broker-a n2 --maintenance --yes")
+        await trio.sleep(10)
+        assert await ask(RequestCode.PULL_MESSAGE, **pull) == ResponseCode.SERVICE_NOT_AVAILABLE
+        assert "broker-a is left out" in await site.succeed("machine replace n2")
+        await site.a.nodes[2].kill()
+        site.a.nodes[2].wipe()
+        await site.a.nodes[2].start()
+        assert await ask(RequestCode.DELETE_TOPIC_IN_BROKER, topic="own") == ResponseCode.SERVICE_NOT_AVAILABLE
+        await trio.sleep(10)
+        await site.succeed("machine replace n2")
 
 
 async def test_retention_runs_although_the_brokers_cannot_compare_clocks(monkeypatch, autojump_clock, tmp_path, caplog):

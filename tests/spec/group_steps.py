@@ -57,7 +57,7 @@ class Clone(OnGroup):
             await stage.leave(self.group)
         await stage.feed(sub)
         clone = stage.model.clone(sub, self.to)
-        await stage.run("group", "clone", self.group, self.to, "-t", sub.source, "--yes")
+        await stage.run("admin", "cloneGroupOffset", "-s", self.group, "-d", self.to, "-t", sub.source)
         await stage.rejoin(clone)
         stage.model.reached["clones"] += 1
 

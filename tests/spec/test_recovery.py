@@ -163,6 +163,19 @@ async def test_nor_is_a_group_that_has_continued_for_hours_and_is_down(sim):
 
 
 @in_cluster
+async def test_a_recovery_under_a_clock_that_was_ahead_must_be_repeated(sim):
+    survivor = sim.nodes[0]
+    await kill_all(sim)
+    survivor.clock.jump_ms = 86_400_000
+    for is_repeated in False, True:
+        await recover(survivor)
+        survivor.clock.jump_ms = 0
+        await survivor.start()
+        await trio.sleep(10)
+        assert survivor.up == is_repeated
+
+
+@in_cluster
 async def test_an_unrelated_log_does_not_fence_a_recovered_store(sim):
     survivor = sim.nodes[2]
     await kill_all(sim)

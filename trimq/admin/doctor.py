@@ -108,6 +108,8 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
             found += await _checked(
                 group.name, _of_write_permission(session, name_servers, group.name, group.addresses[0])
             )
+        if len(trimq_groups) == len(groups) and not info.missing:
+            found += await _checked("write permissions", _of_read_only(session, leaders))
         for cluster in sorted({group.cluster for group in trimq_groups}):
             members = {group.name: group.addresses[0] for group in trimq_groups if group.cluster == cluster}
             found += await _checked("rights", _of_grants(session, members))
@@ -190,14 +192,29 @@ async def _of_write_permission(session: Session, name_servers: Sequence[str], gr
     routes = await in_parallel(name_servers, partial(session.route, group))
     if all(route is None or any(each.perm & PERM_WRITE for each in route.queueDatas) for route in routes):
         return []
-    response = await session.request(leader, RequestCode.GET_TOPIC_CONFIG, {"topic": group})
-    if not TopicConfig.from_json(response.body).perm & PERM_WRITE:  # it is drained
-        return []
-    config = read_config((await session.request(leader, RequestCode.GET_BROKER_CONFIG)).body)
-    if not int(config.get("brokerPermission", PERM_WRITE)) & PERM_WRITE:  # it is about to be removed
+    if await _why_read_only(session, group, leader):  # it is about to be removed
         return []
     seen = "a name server lists all its topics as read-only"
     return [Finding(f"{group} gets no sends", seen, f"trimq admin addWritePerm -b {group}")]
+
+
+async def _of_read_only(session: Session, leaders: Mapping[str, str]) -> list[Finding]:
+    """Check that some replica group accepts sends. Producers do not even try the others, so no broker refuses any."""
+    reasons = []
+    for group, leader in leaders.items():
+        if not (reason := await _why_read_only(session, group, leader)):
+            return []
+        reasons.append(f"{group}: {reason}")
+    advice = "restart one with brokerPermission=6, or add one with trimq broker create"
+    return [Finding("no replica group accepts sends", "; ".join(reasons), advice)]
+
+
+async def _why_read_only(session: Session, group: str, leader: str) -> str:
+    config = read_config((await session.request(leader, RequestCode.GET_BROKER_CONFIG)).body)
+    if not int(permission := config.get("brokerPermission", PERM_WRITE)) & PERM_WRITE:
+        return f"brokerPermission={permission}"
+    response = await session.request_optional(leader, RequestCode.GET_TOPIC_CONFIG, {"topic": group})
+    return "" if response is None or TopicConfig.from_json(response.body).perm & PERM_WRITE else "drained"
 
 
 async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Mapping[str, str]) -> list[Finding]:

@@ -186,7 +186,8 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
     if emptied:
         causes.append(f"{len(emptied)} of {total} stores lost: {', '.join(emptied)}")
     empty = [node for node, replica in (group.replicas or {}).items() if replica.is_empty]
-    intact = [node for node in group.voters if node not in (*silent, *empty)]
+    surviving = [node for node in group.replicas or () if node not in (*silent, *empty)]
+    intact = [node for node in group.voters if node in surviving] or sorted(surviving)  # a learner can be recovered too
     if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
         ends = {node: (each.lastTerm, each.last) for node, each in (group.replicas or {}).items() if node in intact}
         best = [node for node in intact if ends[node] == max(ends.values())]

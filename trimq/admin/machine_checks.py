@@ -236,11 +236,11 @@ def _of_crashes(machines: Sequence[Machine]) -> Iterator[Finding]:
         if count := int(machine.figures.get("recentCrashes", 0)):
             by_group.setdefault(machine.group, Counter())[machine.host] += count
     for group, counts in by_group.items():
-        if sum(counts.values()) > FAILOVERS_MAX:
+        if sum(counts.values()) > FAILOVERS_MAX and max(counts.values()) > 1:  # otherwise it was one outage
             yield Finding(
                 f"the brokers of {group} keep crashing",
-                f"they have started {sum(counts.values())} times after a crash in 15 minutes, on {', '.join(counts)}",
-                "see their logs, and the system's for a shortage of memory",
+                f"they have crashed or failed {sum(counts.values())} times in 15 minutes, on {', '.join(counts)}",
+                "see their logs, and the system's for disk errors or a shortage of memory",
             )
 
 

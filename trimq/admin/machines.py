@@ -172,7 +172,8 @@ class Machines:
         addresses = [*filter(None, places.values())]
         address = await self.wait_for_start(*sorted(addresses, key=_port_of))
         await self.join(address, list(places))
-        for group in sorted(groups_on_all(others).difference(places)) if machine is None else ():
+        others = [each for each in others if machine is None or (each.node, each.host) != (machine.node, machine.host)]
+        for group in sorted(groups_on_all(others).difference(places)) if others else ():
             self._report(f"{group} is left out: to join it too, run trimq machine add {address.rpartition(':')[0]}")
 
     async def _waiting(self, *names: str) -> dict[str, str]:

@@ -84,6 +84,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} had {{ $value }} elections in 15 minutes: check for stalls and network faults."
+      - alert: TrimqCrashLoop
+        expr: >-
+          sum by (cluster, node_id) (trimq_recent_crashes) > 3
+          and max by (cluster, node_id) (trimq_recent_crashes) > 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The replicas of {{ $labels.node_id }} have failed {{ $value }} times in 15 minutes: see their logs."
       - alert: TrimqSlowDisk
         expr: >-
           histogram_quantile(0.99,
