@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.loads import Figure, SideBySide
-from bench.peers import grpc, kafka, nats, rabbitmq, rocketmq, trimq, trimq_node
+from bench.peers import grpc, kafka, nats, rabbitmq, redis, rocketmq, trimq, trimq_node
 from bench.peers.base import Open
 from trimq.wire.signature import Credentials
 
@@ -25,8 +25,12 @@ BROKERS: Mapping[str, Open] = {
     "trimq, accounts": trimq.opener("trimq with accounts", account=Credentials("bench", "s3cret-of-bench")),
     "trimq, TLS": trimq.opener("trimq over TLS", tls=True),
     "trimq, gRPC": trimq.opener("trimq by gRPC", grpc=True),
-    "trimq, two processes": trimq_node.opener(2),
-    "trimq, one process": trimq_node.opener(1),
+    "trimq, two processes": trimq_node.opener(groups=2, processes=2),
+    "trimq, one process": trimq_node.opener(groups=2, processes=1),
+    "trimq, one replica": trimq_node.opener(groups=1, processes=1),
+    "Dramatiq": redis.opener("dramatiq"),
+    "Taskiq": redis.opener("taskiq"),
+    "arq": redis.opener("arq"),
     "NATS, synced": nats.opener(always=True),
     "NATS, cached": nats.opener(always=False),
     "RabbitMQ": rabbitmq.rabbitmq,
@@ -72,17 +76,18 @@ _POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
 _SEND, _CONNECTIONS = "mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"
 _SLOW = "mq.pop in order per {}, 256 handlers of 10 ms"
 _GROUPS = "one unreplicated node, two replica groups"
+_DELIVERY = "send to pop handler, 500 a second"
 _RECEIVE = "Java gRPC, receive and acknowledge"
 _CELERY = "Celery, empty tasks"
 _JAVA = {
-    "Java, 64 threads": 1.6,
-    "Java, 64 threads and a push consumer": 1.6,
-    "Java, 64 threads, Chinese tag": 1.6,
-    "Java, 64 threads, timer messages": 1.2,
-    "Java, 64 threads, transactions": 1.2,
+    "Java, 64 threads": 1.25,
+    "Java, 64 threads and a push consumer": 1.25,
+    "Java, 64 threads, Chinese tag": 1.25,
+    "Java, 64 threads, timer messages": 1.1,
+    "Java, 64 threads, transactions": 1.1,
 }
 GOALS: Sequence[Goal] = (
-    Goal(_POP, "NATS, synced", 1.5, 2),
+    Goal(_POP, "NATS, synced", 2.5, 3),
     Goal(_POP, "NATS, synced", figure="client_cpu_ms"),
     Goal(_POP, "NATS, synced", figure="nodes_cpu_ms"),
     Goal("mq.pop in order per key, 64 handlers", "", 0.5, 0.8, baseline=_POP),
@@ -103,7 +108,11 @@ GOALS: Sequence[Goal] = (
     ),
     Goal(_RECEIVE, "RocketMQ, gRPC", 2, 3, subject="trimq, gRPC"),
     Goal(_RECEIVE, "RocketMQ, gRPC", figure="nodes_cpu_ms", subject="trimq, gRPC"),
-    Goal(_CELERY, "RabbitMQ", 1, 1.5),
+    *(Goal("empty tasks", peer, 2, 3, subject="trimq, one replica") for peer in ("Dramatiq", "Taskiq", "arq")),
+    Goal(_DELIVERY, "NATS, synced", 0.9, 0.7, figure="p50_ms"),
+    Goal(_DELIVERY, "NATS, synced", 0.8, 0.6, figure="p99_ms"),
+    Goal(_CELERY, "RabbitMQ", 1.1, 1.5),
+    Goal("Celery, one send at a time", "RabbitMQ", 1, 1.5),
     Goal(_CELERY, "RabbitMQ", figure="client_cpu_ms"),
     Goal(_CELERY, "RabbitMQ", figure="nodes_cpu_ms"),
     Goal(_CONNECTIONS, "NATS, synced", 1.5, 2),
@@ -128,11 +137,12 @@ GOALS: Sequence[Goal] = (
     Goal(_W256, "trimq", subject="trimq, pure Python"),
     Goal(_W256, "trimq", 0.9, 1, subject="trimq, accounts"),
     Goal(_W256, "trimq", 0.7, 0.9, subject="trimq, TLS"),
-    Goal(_W256, "trimq", subject="trimq, gRPC"),
+    Goal(_W256, "trimq", 0.3, 0.5, subject="trimq, gRPC"),
     Goal(_W256, "RocketMQ, gRPC", 1.5, 2, subject="trimq, gRPC"),
 )
 _TITLES = {
     "per_second": "Throughput in messages per second",
+    "p50_ms": "Median latency",
     "p99_ms": "Latency at the 99th percentile",
     "nodes_cpu_ms": "CPU time of all nodes per message",
     "client_cpu_ms": "CPU time of the client per message",

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from bench import celery_tasks, consume, java_client
+from bench import consume, delivery, java_client, tasks
 from bench.peers.base import Open, Peer, Unavailable, fill_backlog
 from bench.thin import Refused, drive, drive_connections
 from trimq.errors import TrimqError
@@ -35,8 +35,8 @@ _TRIES = 2
 class Load:
     """One workload.
 
-    The kinds `library`, `pop` and `subscribe` use each broker's own Python client, `java` and `receive` use Apache's
-    clients, and `celery` uses Celery. The other kinds use the thin client.
+    The kinds `library`, `delivery`, `pop` and `subscribe` use each broker's own Python client, `java` and `receive` use
+    Apache's clients, and `celery` and `tasks` use task libraries. The other kinds use the thin client.
     """
 
     kind: str = "send"
@@ -73,7 +73,10 @@ LOADS: Mapping[str, Load] = {
     "Java, 64 threads, timer messages": Load(kind="java", window=64, variant="timer"),
     "Java, 64 threads, transactions": Load(kind="java", window=64, variant="transaction"),
     "Java gRPC, receive and acknowledge": Load(kind="receive", window=8),
-    "Celery, empty tasks": Load(kind="celery"),
+    "Celery, empty tasks": Load(kind="celery", window=8),
+    "Celery, one send at a time": Load(kind="celery", window=1),
+    "empty tasks": Load(kind="tasks", window=64),
+    "send to pop handler, 500 a second": Load(kind="delivery", rate=500),
     "1 KiB, 200 connections, one in flight each": Load(kind="connections", window=200),
     "1 KiB, 256 in flight": Load(),
     "one unreplicated node, two replica groups": Load(kind="groups"),
@@ -115,11 +118,17 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
         before = _cpu_s(peer)
         found = _run_client(arguments, seconds)
         spent = _cpu_s(peer)
-    elif load.kind == "celery":
-        if peer.celery is None:
-            peer.celery = peer.clients.enter_context(celery_tasks.open_worker(peer.celery_url()))
+    elif load.kind == "delivery":
+        words = ["bench.delivery", *peer.live(delivery.TOPIC), "--seconds", seconds, "--rate", load.rate]
         before = _cpu_s(peer)
-        found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client([*peer.celery, seconds], seconds)
+        found = _run_client(words, seconds)
+        spent = _cpu_s(peer)
+    elif load.kind in ("celery", "tasks"):
+        if peer.worker is None:
+            library = ("celery", peer.celery_url()) if load.kind == "celery" else peer.tasks()
+            peer.worker = peer.clients.enter_context(tasks.open_worker(*library))
+        before = _cpu_s(peer)
+        found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client([*peer.worker, load.window, seconds], seconds)
         spent = _cpu_s(peer)
     elif load.kind == "java":
         namesrv = peer.namesrv(load.topic)

@@ -9,12 +9,12 @@
 #   bench/run.sh --churn 60             memory while clients, topics and groups come and go for 60 minutes
 #   bench/run.sh --compare main .       two commits (`.`: the working tree) or two settings key=value
 #
-# RabbitMQ comes from the system's packages (apt install rabbitmq-server). Kafka and RocketMQ need java and mvn.
+# RabbitMQ and Redis come from the system's packages (rabbitmq-server, redis-server). Kafka and RocketMQ need java and mvn.
 set -eu
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup-venv.sh
 setup_venv dev
-.venv/bin/python -c 'import psutil, nats, confluent_kafka, celery' 2>/dev/null ||
+.venv/bin/python -c 'import psutil, nats, confluent_kafka, celery, dramatiq, taskiq_redis, arq' 2>/dev/null ||
   .venv/bin/python -m pip install -qq --disable-pip-version-check --editable '.[bench]' ||
   echo "Some brokers' clients could not be installed. Their rows will be reported as not measured." >&2
 case " $* " in

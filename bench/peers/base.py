@@ -45,8 +45,8 @@ class Peer(ABC):
     """The Java client, started by the first load that needs it."""
     unconsumed = 0
     """Messages that the last `receive` run left in the backlog."""
-    celery: Sequence[object] | None = None
-    """The command that sends to the Celery worker, which is started by the first load that needs it."""
+    worker: Sequence[object] | None = None
+    """The command that sends to the worker of a task library, which is started by the first load that needs it."""
 
     @cached_property
     def clients(self) -> ExitStack:
@@ -76,6 +76,14 @@ class Peer(ABC):
     def celery_url(self) -> str:
         """Return Celery's `broker_url`."""
         raise Unavailable("not measured with Celery")
+
+    def tasks(self) -> tuple[str, str]:
+        """Return its own task library, from `bench.task_libraries`, and the address for that."""
+        raise Unavailable("it has no task library")
+
+    def live(self, topic: str) -> Sequence[str]:
+        """Ensure that `topic` exists, and return the arguments for `bench.delivery`: client and address."""
+        raise Unavailable("not measured with its library")
 
     def namesrv(self, topic: str) -> str:
         """Ensure that `topic` exists with `QUEUES` queues, and return the name server's address."""

@@ -190,6 +190,10 @@ class Nats(Peer):
         host, port = self._leader("bench")
         return ["nats", f"nats://{host}:{port}"]
 
+    def live(self, topic: str) -> Sequence[str]:
+        until(f"the stream {topic}", partial(self.create, topic), self.running)
+        return ["nats", f"nats://127.0.0.1:{self._leader(topic)[1]}"]
+
     def backlog(self, mode: str = "pop") -> Sequence[str]:
         """Create a consumer, with three replicas like its stream, and connect to its leader."""
         if not self._groups:

@@ -93,6 +93,9 @@ class Trimq(Peer):
             self._topics.add(topic)
         return self.cluster.namesrv_address
 
+    def live(self, topic: str) -> Sequence[str]:
+        return ["trimq", self.namesrv(topic)]
+
     def backlog(self, mode: str = "pop") -> Sequence[str]:
         if MODES[mode] not in self._topics:
             client, address = self.library()

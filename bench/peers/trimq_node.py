@@ -1,4 +1,4 @@
-"""One unreplicated `trimq node` with two replica groups, in one process or in two."""
+"""One unreplicated `trimq node` with one or two replica groups."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ _COMMON = "bindAddress=127.0.0.1\nwebSocketEnable=false\n"
 
 
 class _Node(Peer):
-    def __init__(self, running: Processes, ports: Sequence[int]) -> None:
+    def __init__(self, running: Processes, namesrv: int, ports: Sequence[int]) -> None:
+        self._namesrv = namesrv
         self._running = running
         self._ports = ports
 
@@ -28,14 +29,17 @@ class _Node(Peer):
         node = psutil.Process(self._running.pids()["node"])
         return {str(each.pid): each.pid for each in (node, *node.children())}
 
+    def tasks(self) -> tuple[str, str]:
+        return "trimq", f"127.0.0.1:{self._namesrv}"
+
     def group_sends(self, body_bytes: int) -> Sequence[tuple[Address, Dialect]]:
         return [(("127.0.0.1", port), Sends("bench", body_bytes)) for port in self._ports]
 
 
-def opener(processes: int) -> Open:
+def opener(*, groups: int, processes: int) -> Open:
     @contextmanager
     def opened(directory: Path) -> Iterator[Peer]:
-        namesrv, *ports = free_ports(3)
+        namesrv, *ports = free_ports(1 + groups)
         directory.mkdir()
         (directory / "namesrv.conf").write_text(f"{_COMMON}listenPort={namesrv}\nkvConfigPath=kv.json\n")
         for number, port in enumerate(ports):
@@ -50,7 +54,7 @@ def opener(processes: int) -> Open:
             until("the node", lambda: "is ready" in (directory / "node.log").read_text(), running)
             with trimq.blocking.connect(f"127.0.0.1:{namesrv}") as mq:
                 mq.admin.create_topic("bench", queues=1)
-            yield _Node(running, ports)
+            yield _Node(running, namesrv, ports)
         finally:
             running.stop()
 

@@ -406,12 +406,13 @@ async def test_an_empty_or_removed_replica_neither_keeps_requests_nor_serves_rea
     }
     pull |= {"commitOffset": "0", "suspendTimeoutMillis": "0", "subscription": "*", "subVersion": "0"}
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
-        await site.succeed("topic create own --broker broker-a")
+        await site.succeed("topic create own -q 1 --broker broker-a")
+        await site.succeed("send own x")
         await trio.sleep(1)
-        assert await ask(RequestCode.PULL_MESSAGE, **pull) in (ResponseCode.SUCCESS, ResponseCode.PULL_NOT_FOUND)
+        assert await ask(RequestCode.PULL_MESSAGE, **pull) == ResponseCode.SUCCESS
         await site.succeed("broker remove-replica broker-a n2 --maintenance --yes")
         await trio.sleep(10)
-        assert await ask(RequestCode.PULL_MESSAGE, **pull) == ResponseCode.SERVICE_NOT_AVAILABLE
+        assert await ask(RequestCode.PULL_MESSAGE, **pull) == ResponseCode.PULL_RETRY_IMMEDIATELY
         assert "broker-a is left out" in await site.succeed("machine replace n2")
         await site.a.nodes[2].kill()
         site.a.nodes[2].wipe()
