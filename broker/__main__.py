@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import ipaddress
+import json
 import logging
 import os
 import random
@@ -16,7 +17,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -42,7 +43,7 @@ from trimq.version import full_version
 log = logging.getLogger("broker")
 
 
-def _arguments(argv: Sequence[str]) -> argparse.Namespace:
+def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="trimq-broker", description="Run a trimq broker.")
     parser.add_argument(
         "-c", "--config", type=Path, metavar="FILE", action="append", required=True, dest="files",
@@ -52,7 +53,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--log-level", default="INFO", choices=["DEBUG", "INFO", "WARNING", "ERROR"])
     parser.add_argument("--version", action="version", version=f"trimq {full_version()}")
     parser.add_argument("--seed", help=argparse.SUPPRESS)
-    parser.add_argument("--process", type=int, help=argparse.SUPPRESS)  # for `broker.processes`
+    parser.add_argument("--beside", type=json.loads, help=argparse.SUPPRESS)  # for `broker.processes`
     return parser.parse_args(argv)
 
 
@@ -104,7 +105,7 @@ def _load(arguments: argparse.Namespace) -> list[Loaded]:
             config = replace(config, namesrv=address_list().parse("--namesrv", arguments.namesrv))
         if not config.broker_ip and config.listens_everywhere:
             config = replace(config, broker_ip=_own_address(config.namesrv))
-        for notice in one.notices if arguments.process is None else ():
+        for notice in one.notices if arguments.beside is None else ():
             log.warning("configuration: %s", notice, extra={"file": str(path)})
         loaded.append(replace(one, config=config))
     return loaded
@@ -130,10 +131,9 @@ def system_env(seed: str | None = None, replicas: int = 1) -> Env:
     )
 
 
-async def _run(loaded: Sequence[Loaded], argv: Sequence[str], surround: Surround) -> None:
+async def _run(loaded: Sequence[Loaded], arguments: argparse.Namespace, surround: Surround) -> None:
     """Serve until SIGTERM or SIGINT. The signal receiver is opened first, so an early signal is not lost."""
-    arguments, every = _arguments(argv), [one.config for one in loaded]
-    configs = [config for config in every if arguments.process in (None, config.node_process)]
+    configs = [one.config for one in loaded]
     plain = system_env(arguments.seed, len(configs))
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with surround(plain) as env, trio.open_nursery() as nursery:
@@ -144,14 +144,29 @@ async def _run(loaded: Sequence[Loaded], argv: Sequence[str], surround: Surround
                     nursery.cancel_scope.cancel()
 
             nursery.start_soon(stop_on_signal)
-            if len(numbers := {config.node_process for config in configs}) > 1:
+            if arguments.beside is None and len({config.node_process for config in configs}) > 1:
                 check_configs(configs)
-                await run_processes(argv, numbers, partial(_print_ready, configs[0]))
+                await run_processes(_process_arguments(arguments, configs), partial(_print_ready, configs[0]))
             else:
-                await _serve(configs, [config for config in every if config not in configs], env)
+                await _serve(configs, arguments.beside, env)
 
 
-async def _serve(configs: Sequence[BrokerConfig], beside: Sequence[BrokerConfig], env: Env) -> None:
+def _process_arguments(arguments: argparse.Namespace, configs: Sequence[BrokerConfig]) -> dict[int, list[str]]:
+    """Return each process's arguments. It reads only its own files, so the others cannot keep it from restarting."""
+    given = {"log-level": arguments.log_level, "namesrv": arguments.namesrv, "seed": arguments.seed}
+    found: dict[int, list[str]] = {}
+    for path, config in zip(arguments.files, configs, strict=True):
+        if config.node_process not in found:
+            beside = {
+                each.broker_name: each.listen_port for each in configs if each.node_process != config.node_process
+            }
+            options = {**given, "beside": json.dumps(beside)}
+            found[config.node_process] = [f"--{name}={value}" for name, value in options.items() if value is not None]
+        found[config.node_process].append(f"--config={path}")
+    return found
+
+
+async def _serve(configs: Sequence[BrokerConfig], beside: Mapping[str, int] | None, env: Env) -> None:
     # Freeze the modules now, while no peer waits for this node. The stores' objects are frozen below.
     quiet_collector()
     async with open_broker(configs, env, beside) as broker:
@@ -215,19 +230,19 @@ def _on_loopback(config: BrokerConfig) -> bool:
 
 def main(argv: Sequence[str] | None = None, *, surround: Surround = nullcontext) -> None:
     """Run the `trimq-broker` console script."""
-    arguments = _arguments(argv := sys.argv[1:] if argv is None else argv)
+    arguments = _arguments(argv)
     setup(arguments.log_level)
-    if arguments.process is not None:
+    if arguments.beside is not None:
         die_with_parent()
     try:
         loaded = _load(arguments)
     except ConfigError as error:
         sys.exit(f"broker: {error}")
-    if arguments.process is None:
+    if arguments.beside is None:
         warn_if_not_compiled()
     why = ""
     try:
-        trio.run(_run, loaded, argv, surround)
+        trio.run(_run, loaded, arguments, surround)
     except* StartError as group:
         why = str(first_cause(group))
     if why:  # Exit outside the handler: early Python 3.11 releases wrap an exception raised in `except*` in a group.

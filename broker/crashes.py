@@ -26,6 +26,7 @@ class Crashes:
         self._fs = fs
         self._clock = clock
         self._times: list[int] = []
+        self._started = trio.Event()
 
     def recent(self) -> int:
         return sum(0 <= self._clock.wall_ms() - time_ms < RECENT_MS for time_ms in self._times)
@@ -35,8 +36,10 @@ class Crashes:
             state, *times = (await read_whole(self._fs, PATH)).split()
             self._times = [*map(int, times), *([self._clock.wall_ms()] if state == RUNNING else [])][-KEPT:]
         await self._write(RUNNING)
+        self._started.set()
 
     async def note_stop(self) -> None:
+        await self._started.wait()
         await self._write(STOPPED)
 
     async def _write(self, state: bytes) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
@@ -109,7 +109,7 @@ class DynamicGroups:
         self,
         broker: Broker,
         configs: Sequence[BrokerConfig],
-        beside: Sequence[BrokerConfig],
+        beside: Mapping[str, int],
         node: RaftNode,
         env: Env,
         nursery: trio.Nursery,
@@ -118,8 +118,8 @@ class DynamicGroups:
         self.hosted: list[ClusterAccounts] = []
         self._base = configs[0]
         self._configured = {config.broker_name for config in configs}
-        self._beside = {config.broker_name: config.listen_port for config in beside}
-        self._ports = {config.listen_port for config in (*configs, *beside)}
+        self._beside = beside
+        self._ports = {*(config.listen_port for config in configs), *beside.values()}
         self._node = node
         self._env = env
         self._nursery = nursery
@@ -214,10 +214,12 @@ class DynamicGroups:
         Returns False if a `-c` file configures the group, so that the next start reopens it. Raises `Refused`.
         """
         if header.group == self._base.broker_name:
+            hosted = ", ".join(each.group for each in await load_added(self._first_store()) if each.peers)
+            then = f"its store also records {hosted}, so remove those first" if hosted else "stop the process instead"
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
                 f"cannot remove {header.group}, the first replica group of this process, which supplies its "
-                "settings: stop the process instead, or in a node, remove its file and restart",
+                f"settings: {then}",
             )
         async with self._one_at_a_time:
             fs = self._first_store()

@@ -9,7 +9,7 @@ failures.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -44,9 +44,11 @@ def _tick_ms(config: BrokerConfig, *, grouped: bool) -> int:
 
 @asynccontextmanager
 async def open_broker(
-    configs: Sequence[BrokerConfig], env: Env, beside: Sequence[BrokerConfig] = ()
+    configs: Sequence[BrokerConfig], env: Env, beside: Mapping[str, int] | None = None
 ) -> AsyncIterator[Broker]:
-    """Run the replicas of `configs` for the duration of the block. Other processes of the node run those `beside`.
+    """Run the replicas of `configs` for the duration of the block.
+
+    `beside` has the client port of each replica group that another process of the node runs.
 
     The block is entered once all stores are recovered and all listeners are bound; an election may still be in
     progress. Leaving it shuts down gracefully: each replica transfers leadership, completes in-flight requests, flushes
@@ -64,7 +66,7 @@ async def open_broker(
             # This nursery waits for the replicas. Each is shielded and has its own shutdown deadlines.
             async with trio.open_nursery() as supervised:
                 try:
-                    hosting = DynamicGroups(broker, configs, beside, node, env, supervised)
+                    hosting = DynamicGroups(broker, configs, beside or {}, node, env, supervised)
                     supervisors = [
                         Supervisor(broker, number, config, node, env, hosting) for number, config in enumerate(configs)
                     ]

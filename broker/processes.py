@@ -12,7 +12,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 STARTED, READY = "trimq:started", "trimq:ready"
 RESTART_S: Final = 0.2
 """The first pause before a restart. It doubles while the process keeps exiting."""
+STOP_S: Final = 50.0
+"""After this long, a process that was told to stop is killed. The systemd unit waits a little longer."""
 
 
 def report(event: str, detail: str = "") -> None:
@@ -45,8 +47,8 @@ def die_with_parent() -> None:
     threading.Thread(target=wait, name="parent", daemon=True).start()
 
 
-async def run_processes(arguments: Sequence[str], numbers: Collection[int], on_ready: Callable[[str], None]) -> None:
-    """Keep the processes running until cancelled, and then stop them gracefully.
+async def run_processes(arguments: Mapping[int, Sequence[str]], on_ready: Callable[[str], None]) -> None:
+    """Keep a broker running for each of the numbered command lines until cancelled, and then stop them gracefully.
 
     `on_ready` is called once, with the replicas of all processes. Raises `StartError` if one fails at its first start.
     """
@@ -55,17 +57,17 @@ async def run_processes(arguments: Sequence[str], numbers: Collection[int], on_r
     def note_ready(number: int, replicas: str) -> None:
         is_new = number not in ready
         ready[number] = replicas
-        if is_new and len(ready) == len(numbers):
+        if is_new and len(ready) == len(arguments):
             on_ready(", ".join(ready[each] for each in sorted(ready)))
 
     async with trio.open_nursery() as nursery:
-        for number in sorted(numbers):
-            nursery.start_soon(_Child(arguments, number, note_ready).keep_running)
+        for number in sorted(arguments):
+            nursery.start_soon(_Child(arguments[number], number, note_ready).keep_running)
 
 
 class _Child:
     def __init__(self, arguments: Sequence[str], number: int, on_ready: Callable[[int, str], None]) -> None:
-        self._command = [sys.executable, "-P", "-m", "trimq.servers", "broker", *arguments, f"--process={number}"]
+        self._command = [sys.executable, "-P", "-m", "trimq.servers", "broker", *arguments]
         self._number = number
         self._on_ready = on_ready
         self._has_started = False
@@ -117,8 +119,9 @@ class _Child:
             await process.wait()
         finally:
             process.terminate()
-            with trio.CancelScope(shield=True):  # each step of its shutdown has a deadline
+            with trio.move_on_after(STOP_S, shield=True):
                 await process.wait()
+            process.kill()
             reading.deadline = trio.current_time() + RESTART_S  # an extension's subprocess may hold the pipe open
 
     async def _read(self, output: trio.abc.ReceiveStream) -> None:

@@ -459,6 +459,8 @@ class Wiring:
         notices = PrefetchNotices(state, clients, subscriptions)
         state.on_group_put.append(notices.group_put)
         state.on_topics.append(notices.topics_changed)
+        state.on_reset.append(notices.reset)
+        cursors.on_recalled.append(notices.recall)
         admission.leader_term.on_flush.append(members.log_sets)
         add(
             ClientProcessor(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Sized
 from functools import partial
+from itertools import count
 from operator import attrgetter
 
 import trio
@@ -96,7 +97,8 @@ class ProgressAdmin(Component):
         topics = [self._state.topics.get(name.encode()) for name in header.topics()]
         if header.retries:
             topics += [pop_retries(self._state.tables, group.name, name) for name in header.topics()]
-        budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
+        budget = await self._backlog.begin()
+        lookups: Iterator[int] = count() if header.waits else iter(range(TIMES_MAX))  # a diagnosis needs all
         table: dict[MQ, OffsetWrapper] = {}
         page, listed = Page(request.ext), [each for each in topics if each is not None]
         if not topics:

@@ -93,6 +93,8 @@ class Cursors(Component):
         """Called with a consumer group id and a queue key when popped messages are ready again, or stop blocking."""
         self.on_settled: list[Callable[[int, int, Sequence[int]], None]] = []
         """Called with those and the offsets of messages that are finished, or that no consumer holds any more."""
+        self.on_recalled: list[Callable[[int, str], None]] = []
+        """Called with a consumer group id and a topic when a seek has ended a delivery that may be prefetched."""
         self.pulled: dict[Place, int] = {}
         """The offsets at which members that pull have taken over queues with leases, in this term."""
         self._with_ready: dict[Place, None] = {}
@@ -203,6 +205,10 @@ class Cursors(Component):
         """Have the pops that wait for a queue try again."""
         for listener in self.on_available:
             listener(gid, key)
+
+    def recall(self, gid: int, topic: str) -> None:
+        for listener in self.on_recalled:
+            listener(gid, topic)
 
     def _remember(self, copied: Iterable[tuple[int, int, int, int]]) -> None:
         if not self.has_states:
@@ -348,7 +354,7 @@ class Cursor:
 
     @property
     def has_busy_keys(self) -> bool:
-        """Whether a pop by key has a message in flight. The queue then delivers nothing to other pops."""
+        """Whether a pop by key has a message in flight. The queue then delivers nothing in queue order."""
         return self._leases.keyed > 0
 
     @property
@@ -386,7 +392,8 @@ class Cursor:
             found += islice(takewhile(lambda offset: offset < first, waiting), most)
         committed = self.committed or 0
         if leases.ordered and leases.floor < committed:
-            found += [at for at, lease in leases.batch().items() if first <= at < committed and lease.is_ready]
+            passed = ((at, lease) for at, lease in leases.batch().items() if first <= at < committed)
+            found += [at for at, lease in passed if lease.is_ready or (lease.keyed and not lease.is_held)]
         if not found and leases.floor < committed and self._is_lite:
             below = takewhile(lambda offset: offset < committed, leases.ready_offsets())
             found += islice((at for at in below if (lease := leases.lease(at)) and self.was_passed(at, lease)), most)
@@ -417,6 +424,10 @@ class Cursor:
         if is_pushed or leases.floor < first or end < leases.next:
             return LeaseCount.of(*self.backlog(first, end))
         return LeaseCount(len(leases), leases.ready, leases.floor, next(leases.ready_offsets(), -1))
+
+    def was_pushed(self, offset: int) -> bool:
+        """Return whether a member that pulls has finished a message that is under an ordered lease."""
+        return offset < (self.committed or 0) or includes(self.pushed.finished, offset)
 
     def _pushed_in_batch(self) -> set[int]:
         """Return the offsets of an ordered pop's leases whose messages a member that pulls has finished since."""
@@ -476,7 +487,7 @@ class Cursor:
             progress = replace(progress, delayed=Delay(offset=head, due_ms=due_ms, length_ms=left_ms))
         attempts = dict(progress.attempts)
         for offset, lease in batch.items():
-            attempt = lease.failures + (offset == head and self._has_failed(head)) + 1
+            attempt = lease.failures + ((offset == head or lease.keyed) and self._has_failed(offset)) + 1
             if attempt > attempts.get(offset, 1):
                 attempts[offset] = attempt
         return replace(progress, attempts=tuple(sorted(attempts.items())))

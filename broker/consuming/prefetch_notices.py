@@ -1,4 +1,4 @@
-"""Tells trimq's consumers to give up their prefetched messages, when their group is paused or a topic is deleted.
+"""Tells trimq's consumers to give up their prefetched messages, after a pause, a reset or a topic's deletion.
 
 A busy consumer sends no request that could be refused, and may have hours of work in memory. The notice is a change
 notification with one more field, which earlier releases ignore. Every replica sends it to its own clients, so it does
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from broker.consuming.subscriptions import SubscriptionRegistry
 from broker.metadata.clients import ClientLink, ClientTable
 from broker.metadata.groups import settings_of
-from broker.metadata.ops import GroupPut
+from broker.metadata.ops import GroupPut, Reset
 from broker.metadata.state import GroupState
 from broker.server.request import client_of
 from trimq.wire.codes import RequestCode
@@ -32,6 +32,19 @@ class PrefetchNotices:
     def group_put(self, op: GroupPut) -> None:
         if not settings_of(op.settings).consume_enable:
             _notify(self._clients.links(op.name), op.name, ALL_TOPICS)
+
+    def reset(self, op: Reset) -> None:
+        """Keep pop consumers from running old messages after the replayed ones. Push consumers seek instead."""
+        group = self._state.tables.groups.by_id.get(op.gid)
+        for tid in dict.fromkeys(tid for tid, _, _ in op.offsets):
+            if group is not None and (topic := self._state.topics.by_id.get(tid)) is not None:
+                subscription = self._subscriptions.get(group, topic)
+                if subscription is not None and subscription.mode != "pull":
+                    self.recall(op.gid, topic.name)
+
+    def recall(self, gid: int, topic: str) -> None:
+        if (group := self._state.tables.groups.by_id.get(gid)) is not None:
+            _notify(self._clients.links(group.name), group.name, topic)
 
     def joined(self, group: str, link: ClientLink) -> None:
         """Tell a member of a pause or a deletion that it may have missed while it was not connected."""

@@ -7,8 +7,8 @@ because the log is authoritative. An unknown op stops the replica group.
 
 Listeners are plain lists of callables, which are called synchronously in order of registration: `on_touched` (long
 polls), `on_applied` (waiters for an entry, and the leader's view), `on_topics` (registration), `on_topic_removed` and
-`on_trimmed` (the queue index), `on_groups`, `on_group_put`, `on_deleted`, `on_members`, `on_settings` and
-`on_accounts`.
+`on_trimmed` (the queue index), `on_groups`, `on_group_put`, `on_reset`, `on_deleted`, `on_members`, `on_settings`
+and `on_accounts`.
 """
 
 from __future__ import annotations
@@ -99,6 +99,7 @@ class GroupState:
         """Called with a queue key and its new first offset."""
         self.on_groups: list[Callable[[], None]] = []
         self.on_group_put: list[Callable[[ops.GroupPut], None]] = []
+        self.on_reset: list[Callable[[ops.Reset], None]] = []
         self.on_deleted: list[Callable[[Deleted], None]] = []
         self.on_members: list[Callable[[int], None]] = []
         self.on_settings: list[Callable[[], None]] = []
@@ -277,6 +278,8 @@ class GroupState:
             self._once(self.on_groups)
             if isinstance(op, ops.GroupPut):
                 self._callbacks.extend(partial(callback, op) for callback in self.on_group_put)
+        elif isinstance(op, ops.Reset):
+            self._callbacks.extend(partial(callback, op) for callback in self.on_reset)
         elif isinstance(op, ops.ConfigPut):
             self._once(self.on_settings)
         elif isinstance(op, _ACCOUNT_OPS):

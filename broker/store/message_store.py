@@ -516,7 +516,7 @@ class MessageStore:
     async def retain(self, *, removable: int | None = None, any_hour: bool = False) -> int:
         """Run retention once and return the number of segments removed.
 
-        `any_hour` is an operator's request: it ignores `deleteWhen`, and believes the wall clock.
+        `any_hour` is an operator's request: it ignores `deleteWhen`, and takes a leap at the start for an outage.
         """
         await self.forget_removed()  # finish what an earlier run could not
         if not (self.log.sealed_segments() and len(self._snapshots) > 1):
@@ -539,8 +539,8 @@ class MessageStore:
         segments: list[SealedSegment] = []
         deleted, share = True, self.log.segment_bytes / total if total else 0.0
         rules, young_ms = self.config.retention, 0
-        if not any_hour:
-            rules = replace(rules, reserved_ms=rules.reserved_ms + self.ages.doubt_ms())
+        doubt_ms = self.ages.read().leapt_ms if any_hour else self.ages.doubt_ms()
+        rules = replace(rules, reserved_ms=rules.reserved_ms + doubt_ms)
         if self.tier is not None:
             rules = replace(rules, disk_share_force=1.0)
         for number, info in enumerate(infos):

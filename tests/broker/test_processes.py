@@ -51,11 +51,13 @@ def test_a_crashed_process_is_restarted_alone_and_none_outlives_the_node(tmp_pat
             mq.admin.create_topic("jobs", queues=1)
             before = pids(mq)
             assert {*before.values()} == {child.pid for child in psutil.Process(node.pid).children()}
+            (tmp_path / "broker1.conf").rename(tmp_path / "away")  # the other process does not need it
             os.kill(before["g2"], signal.SIGKILL)
             assert {mq.send("jobs", "x", order_key=key).queue.group for key in "ab"} == {"g1", "g2"}
             after = pids(mq)
         assert (after["g1"] == before["g1"], after["g2"] == before["g2"]) == (True, False)
         node.kill()
+        (tmp_path / "away").rename(tmp_path / "broker1.conf")
         assert "has exited, restarting it" in node.communicate(timeout=20)[1]  # its processes share that pipe
     with running(tmp_path) as node:
         assert "is ready" in node.stdout.readline()

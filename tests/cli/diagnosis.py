@@ -259,7 +259,6 @@ async def _(p):
     free, total = await p.disk(1).space()
     p.disk(1).capacity = total - free
     yield
-    await p.follow("admin deleteExpiredCommitLog")  # nothing has expired
     p.advises("free disk space")
     p.disk(1).capacity = total
 

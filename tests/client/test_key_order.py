@@ -7,6 +7,9 @@ import pytest
 import trio
 
 from broker.consuming.pop import selector
+from broker.logical.handover import MovedInFlight
+from broker.logical.moves import IN_FLIGHT_BYTES_MAX
+from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from tests.client.helpers.jobs import ADMIN, ONE
 from tests.spec.key_order import check
 from tests.support.seeds import tiered
@@ -24,7 +27,15 @@ async def fill(mq, keys):
         await mq.send("jobs", f"{key}{number}", order_key=None if key == "-" else key)
 
 
-def opening(mq, ordered="key"):
+async def sender(mq, mode):
+    await mq.admin.create_topic("jobs", queues=1, lite=mode == "lite")
+    await trio.sleep(0.5)
+    return lambda text, key: mq.send("jobs", text, **{"lite_topic" if mode == "lite" else "order_key": key})
+
+
+def opening(mq, ordered="key", lite_topics="*"):
+    if ordered == "lite":
+        return mq.lite("jobs", group="g", lite_topics=lite_topics)
     return mq.pop("jobs", group="g", start=Start.FIRST, ordered=ordered)
 
 
@@ -100,6 +111,79 @@ async def test_a_key_continues_after_a_purge_and_a_reset(sim):
             for _ in range(2):
                 assert list(await available(jobs)) == ["a3"]
                 await mq.admin.reset("g", "jobs", to=Start.FIRST)
+
+
+@pytest.mark.parametrize("mode", ["key", "lite"])
+@simulate(seeds=1, settings=ONE)
+async def test_a_key_in_flight_continues_after_a_skip(sim, mode):
+    async with sim.client() as mq:
+        send = await sender(mq, mode)
+        await send("0", "a")
+        await send("1", "a")
+        async with opening(mq, mode) as jobs:
+            assert list(await available(jobs)) == ["0"]
+            await mq.admin.reset("g", "jobs", to=Start.LAST)
+            await send("2", "a")
+            assert list(await available(jobs)) == ["2"]
+
+
+@pytest.mark.parametrize(("mode", "how"), [("key", "reset"), ("lite", "reset"), ("lite", "seek")])
+@simulate(seeds=1, settings=ONE)
+async def test_prefetched_messages_do_not_start_after_a_skip(sim, mode, how):
+    async with sim.client() as mq:
+        send, keys = await sender(mq, mode), [f"k{number}" for number in range(200)]
+        async with trio.open_nursery() as nursery:
+            for key in keys * 3:
+                nursery.start_soon(send, "x", key)
+        async with opening(mq, mode, keys) as jobs:
+            for _ in range(8):
+                async with trio.open_nursery() as nursery:
+                    for message in await jobs.receive(max=20):
+                        nursery.start_soon(message.ack)
+            assert len(jobs._offered.ready) > 5
+            await (
+                mq.admin.reset("g", "jobs", to=Start.LAST)
+                if how == "reset"
+                else jobs.subscribe(*keys, start=Start.LAST)
+            )
+            assert await jobs.receive(wait=1) == []
+
+
+@simulate(seeds=1, settings=SimSettings(groups=1, broker=ADMIN))
+async def test_a_new_leader_knows_the_key_of_a_purged_message_in_flight(sim):
+    async with sim.client() as mq:
+        await fill(mq, "a")
+        async with opening(mq) as jobs:
+            held = await anext(jobs)
+            await mq.admin.purge_topic("jobs")
+            await mq.admin.transfer_leader("broker-a")
+            await mq.send("jobs", "a1", order_key="a")
+            assert await available(jobs) == {}
+            await held.ack()
+            assert list(await available(jobs)) == ["a1"]
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_push_consumers_continue_the_attempts_of_all_keys_and_end_their_delays(sim):
+    async with sim.client() as mq:
+        await fill(mq, "ab")
+        async with opening(mq) as jobs:
+            for message in (await available(jobs)).values():
+                await message.retry(timedelta(seconds=10 if message.text == "a0" else 600))
+        async with mq.subscribe("jobs", group="g", ordered=True) as jobs:
+            for _ in range(2):
+                async with await anext(jobs) as message:
+                    assert message.attempt == 2
+        await mq.send("jobs", "b2", order_key="b")
+        async with opening(mq) as jobs:
+            assert list(await available(jobs)) == ["b2"]
+
+
+def test_parked_messages_take_little_room_in_a_move():
+    parked = Lease(LeaseState.READY, 0, 0, ordered=True, keyed=True)
+    moved = MovedInFlight.of(LeaseTable.of(selector.WINDOW, [(parked, range(selector.WINDOW))]), 0)
+    assert moved.op_bytes < IN_FLIGHT_BYTES_MAX / 10
+    assert moved.table(0).lease(7).keyed
 
 
 def test_an_earlier_feature_level_keeps_the_queue_in_order_with_a_warning(caplog):

@@ -181,6 +181,8 @@ async def test_a_leap_deletes_nothing(clocks, mq):
     await clocks.set(MONTH_MS + hours * 3_600_000)
     await mq.send("other", "x")
     await trio.sleep(100)
+    if not clocks.restart:
+        await mq.admin.session.request("broker-a", RequestCode.DELETE_EXPIRED_COMMITLOG)
     assert [(await mq.admin.topic_queues(topic))[0].messages for topic in ("jobs", "other")] == [20, 41]
     assert [node.replicas()[0].store.log.first_index for node in clocks.sim.nodes] == [1, 1, 1]
 

@@ -205,7 +205,7 @@ async def _of_read_only(session: Session, leaders: Mapping[str, str]) -> list[Fi
         if not (reason := await _why_read_only(session, group, leader)):
             return []
         reasons.append(f"{group}: {reason}")
-    advice = "restart one with brokerPermission=6, or add one with trimq broker create"
+    advice = "add one with trimq broker create, or if one is not drained, restart it with brokerPermission=6"
     return [Finding("no replica group accepts sends", "; ".join(reasons), advice)]
 
 

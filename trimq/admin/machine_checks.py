@@ -319,7 +319,5 @@ def _full_disk(name: str, figures: Mapping[str, str]) -> Finding:
         share, size = f"{float(figures['commitLogDiskRatio']):.0%}", f"{kept / 2**20:,.1f}"
         seen = f"{share} used; {size} MiB of messages are kept until done, most of them for {figures['keptFor']}"
         return Finding(what, seen, "run its consumers, or redrive or purge those messages; a full disk refuses sends")
-    advice = (
-        "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot store messages"
-    )
+    advice = "free disk space, or lower fileReservedTime; a replica with a full disk cannot store messages"
     return Finding(what, f"{used}. {figures.get('commitLogDirCapacity', '')}".strip(), advice)

@@ -304,6 +304,7 @@ class Client:
         invisible: float = 60.0,
         max_attempts: int = DEFAULT_ATTEMPTS,
         process_s: float | None = None,
+        prefetch: int | None = None,
         timeout: float | None = None,
     ) -> AbstractContextManager[LiteConsumer]:
         """Open a `LiteConsumer`, which reads lite topics: ordered channels within one parent topic.
@@ -321,6 +322,7 @@ class Client:
                 invisible=invisible,
                 max_attempts=max_attempts,
                 process_s=process_s,
+                prefetch=prefetch,
             ),
             LiteConsumer,
             timeout,

@@ -6,7 +6,7 @@ import logging
 import os
 import random
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, chdir, contextmanager
+from contextlib import asynccontextmanager, chdir, contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -100,6 +100,8 @@ async def _plan(path: Path, broker: str | None, plans: list[dict[str, Any]]) -> 
         configs = await with_added(configs, env)
         if not (chosen := [config for config in configs if broker in (None, config.broker_name)]):
             raise BadRequest(f"{path} has no replica of {broker}, only of {', '.join(c.broker_name for c in configs)}")
+        for config in chosen:
+            _require_owner(Path(config.store_dir))
         if slaves := [config.broker_name for config in chosen if config.master_slave]:
             raise BadRequest(f"{slaves[0]} has a master and slaves: use trimq admin group promote --force")
         async with read_only(chosen, env, scratch) as unchanged:
@@ -118,6 +120,15 @@ async def _plan(path: Path, broker: str | None, plans: list[dict[str, Any]]) -> 
                             "running": await listening(survivor, env),
                         }
                     )
+
+
+def _require_owner(store: Path) -> None:
+    """Raise `BadRequest` unless the files that this user writes will be the broker's."""
+    if (uid := store.stat().st_uid) != os.geteuid():
+        owner = f"'#{uid}'"
+        with suppress(KeyError):
+            owner = store.owner()
+        raise BadRequest(f"{store.resolve()} belongs to another user", advice=f"run this with sudo -u {owner}")
 
 
 async def _recover(path: Path, names: set[str]) -> None:

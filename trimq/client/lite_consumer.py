@@ -259,7 +259,7 @@ class LiteConsumer(PopConsumer):
             raise refusal(response, group)
 
     def _admit(self, message: Received, lease: PopLease) -> bool:
-        return not self._outstanding.hold_back(message, message.lite_topic or "") and super()._admit(message, lease)
+        return not self._outstanding.hold_back(message, message.lite_topic) and super()._admit(message, lease)
 
     async def _discover(self) -> None:
         self._instance.routes.want(self._parent)

@@ -308,6 +308,7 @@ class LiteOptions:
         invisible: The visibility timeout in seconds, as for `Client.pop`.
         max_attempts: The number of failed attempts after which a message becomes a dead letter.
         process_s: The handler timeout in seconds, as for `Client.pop`.
+        prefetch: The most messages to fetch ahead of the handlers, as for `Client.pop`.
     """
 
     topic: str
@@ -317,6 +318,7 @@ class LiteOptions:
     invisible: float = 60.0
     max_attempts: int = DEFAULT_ATTEMPTS
     process_s: float | None = None
+    prefetch: int | None = None
     pop: PopOptions = field(init=False)
 
     def __post_init__(self) -> None:
@@ -324,7 +326,12 @@ class LiteOptions:
             object.__setattr__(self, "lite_topics", (self.lite_topics,))
         topic = check_topic(self.topic)
         pop = PopOptions(
-            topic, group=self.group, invisible=self.invisible, max_attempts=self.max_attempts, process_s=self.process_s
+            topic,
+            group=self.group,
+            invisible=self.invisible,
+            max_attempts=self.max_attempts,
+            process_s=self.process_s,
+            prefetch=self.prefetch,
         )
         object.__setattr__(self, "pop", pop)
 

@@ -161,7 +161,11 @@ class PopConsumer:
 
     def _admit(self, message: Received, lease: PopLease) -> bool:
         """Return whether to deliver the message. Dead-letter it if it is past the client-side `max_attempts`."""
-        if self._by_key and lease.batch is None and self._outstanding.hold_back(message, message.order_key):
+        if (
+            self._by_key
+            and lease.batch is None
+            and self._outstanding.hold_back(message, (lease.queue, message.order_key))
+        ):
             return False
         if not self._outstanding.is_current(lease):
             self._outstanding.suspects.ended(lease)
@@ -368,6 +372,7 @@ class PopConsumer:
             count = min(count, COUNT_MAX)
         elif place in self._backlogs:
             ahead = prefetch.limit(self._loop.now()) // len(self._backlogs)
+        withdrawn_at = self._outstanding.withdrawn_at
         if ahead:
             self._prefetching.enter(place, None)
         try:
@@ -396,6 +401,8 @@ class PopConsumer:
                 self._backlogs.discard(place)
             offered.set_low_water(prefetch.limit(self._loop.now()) if self._backlogs else 0)
             self._arrived(group, topic, wanted, found, prefetched=ahead > 0)
+            if ahead and self._outstanding.withdrawn_at != withdrawn_at and not self._stopped:
+                self._refetch(topic)  # the notice has overtaken this response
         finally:
             self._prefetching.leave(place)
 

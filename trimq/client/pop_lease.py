@@ -172,10 +172,10 @@ class Outstanding(Leases):
             self._held_back.pop(queue, None)
             self.offer(first)
 
-    def hold_back(self, message: Received, key: str | None) -> bool:
+    def hold_back(self, message: Received, key: Hashable) -> bool:
         """Hold a message back and return True if its lite topic or order key is still in a handler, as after a seek."""
         lease = owner_of(message)
-        lease.order = lease.group, lease.topic, key, lease.handle.queue if key is None else -1
+        lease.order = lease.group, key
         earlier = self._key_handlers.get(lease.order)
         if earlier is None or earlier.done or earlier.is_reporting:
             return False

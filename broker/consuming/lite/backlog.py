@@ -374,6 +374,7 @@ class LiteBacklog:
                 key, {message.offset: message.name for message in wanted if message.offset >= unread}, following
             )
         cursor, expires = self._cursors.at(self.gid, key), self.expiration_ms > 0
+        extended: dict[Subqueue, None] = {}
         try:
             for message in messages:
                 lease = cursor.lease(message.offset)
@@ -383,10 +384,13 @@ class LiteBacklog:
                     continue
                 if expires or (known := scan.subqueues.get(message.name)) is None:
                     self._append(key, scan, message)
-                else:  # its first message is unchanged
+                else:
+                    extended[known] = None
                     known.offsets.append(message.offset)
                     known.last_ms = max(known.last_ms, message.store_ms)
                     scan.subqueues.move_to_end(message.name)
+            for subqueue in extended:  # a reset may have ended its first messages' leases
+                self.refresh(subqueue)
         except BaseException:
             self.drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
             raise
@@ -422,8 +426,8 @@ class LiteBacklog:
         wanted = offsets[: bisect_left(offsets, scan.position)]
         subqueue = scan.subqueues.setdefault(name, Subqueue(name, key, array("q"), last_ms))
         known = subqueue.offsets
-        for offset in known[:1]:
-            scan.in_flight.pop(offset, None)
+        if known and scan.in_flight.pop(known[0], None) is not None:
+            self._cursors.recall(self.gid, self.topic)
         try:
             # Write the newest part first, so that the subqueue has no gap if a write is rejected.
             for end in range(len(wanted), 0, -OPS_MAX):

@@ -42,7 +42,7 @@ IDLE_MAX: Final = 1_024
 _ORDER_KEY: Final = properties.SHARDING_KEY.encode()
 
 Key: TypeAlias = bytes | int
-"""An order key. Messages without one share the empty key. A deleted message has its offset instead."""
+"""An order key. Messages without one share the empty key. A message that is gone has its offset instead."""
 
 
 def key_of(record: RecordHead) -> bytes:
@@ -52,8 +52,9 @@ def key_of(record: RecordHead) -> bytes:
 class KeysUnknown(Exception):
     """Raised when leased messages must be read before their queue can deliver by key."""
 
-    def __init__(self, queue: Queue, chains: KeyChains, offsets: Sequence[int]) -> None:
+    def __init__(self, cursor: Cursor, queue: Queue, chains: KeyChains, offsets: Sequence[int]) -> None:
         super().__init__(queue.key)
+        self.gid = cursor.gid
         self.queue = queue
         self.chains = chains
         self.offsets = offsets
@@ -152,7 +153,7 @@ class KeyOrder(Component):
         if chains.paused_until and trio.current_time() < chains.paused_until:
             return None
         if missing := chains.sync(cursor):
-            raise KeysUnknown(queue, chains, missing)
+            raise KeysUnknown(cursor, queue, chains, missing)
         return chains
 
     def _forget_idle(self) -> None:
@@ -165,11 +166,11 @@ class KeyOrder(Component):
         queue, chains, offsets, at = unknown.queue, unknown.chains, unknown.offsets, 0
         while at < len(offsets):
             start, keys = offsets[at], dict[int, Key]()
-            end = queue.bounds()[0]
-            if start >= end:
+            end, lease = start + 1, self._cursors.at(unknown.gid, queue.key).lease(start)
+            if start >= queue.bounds()[0] or (lease is not None and lease.is_held):  # a deleted one may be in a handler
                 count = offsets[bisect_left(offsets, start + SCAN_COUNT) - 1] - start + 1
                 try:
-                    found = await queue.fetch_stored(group, start, count, SCAN_BYTES)
+                    found = await queue.fetch_delivered(group, start, count, SCAN_BYTES)
                 except (OSError, StoreError, Refused) as error:
                     event = "cannot read unfinished messages, so their queue waits"
                     self._log.warning(event, group, group=group, topic=queue.topic.name, error=str(error))
@@ -180,7 +181,8 @@ class KeyOrder(Component):
             following = bisect_left(offsets, end)
             chains.keys |= {offset: keys.get(offset, offset) for offset in offsets[at:following]}
             at = following
-            await trio.lowlevel.checkpoint()
+            if keys or not at % SCAN_COUNT:
+                await trio.lowlevel.checkpoint()
 
     def _settled(self, gid: int, key: int, offsets: Sequence[int]) -> None:
         if (chains := self._places.get((gid, key))) is not None:

@@ -261,6 +261,8 @@ class PopSelector(Component):
                     got.rest += part.rest
                     got.more = got.more or (part.has_more and not part.offsets)
                     capacity = 0 if part.incomplete else capacity - part.size
+            if wait.by_key and part.obsolete:  # the end of their leases may free parked messages
+                got.more = True
             if wait.by_priority and part.has_more and part.refusal is None:
                 capacity = 0
             if can_wait and part.is_untouched and len(got.parts) >= QUEUES_PER_POP:
@@ -332,7 +334,7 @@ class PopSelector(Component):
         if blocking and not (wait.ordered and wait.attempt and wait.attempt == next(iter(blocking.values())).request):
             return None
         chains = self._key_order.chains(cursor, queue) if wait.by_key else None
-        if chains is None and (wait.by_key or cursor.has_busy_keys):
+        if chains is None and (wait.by_key or (wait.ordered and cursor.has_busy_keys)):
             if wait.by_key and not wait.active:  # nothing wakes the pop when the read may be repeated
                 wait.deadline = min(wait.deadline, trio.current_time() + AGAIN_S)
             return None

@@ -105,6 +105,8 @@ class _Change:
         for member in members:
             if member.node in hosts and member.host != member.node:
                 raise BadRequest(f"{member.node} is the node id of {member.host}, not a new host")
+        if leaderless := sorted({each.name for member in members for each in member.groups if each.leader is None}):
+            echo(f"{', '.join(leaderless)} has no leader, and cannot add a member until it has: see trimq doctor")
         for host in hosts:
             directory.add(host, directory.hosts, [member.node for member in members])
         for host in hosts:
