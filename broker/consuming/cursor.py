@@ -17,7 +17,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import trio
 from msgspec.structs import replace
@@ -42,7 +42,9 @@ if TYPE_CHECKING:
     from broker.metadata.tables import Tables
     from broker.topics.resolver import Queues
 
-__all__ = ["Change", "Cursor", "Cursors", "LeaseCount"]
+__all__ = ["Change", "Cursor", "Cursors", "LeaseCount", "LeaseOf"]
+
+LeaseOf: TypeAlias = Callable[[int], Lease | None]
 
 ADOPT_MAX: Final = 1_024
 """The maximum number of messages in one queue that are adopted but not copied yet."""
@@ -339,6 +341,17 @@ class Cursor:
 
     def lease(self, offset: int) -> Lease | None:
         return self._leases.lease(offset)
+
+    def lookup(self) -> LeaseOf:
+        """Return a faster `lease` for many messages. It is valid until the next write."""
+        return self._leases.lease
+
+    def lite_lookup(self) -> LeaseOf:
+        """Like `lookup`, but without the messages for which `was_passed` is true."""
+        leases, committed = self._leases, self.committed or 0
+        if leases.floor >= committed:
+            return leases.lease
+        return lambda at: None if (lease := leases.lease(at)) is None or self.was_passed(at, lease) else lease
 
     def offsets(self) -> Iterator[int]:
         """Yield the offsets of the messages that have a lease, ascending."""

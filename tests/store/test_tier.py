@@ -199,13 +199,14 @@ async def test_an_unreadable_object_is_replaced_by_a_copy_or_a_rebuilt_index(aut
             assert (await writer.store.get_from_disk(writer.key(b"T", 0), offset, 1, 1, None)).count == 1
 
 
-async def test_an_unreadable_object_does_not_stop_retention(autojump_clock: object) -> None:
+async def test_an_unreadable_object_does_not_stop_retention(autojump_clock) -> None:
     disk, writer = await filled(objects := Objects())
     objects.unreadable[min(objects.held)] = "archived"
     clock = FixedClock(writer.clock.now_ms)
     async with open_store(disk, writer=writer, clock=clock, **tiered(objects)) as writer:
         assert await writer.store.retain(any_hour=True) == 0
         clock.now_ms += 100 * 3_600_000
+        autojump_clock.jump(100 * 3_600)
         await write(writer, 6)
         await trio.sleep(3)
         assert await writer.store.retain(any_hour=True) == 3

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import trio
 
-from broker.consuming.cursor import Change, Cursors
+from broker.consuming.cursor import Change, Cursors, LeaseOf
 from broker.consuming.lite.unreadable import Unreadable, name_hash
 from broker.log.requests import Refused
 from broker.metadata import lite
@@ -41,7 +41,16 @@ if TYPE_CHECKING:
     from broker.topics.queue import Queue
     from broker.topics.resolver import Queues
 
-__all__ = ["OPS_MAX", "READ_ERRORS", "WAITING_MAX", "LiteBacklog", "NamedMessage", "Subqueue", "read_names"]
+__all__ = [
+    "OPS_MAX",
+    "READ_ERRORS",
+    "SCAN_COUNT",
+    "WAITING_MAX",
+    "LiteBacklog",
+    "NamedMessage",
+    "Subqueue",
+    "read_names",
+]
 
 log = logging.getLogger(__name__)
 
@@ -182,9 +191,10 @@ class LiteBacklog:
 
     def _lease(self, key: int, offset: int) -> Lease | None:
         """Return a message's lease, or None if it is finished or `sweep` will finish it."""
-        cursor = self._cursors.at(self.gid, key)
-        lease = cursor.lease(offset)
-        return None if lease is None or cursor.was_passed(offset, lease) else lease
+        return self._lookup(key)(offset)
+
+    def _lookup(self, key: int) -> LeaseOf:
+        return self._cursors.at(self.gid, key).lite_lookup()
 
     def _unread(self, queue: Queue) -> int:
         """Return the first offset that the group has neither leased nor consumed."""
@@ -203,13 +213,25 @@ class LiteBacklog:
 
     def refresh(self, subqueue: Subqueue) -> int | None:
         """Drop a subqueue's finished messages. Return the offset of its first message if that can be delivered."""
+        return self._refresh(subqueue, self._lookup(subqueue.key), self._may_wait)
+
+    def heads(self, subqueues: Sequence[Subqueue]) -> list[int | None]:
+        """Return the result of `refresh` for each subqueue."""
+        lookups, may_wait = {key: self._lookup(key) for key in {each.key for each in subqueues}}, self._may_wait
+        return [self._refresh(subqueue, lookups[subqueue.key], may_wait) for subqueue in subqueues]
+
+    @property
+    def _may_wait(self) -> bool:
+        return bool(self.unreadable.heads) or self.expiration_ms > 0
+
+    def _refresh(self, subqueue: Subqueue, lease_of: LeaseOf, may_wait: bool) -> int | None:
         scan, offsets, lease = self._scans.get(subqueue.key), subqueue.offsets, None
         if scan is None or scan.subqueues.get(subqueue.name) is not subqueue:
             return None
         finished = 0
         for offset in offsets:
             scan.in_flight.pop(offset, None)
-            if (lease := self._lease(subqueue.key, offset)) is not None:
+            if (lease := lease_of(offset)) is not None:
                 break
             finished += 1
         del offsets[:finished]
@@ -217,7 +239,7 @@ class LiteBacklog:
             del scan.subqueues[subqueue.name]
         elif not lease.is_ready:
             scan.in_flight[offsets[0]] = subqueue
-        elif not self._must_wait(subqueue):
+        elif not (may_wait and self._must_wait(subqueue)):
             self._set_ready(subqueue, True)
             return offsets[0]
         self._set_ready(subqueue, False)
@@ -246,9 +268,7 @@ class LiteBacklog:
     def left_flight(self, key: int, offsets: Iterable[int]) -> None:
         """Update the subqueues after messages were acknowledged, dead-lettered or set to wait for another attempt."""
         if (scan := self._scans.get(key)) is not None:
-            for offset in offsets:
-                if (subqueue := scan.in_flight.get(offset)) is not None:
-                    self.refresh(subqueue)
+            self.heads([subqueue for offset in offsets if (subqueue := scan.in_flight.get(offset)) is not None])
 
     def finish(self, key: int, offsets: Iterable[int]) -> None:
         """End the leases of messages that will not be delivered."""
@@ -373,24 +393,23 @@ class LiteBacklog:
             self._enqueue(
                 key, {message.offset: message.name for message in wanted if message.offset >= unread}, following
             )
-        cursor, expires = self._cursors.at(self.gid, key), self.expiration_ms > 0
+        lease_of, expires = self._lookup(key), self.expiration_ms > 0
         extended: dict[Subqueue, None] = {}
         try:
             for message in messages:
-                lease = cursor.lease(message.offset)
-                if lease is None or self.unreadable.is_incomplete(message.name):
-                    continue
-                if message.offset < unread and cursor.was_passed(message.offset, lease):
+                if lease_of(message.offset) is None or self.unreadable.is_incomplete(message.name):
                     continue
                 if expires or (known := scan.subqueues.get(message.name)) is None:
                     self._append(key, scan, message)
+                    lease_of = self._lookup(key)  # that may have finished expired messages
                 else:
                     extended[known] = None
                     known.offsets.append(message.offset)
                     known.last_ms = max(known.last_ms, message.store_ms)
                     scan.subqueues.move_to_end(message.name)
-            for subqueue in extended:  # a reset may have ended its first messages' leases
-                self.refresh(subqueue)
+            for subqueue in extended:
+                if lease_of(subqueue.offsets[0]) is None:  # a reset has ended it
+                    self.refresh(subqueue)
         except BaseException:
             self.drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
             raise

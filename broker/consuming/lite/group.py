@@ -19,7 +19,15 @@ import trio
 
 from broker.config import BrokerConfig
 from broker.consuming.cursor import Cursors
-from broker.consuming.lite.backlog import OPS_MAX, READ_ERRORS, WAITING_MAX, LiteBacklog, NamedMessage, Subqueue
+from broker.consuming.lite.backlog import (
+    OPS_MAX,
+    READ_ERRORS,
+    SCAN_COUNT,
+    WAITING_MAX,
+    LiteBacklog,
+    NamedMessage,
+    Subqueue,
+)
 from broker.consuming.lite.directory import LiteDirectory
 from broker.consuming.lite.members import ConnectionCounts, LiteMembers, Member
 from broker.consuming.lite.selector import LiteSelector
@@ -51,6 +59,8 @@ log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 0.2
 """The pause after a failed read or write."""
+AHEAD_S: Final = 0.25
+"""The pause between the scans of a backlog while pops find messages. Scanning further ahead would only slow them."""
 SLICE: Final = 512
 """The number of lite topics that a change handles in one pass of the loop."""
 FEW: Final = 16
@@ -87,9 +97,12 @@ class _ScanDemand:
     wanted_by: PopWait | None = None
     """The pop for which a scan is requested or running. Its account pays for that."""
     wake: trio.Event = field(default_factory=trio.Event)
+    paused_until: float = 0.0
+    """Until then, only a pop that finds nothing continues the scan of a backlog."""
 
-    def request(self, wait: PopWait) -> bool:
-        if self.is_outdated and self.wanted_by is None:
+    def request(self, wait: PopWait, is_served: bool) -> bool:
+        is_paused = is_served and trio.current_time() < self.paused_until
+        if self.is_outdated and self.wanted_by is None and not is_paused:
             self.wanted_by = wait
             self.wake.set()
         return self.wanted_by is not None
@@ -238,6 +251,8 @@ class LiteGroup:
             self._term.up_to_date.add(topic, self)
         if await backlog.scan(self._charge_pop):
             self._demand.is_outdated = True
+            if not all(backlog.has_scanned(queue, queue.bounds()[1] - SCAN_COUNT) for queue in backlog.queues()):
+                self._demand.paused_until = trio.current_time() + AHEAD_S
         if backlog.failure is not None:
             self._warn_of(backlog.failure)
         if backlog.full:

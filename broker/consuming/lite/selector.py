@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
@@ -84,9 +84,12 @@ class LiteSelector:
         cursors: Cursors,
         backlog: LiteBacklog,
         members: LiteMembers,
-        request_scan: Callable[[PopWait], bool],
+        request_scan: Callable[[PopWait, bool], bool],
     ) -> None:
-        """`request_scan` has new messages sorted into subqueues, and returns whether there may be any."""
+        """`request_scan` has new messages sorted into subqueues, and returns whether there may be any.
+
+        It is told whether the pop has something to deliver without that.
+        """
         self._config = config
         self._clock = clock
         self._queues = queues
@@ -99,9 +102,9 @@ class LiteSelector:
 
     def gather(self, wait: PopWait) -> Gathered:
         """Select the messages that are available now, without leasing them. Raises `Refused`."""
-        is_scanning = self._request_scan(wait)
-        self._report_evictions(wait)
         ready, reading = self._ready(wait), wait.subscription.reading
+        is_scanning = self._request_scan(wait, bool(ready))
+        self._report_evictions(wait)
         subqueues = list(islice((subqueue for subqueue in ready if subqueue not in reading), wait.count))
         response, runs = _Response(wait, self._config.hot_bytes), self._runs(subqueues)
         while runs and not response.is_full:
@@ -129,13 +132,14 @@ class LiteSelector:
             except (Refused, OSError, StoreError) as error:
                 self._failed(wait, response, runs, run, error)
             else:
-                self._add(response, [head for head in run if self._is_next(head)], found)
-        response.records = [(head, record) for head, record in response.records if self._is_next(head)]
+                self._add(response, self._still_first(run), found)
+        current = {head.subqueue for head in self._still_first([head for head, _ in response.records])}
+        response.records = [(head, record) for head, record in response.records if head.subqueue in current]
         return self._gathered(wait, response)
 
     def _runs(self, subqueues: Sequence[Subqueue]) -> deque[_Run]:
         """Group the first messages that one read can get. The run of the longest waiting one comes first."""
-        heads = [head for subqueue in subqueues if (head := self._head(subqueue)) is not None]
+        heads = list(self._heads(subqueues))
         runs: list[_Run] = []
         for head in sorted(heads, key=lambda head: (head.subqueue.key, head.offset)):
             last = runs[-1][-1] if runs else None
@@ -146,8 +150,9 @@ class LiteSelector:
         places = {head.subqueue: place for place, head in enumerate(heads)}
         return deque(sorted(runs, key=lambda run: min(places[head.subqueue] for head in run)))
 
-    def _is_next(self, head: _Head) -> bool:
-        return self._backlog.refresh(head.subqueue) == head.offset
+    def _still_first(self, heads: Sequence[_Head]) -> list[_Head]:
+        offsets = self._backlog.heads([head.subqueue for head in heads])
+        return [head for head, offset in zip(heads, offsets, strict=True) if head.offset == offset]
 
     def _report_evictions(self, wait: PopWait) -> None:
         """End the pop if its member has lost lite topics to another, and does not know yet."""
@@ -166,18 +171,17 @@ class LiteSelector:
             return self._backlog.ready
         return member.ready
 
-    def _head(self, subqueue: Subqueue) -> _Head | None:
-        """Return a subqueue's first message. If there is none to deliver, the subqueue or its message is dropped."""
-        offset, queue = self._backlog.refresh(subqueue), self._queues.find(subqueue.key)
-        if offset is None:
-            return None
-        if queue is None:
-            self._backlog.drop(subqueue.key)
-            return None
-        if offset < queue.bounds()[0]:
-            self._skip(subqueue, offset)
-            return None
-        return _Head(subqueue, queue, offset)
+    def _heads(self, subqueues: Sequence[Subqueue]) -> Iterator[_Head]:
+        """Yield the subqueues' first messages. Drop deleted ones, and the subqueues of queues that are gone."""
+        queues = {key: self._queues.find(key) for key in dict.fromkeys(subqueue.key for subqueue in subqueues)}
+        firsts = {key: queue.bounds()[0] for key, queue in queues.items() if queue is not None}
+        for subqueue, offset in zip(subqueues, self._backlog.heads(subqueues), strict=True):
+            if (queue := queues[subqueue.key]) is None:
+                self._backlog.drop(subqueue.key)
+            elif offset is not None and offset < firsts[subqueue.key]:
+                self._skip(subqueue, offset)
+            elif offset is not None:
+                yield _Head(subqueue, queue, offset)
 
     def _add(self, response: _Response, run: _Run, found: Found) -> None:
         """Add the records of a run, as far as the read has got."""

@@ -107,9 +107,9 @@ class KeyChains:
 
     def ready(self, cursor: Cursor) -> Iterator[int]:
         """Yield the ascending offsets of the ready messages that are the first of their keys."""
-        heads, at = self._heads, 0
+        heads, at, lease_of = self._heads, 0, cursor.lookup()
         while at < len(heads):
-            if (lease := cursor.lease(heads[at])) is not None and lease.is_ready:
+            if (lease := lease_of(heads[at])) is not None and lease.is_ready:
                 yield heads[at]
                 at += 1
             else:
@@ -117,13 +117,14 @@ class KeyChains:
 
     def settled(self, cursor: Cursor, offsets: Sequence[int]) -> None:
         """Note messages that are finished, or that no consumer holds any more."""
+        lease_of = cursor.lookup()
         for offset in offsets if self._next is not None else ():
             if (key := self.keys.get(offset)) is None:
                 self._next = None
                 return
             chain = self._chains[key]
             was_first = chain[0] == offset
-            if cursor.lease(offset) is None:
+            if lease_of(offset) is None:
                 del self.keys[offset]
                 chain.remove(offset)
             if not chain:
