@@ -491,20 +491,23 @@ async def _(p):
     assert (await p.site.run("topic create shop-b", login("shop"))).exit_code == 0
 
 
+async def _insist(p: Patient, user: str, bodies: list[str]) -> None:
+    """Send the first of `bodies` every 15 s, until that succeeds."""
+    async with p.site.connect(login(user)) as mq:
+        while True:
+            with suppress(TrimqError):
+                await mq.send("T", bodies[0])
+                return
+            await trio.sleep(15)
+
+
 @fault("sends are refused", "broker-a keeps refusing sends: .*1,?024", {"TrimqSendsRefused"}, 7, max_message_bytes=1024)
 async def _(p):
-    async def insist() -> None:
-        with producer:
-            while True:
-                await p.site.run(f"send T {'x' * 2000}")
-                await trio.sleep(15)
-
-    producer = trio.CancelScope()
-    p.site.a.nursery.start_soon(insist)
+    p.site.a.nursery.start_soon(_insist, p, "root", bodies := ["x" * 2000])
     await trio.sleep(60)
     yield
     p.advises("in the producers")
-    producer.cancel()
+    bodies[0] = "shorter"
     await trio.sleep(300)  # the alert looks back that far
 
 
@@ -581,12 +584,8 @@ async def _(p):
 
 @fault("a producer lacks a right", "keeps refusing sends: .*shop may not send", {"TrimqSendsRefused"}, minutes=7)
 async def _(p):
-    async def insist() -> None:
-        while (await p.site.run("send T x", login("shop"))).exit_code:  # noqa: ASYNC110  (a producer's retries)
-            await trio.sleep(15)
-
     await p.site.succeed("account create shop --read T --secret secret-of-shop")
-    p.site.a.nursery.start_soon(insist)
+    p.site.a.nursery.start_soon(_insist, p, "shop", ["x"])
     await trio.sleep(60)
     yield
     await p.follow("account grant shop --send T")
@@ -662,12 +661,11 @@ async def _(p):
     await p.site.succeed("send work last")
 
 
-@fault("leaders are transferred", "", {"TrimqLeadersChange"}, minutes=1)
+@fault("leaders are transferred", "", set(), minutes=1)
 async def _(p):
     for _ in range(4):
         await p.site.succeed("broker transfer broker-a")
     yield
-    await trio.sleep(960)  # the alert cannot tell a transfer from a failure
 
 
 @fault("leaders keep stalling", "keeps losing its leader: .* 4 times", {"TrimqLeadersChange"}, minutes=1)
