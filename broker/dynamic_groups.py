@@ -215,7 +215,8 @@ class DynamicGroups:
         """
         if header.group == self._base.broker_name:
             hosted = ", ".join(each.group for each in await load_added(self._first_store()) if each.peers)
-            then = f"its store also records {hosted}, so remove those first" if hosted else "stop the process instead"
+            then = "delete its file and restart the node instead" if self._beside else "stop the process instead"
+            then = f"its store also records {hosted}, so remove those first" if hosted else then
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
                 f"cannot remove {header.group}, the first replica group of this process, which supplies its "
@@ -240,8 +241,10 @@ class DynamicGroups:
         return self._broker.replicas[0].parts.fs
 
     def _free_ports(self) -> list[int]:
+        """Each process of a node has its own series, because it does not know the others' added groups."""
         first = self._base.listen_port
-        wanted = [first + PORT_STRIDE * step for step in range(1, PORT_TRIES + 1)]
+        stride = PORT_STRIDE * (len(self._configured) + len(self._beside) if self._beside else 1)
+        wanted = [first + stride * step for step in range(1, PORT_TRIES + 1)]
         return [port for port in wanted if port not in self._ports and port < 65_500]
 
     async def _open(self, config: BrokerConfig) -> str:

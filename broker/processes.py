@@ -33,7 +33,7 @@ STOP_S: Final = 50.0
 
 def report(event: str, detail: str = "") -> None:
     with suppress(OSError):  # the node has been killed
-        print(event, detail, flush=True)
+        print(f"\n{event} {detail}", flush=True)  # an extension may have left a line unfinished
 
 
 def die_with_parent() -> None:
@@ -80,8 +80,8 @@ class _Child:
                 status: int | str = await self._run()
             except OSError as error:
                 status = str(error)
-            was_killed = isinstance(status, int) and status < 0
-            if not (self._has_started or was_killed):
+            was_stopped = isinstance(status, int) and status <= 0
+            if not (self._has_started or was_stopped):
                 raise StartError(f"process {self._number} cannot start (status {status}): see the lines above")
             if trio.current_time() - began > BACKOFF_RESET_S:
                 pause_s = RESTART_S
@@ -134,5 +134,5 @@ class _Child:
                     self._has_started = True
                 elif event == READY:
                     self._on_ready(self._number, detail)
-                else:  # an extension has printed it
-                    print(event, detail, flush=True)
+                elif line:  # an extension has printed it
+                    print(line.decode(errors="replace"), flush=True)

@@ -34,7 +34,7 @@ from broker.factories import make_admission, make_replicator, store_config, tier
 from broker.log.admission import Admission
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
-from broker.replication.base import ReplicatorError
+from broker.replication.base import ReopenPlanned, ReplicatorError
 from broker.replication.fence import fenced_from, store_fence
 from broker.replication.recovery import unused_recovery
 from broker.replication.replicator import RaftReplicator
@@ -52,6 +52,7 @@ from trimq.remoting.websocket import PORT_OFFSET
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
+    from broker.crashes import Crashes
     from broker.env import Env
     from raft.node import RaftNode
     from trimq.env import Network, Stream, StreamHandler, TaskStatus
@@ -209,7 +210,7 @@ async def open_replica(
                     await store_fence(fs, store.log.last.term)  # it would hide what the others have acknowledged
                 elif unused is not None and await fenced_from(fs) is None:
                     unused.check_recent(env.clock.wall_ms())
-                await nursery.start(replicator.run)
+                await nursery.start(_replicate, replicator, wired.parts.crashes)
                 if config.master_slave:
                     await nursery.start(joining.run)
                 elif config.peers and not replicator.formed:
@@ -281,6 +282,15 @@ def _names_port(advertised: str) -> bool:
     """Return whether the address is `host:port` or `[::1]:port`, as opposed to a host or a bare IPv6 address."""
     host, _, port = advertised.rpartition(":")
     return bool(host) and port.isdecimal() and (":" not in host or host.endswith("]"))
+
+
+async def _replicate(replicator: RaftReplicator, crashes: Crashes, *, task_status: trio.TaskStatus[None]) -> None:
+    try:
+        await replicator.run(task_status=task_status)
+    except ReopenPlanned:
+        with trio.move_on_after(DRAIN_S):
+            await crashes.note_stop()
+        raise
 
 
 async def _leave(replica: Replica, registration: Registration, server: RemotingServer) -> None:

@@ -264,7 +264,6 @@ class BrokerAdmin(Component):
             "unlinkedVoters": " ".join(parts.replicator.unlinked_voters),
             "lastRefusal": counters.last_refusal if rates.lasts("put_refused") else "",
             "recentCrashes": str(parts.crashes.recent()),
-            "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),
             "readFailuresPerMinute": str(round(60 * rates.rate("read_failures", 6))),
@@ -337,6 +336,7 @@ class BrokerAdmin(Component):
             figures[f"{name}ThreadPoolQueueCapacity"] = str(parts.config.pool_queue)
         for level, (delivered, end) in parts.schedule.waiting().items():
             figures[f"scheduleMessageOffset_{level}"] = f"{delivered},{end}"
+        figures["clockMs"] = str(parts.clock.wall_ms())  # after the reads, which may be slow
         return dict(sorted(figures.items()))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Sized
 from functools import partial
-from itertools import count
 from operator import attrgetter
 
 import trio
@@ -97,8 +96,7 @@ class ProgressAdmin(Component):
         topics = [self._state.topics.get(name.encode()) for name in header.topics()]
         if header.retries:
             topics += [pop_retries(self._state.tables, group.name, name) for name in header.topics()]
-        budget = await self._backlog.begin()
-        lookups: Iterator[int] = count() if header.waits else iter(range(TIMES_MAX))  # a diagnosis needs all
+        budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
         table: dict[MQ, OffsetWrapper] = {}
         page, listed = Page(request.ext), [each for each in topics if each is not None]
         if not topics:
@@ -165,7 +163,7 @@ class ProgressAdmin(Component):
 
         Each store time lookup consumes one item of `lookups`. With `physical`, report the names and ends of physical
         queues, which RocketMQ's Java tools convert themselves. `origins` limits the count to the retries of those
-        topics. With `waits`, the lookups are for the next messages instead of the last consumed ones.
+        topics. With `waits`, report the ages of the next messages in every queue instead.
         """
         origin = origins[0] if len(origins) == 1 else subscribed_topic(info.name)
         table: dict[MQ, OffsetWrapper] = {}
@@ -174,13 +172,13 @@ class ProgressAdmin(Component):
         async for row in Sliced(backlog, 128):
             queue = row.queue.tail if physical else row.queue
             pulled = self._commits.pulled_to(group.name, info.name, row.queue.number)
-            oldest_ms = ready_ms = await self._stored_ms(row, row.oldest, lookups) if waits else 0
+            oldest_ms = ready_ms = await self._waiting_since(group, row, row.oldest) if waits else 0
             if oldest_ms and row.next_ready(pulled) != row.oldest:
-                ready_ms = await self._stored_ms(row, row.next_ready(pulled), lookups)
+                ready_ms = await self._waiting_since(group, row, row.next_ready(pulled))
             table[MQ(brokerName=queue.broker_name, queueId=queue.number, topic=info.name)] = OffsetWrapper(
                 brokerOffset=queue.bounds()[1] if physical else row.end,
                 consumerOffset=row.offset,
-                lastTimestamp=0 if waits else await self._stored_ms(row, row.offset - 1, lookups),
+                lastTimestamp=0 if waits else await self._consumed_ms(row, lookups),
                 pullOffset=max(row.delivered, pulled),
                 pending=row.pending,
                 origin=UNSET if origin == info.name else origin,
@@ -190,10 +188,12 @@ class ProgressAdmin(Component):
             )
         return table
 
-    async def _stored_ms(self, row: QueueBacklog, offset: int, lookups: Iterator[int]) -> int:
-        """Return the store time of a message, or 0 if it is not stored here."""
-        low, end = row.queue.bounds()
-        stored = row.queue.stored_at(offset) if low <= offset < end else None
+    async def _waiting_since(self, group: GroupInfo, row: QueueBacklog, offset: int) -> int:
+        return await row.queue.time_at(group.name, offset, self._clock.wall_ms()) if offset < row.end else 0
+
+    async def _consumed_ms(self, row: QueueBacklog, lookups: Iterator[int]) -> int:
+        """Return the store time of the message before the group's offset, or 0 if it is not stored here."""
+        stored = row.queue.stored_at(row.offset - 1) if row.offset > row.queue.bounds()[0] else None
         if stored is None or next(lookups, None) is None:
             return 0
         return await self._store.store_time(*stored, now_ms=self._clock.wall_ms())

@@ -2,7 +2,7 @@
 
 A clock that is ahead would make messages look old to its own store. So a store asks the others if it is new, or has
 seen a leap (`broker.store.age_clock`). A clock that is behind would give messages early store times, which are wrong in
-every store. So the leader asks too, and such a replica does not lead.
+every store, and one that has leapt would end delays and times to live. So the leader asks too, and neither leads.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from broker.peers import Peers
 from broker.replication.replicator import RaftReplicator
 from broker.store.age_clock import LEAP_MS, Reading
 from broker.store.message_store import MessageStore
+from trimq.logs import ThrottledLog
 
 __all__ = ["ClockCheck"]
 
@@ -38,6 +39,7 @@ class ClockCheck(Component):
         self._store = store
         self._replicator = replicator
         self._peers = peers
+        self._log = ThrottledLog(log)
 
     @background_task
     async def confirm_leaps(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -50,20 +52,23 @@ class ClockCheck(Component):
             await trio.sleep(pause_s := POLL_S if ages.awaits_comparison else min(2 * pause_s, PAUSE_S))
 
     @leader_task
-    async def avoid_slow_clocks(self) -> None:
-        """Compare when the term begins, when this clock is set, and from time to time."""
+    async def avoid_wrong_clocks(self) -> None:
+        """Compare when the term begins, when this clock is set or a replica returns, and from time to time."""
         ages, replicator = self._store.ages, self._replicator
+
+        def situation() -> tuple[int, list[bool]]:
+            return ages.moved_ms(), [peer.connected for peer in replicator.status().peers]
+
         while True:
-            moved_ms = ages.moved_ms()
+            moved_ms, _ = before = situation()
             readings = {**await self._readings(), replicator.node_id: ages.read()}
-            is_complete = all(each is not None and each.is_sure for each in readings.values())
             past_ms = max(self._state.log_time, ages.read().wall_ms - moved_ms if moved_ms < 0 else 0)
-            behind = _behind(readings, past_ms, replicator.slow_clocks)
-            if new := behind - replicator.slow_clocks:
-                log.warning("the clocks of some replicas are behind", extra={"nodes": ", ".join(sorted(new))})
-            replicator.slow_clocks = behind
-            with trio.move_on_after(PAUSE_S if is_complete and not (behind or moved_ms) else SHORT_PAUSE_S):
-                while ages.moved_ms() == moved_ms:  # noqa: ASYNC110  (nothing announces a step of the clock)
+            wrong = _behind(readings, past_ms, replicator.wrong_clocks) | _leapt(readings)
+            if new := wrong - replicator.wrong_clocks:
+                log.warning("the clocks of some replicas are wrong", extra={"nodes": ", ".join(sorted(new))})
+            replicator.wrong_clocks = wrong
+            with trio.move_on_after(SHORT_PAUSE_S):
+                while situation() == before:  # noqa: ASYNC110  (nothing announces a step of the clock)
                     await trio.sleep(POLL_S)
 
     async def _readings(self) -> dict[str, Reading | None]:
@@ -76,7 +81,8 @@ class ClockCheck(Component):
             if any(readings.values()) or not readings or not self._replicator.leader.leader_id:
                 return readings
             await trio.sleep(POLL_S)
-        log.warning("no other replica responds at its client address, so retention relies on this clock alone")
+        event = "no other replica responds at its client address, so retention relies on this clock alone"
+        self._log.warning(event, self._replicator.node_id)
         return {}
 
 
@@ -105,3 +111,14 @@ def _is_ahead(other: Reading, own: Reading) -> bool:
     """A clock's leap is no evidence against another, unless both found one at their starts, as after an outage."""
     had_outage = own.after_outage_ms > own.believed_ms
     return (other.after_outage_ms if had_outage else other.believed_ms) - own.wall_ms > BEHIND_MS
+
+
+def _leapt(members: Mapping[str, Reading | None]) -> frozenset[str]:
+    """Return the members whose clocks have leapt, and are ahead of a majority's."""
+    known = {node: reading for node, reading in members.items() if reading is not None}
+    return frozenset(
+        node
+        for node, own in known.items()
+        if own.wall_ms > own.believed_ms
+        and 2 * sum(own.wall_ms - other.wall_ms > LEAP_MS for other in known.values()) > len(members)
+    )

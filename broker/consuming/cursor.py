@@ -96,7 +96,7 @@ class Cursors(Component):
         self.on_settled: list[Callable[[int, int, Sequence[int]], None]] = []
         """Called with those and the offsets of messages that are finished, or that no consumer holds any more."""
         self.on_recalled: list[Callable[[int, str], None]] = []
-        """Called with a consumer group id and a topic when a seek has ended a delivery that may be prefetched."""
+        """Called with a consumer group id and a topic when a seek or a takeover affects a prefetched message."""
         self.pulled: dict[Place, int] = {}
         """The offsets at which members that pull have taken over queues with leases, in this term."""
         self._with_ready: dict[Place, None] = {}
@@ -802,6 +802,8 @@ class Cursor:
     def restore_ops(self, leases: LeaseTable) -> list[Op]:
         """Return the ops that store exported leases. They must follow the op that sets the offset."""
         if not self._all.has_states:
+            if any(lease.keyed for lease, _ in leases.rows()):
+                return []  # the group starts again at its offset, which keeps the order
             return legacy.rebuild_ops(self.gid, self.key, leases)
         by_offset = {offset: lease for lease, offsets in leases.rows() for offset in offsets}
         return [*LeasePut.grouped(self.gid, self.key, leases.next, by_offset)]

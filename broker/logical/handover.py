@@ -77,6 +77,8 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
     @classmethod
     def of(cls, table: LeaseTable, now_ms: int) -> MovedInFlight:
         rows = [(replace(lease, until_ms=max(0, lease.until_ms - now_ms)), offsets) for lease, offsets in table.rows()]
+        if any(lease.keyed for lease, _ in rows):  # an earlier release starts again at the first, which keeps the order
+            return cls(next=table.floor, following=table.next, rows=rows, leases=[], batch=None)
         unordered, batch = legacy.split(LeaseTable.of(table.next, rows))
         return cls(
             next=table.next if batch is None else batch.offsets[0],
@@ -98,6 +100,8 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
     def op_bytes(self) -> int:
         """An upper bound on the size of the ops that rebuild this state, in any release."""
         size = sum(_OP_BYTES + _OFFSET_BYTES * len(offsets) for _, _, offsets in self.leases)
+        if not self.leases and self.batch is None:
+            return sum(_OP_BYTES + _OFFSET_BYTES * len(offsets) for _, offsets in self.rows or ())
         if (batch := self.batch) is not None:
             size += (2 + batch.failures + len(batch.offsets)) * (
                 _OP_BYTES + _OFFSET_BYTES + len(batch.attempt.encode())

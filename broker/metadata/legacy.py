@@ -200,8 +200,8 @@ def rebuild_ops(gid: int, key: int, table: LeaseTable) -> list[Op]:
 
 def split(table: LeaseTable) -> tuple[Iterator[OlderRow], OrderedBatch | None]:
     """Return a table's unordered leases, and its ordered ones."""
-    rows = ((_pop_ms(lease), lease.until_ms, offsets) for lease, offsets in table.rows() if not lease.is_in_batch)
-    leases = {offset: lease for offset, lease in table.batch().items() if lease.is_in_batch}
+    rows = ((_pop_ms(lease), lease.until_ms, offsets) for lease, offsets in table.rows() if not lease.ordered)
+    leases = table.batch()
     if not leases:
         return rows, None
     newest = max(leases.values(), key=lambda lease: lease.pop_ms)

@@ -73,7 +73,7 @@ FRESH_TERM: Final = 2
 FRESH_STEADY_MS: Final = 500
 FRESH_JITTER_S: Final = 0.5
 
-SLOW_CLOCK_RANK: Final = 1 << 62
+WRONG_CLOCK_RANK: Final = 1 << 62
 
 FLUSH_S = 0.2
 BALANCE_S = 1.0
@@ -264,18 +264,18 @@ class Balance:
         self._target: NodeId = ""
         self.avoided: NodeId = ""
         """A node in maintenance. It ranks last, and hands over without delay."""
-        self.slow_clocks: frozenset[NodeId] = frozenset()
-        """The nodes whose clocks are behind, which are avoided likewise."""
+        self.wrong_clocks: frozenset[NodeId] = frozenset()
+        """The nodes whose clocks are wrong, which are avoided likewise."""
 
     @property
     def shunned(self) -> frozenset[NodeId]:
-        return self.slow_clocks | {self.avoided}
+        return self.wrong_clocks | {self.avoided}
 
     def _rank(self, member: Member) -> float:
-        """Maintenance counts for more than a slow clock, because that node is about to stop."""
+        """Maintenance counts for more than a wrong clock, because that node is about to stop."""
         if member.id == self.avoided:
             return math.inf
-        return SLOW_CLOCK_RANK if member.id in self.slow_clocks else member.rank
+        return WRONG_CLOCK_RANK if member.id in self.wrong_clocks else member.rank
 
     def tried(self, now: float) -> None:
         """Record an attempted transfer, and delay the next one by `PAUSE_S`."""

@@ -296,13 +296,13 @@ class RaftReplicator:
         self._turns.hand_over.balance.avoided = node
 
     @property
-    def slow_clocks(self) -> frozenset[str]:
+    def wrong_clocks(self) -> frozenset[str]:
         """The nodes that lead only if no other can, because their clocks are behind."""
-        return self._turns.hand_over.balance.slow_clocks
+        return self._turns.hand_over.balance.wrong_clocks
 
-    @slow_clocks.setter
-    def slow_clocks(self, nodes: frozenset[str]) -> None:
-        self._turns.hand_over.balance.slow_clocks = nodes
+    @wrong_clocks.setter
+    def wrong_clocks(self, nodes: frozenset[str]) -> None:
+        self._turns.hand_over.balance.wrong_clocks = nodes
 
     @property
     def unlinked_voters(self) -> Sequence[str]:

@@ -127,7 +127,9 @@ async def test_a_key_in_flight_continues_after_a_skip(sim, mode):
             assert list(await available(jobs)) == ["2"]
 
 
-@pytest.mark.parametrize(("mode", "how"), [("key", "reset"), ("lite", "reset"), ("lite", "seek")])
+@pytest.mark.parametrize(
+    ("mode", "how"), [("key", "reset"), ("lite", "reset"), ("lite", "seek"), ("lite", "unsubscribe")]
+)
 @simulate(seeds=1, settings=ONE)
 async def test_prefetched_messages_do_not_start_after_a_skip(sim, mode, how):
     async with sim.client() as mq:
@@ -141,11 +143,10 @@ async def test_prefetched_messages_do_not_start_after_a_skip(sim, mode, how):
                     for message in await jobs.receive(max=20):
                         nursery.start_soon(message.ack)
             assert len(jobs._offered.ready) > 5
-            await (
-                mq.admin.reset("g", "jobs", to=Start.LAST)
-                if how == "reset"
-                else jobs.subscribe(*keys, start=Start.LAST)
-            )
+            if how == "reset":
+                await mq.admin.reset("g", "jobs", to=Start.LAST)
+            else:
+                await (jobs.subscribe(*keys, start=Start.LAST) if how == "seek" else jobs.unsubscribe(*keys))
             assert await jobs.receive(wait=1) == []
 
 
@@ -184,6 +185,7 @@ def test_parked_messages_take_little_room_in_a_move():
     moved = MovedInFlight.of(LeaseTable.of(selector.WINDOW, [(parked, range(selector.WINDOW))]), 0)
     assert moved.op_bytes < IN_FLIGHT_BYTES_MAX / 10
     assert moved.table(0).lease(7).keyed
+    assert (moved.next, moved.leases, moved.batch) == (0, [], None)  # what an earlier release reads
 
 
 def test_an_earlier_feature_level_keeps_the_queue_in_order_with_a_warning(caplog):

@@ -201,7 +201,8 @@ async def test_nor_does_a_new_store_whose_log_has_the_leap_in_it(clocks, mq):
     await add_again(mq, node)
     await mq.admin.transfer_leader("broker-a", node.name)
     await trio.sleep(25)
-    assert clocks.sim.leader("broker-a") is node
+    assert (clocks.sim.leader("broker-a") is node) == (len(clocks.nodes) > 1)  # one that leaps alone hands over
+    assert node.replicas()[0].store.ages.doubt_ms() > MONTH_MS - 60_000
     assert (await mq.admin.topic_queues("jobs"))[0].messages == 1
 
 
@@ -267,6 +268,19 @@ async def test_clocks_that_leap_after_an_outage_do_not_take_leadership(sim):
         node.clock.jump_ms += MONTH_MS
     await trio.sleep(30)
     assert sim.leader("broker-a") is right
+
+
+@simulate(seeds=1, settings=SimSettings())
+async def test_a_preferred_leader_that_returns_with_a_leap_does_not_lead(sim):
+    ahead = sim.nodes[0]
+    await trio.sleep(15)  # until each has saved its time
+    await ahead.kill()
+    ahead.clock.jump_ms = 8 * 3_600_000
+    await trio.sleep(3)
+    await ahead.start()
+    for _ in range(90):
+        await trio.sleep(1)
+        assert sim.leader("broker-a") is not ahead
 
 
 @pytest.mark.parametrize("errors_ms", [(1_500_000, None), (MONTH_MS, MONTH_MS)])

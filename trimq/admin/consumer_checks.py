@@ -79,9 +79,9 @@ async def _of_old_messages(session: Session, leaders: Mapping[str, str], group: 
     rows = {mq: row for part in parts for mq, row in part.offsetTable.items() if (row.oldestMs or 0) > STALLED_MS}
     if not rows:
         return []
-    read = {mq.topic for part in await whole_progress(session, group, "", leaders.values()) for mq in part.offsetTable}
+    read = {topic for each in await in_parallel(leaders.values(), partial(_read_at, session, group)) for topic in each}
     unread: Counter[str] = Counter()
-    for mq in [mq for mq in rows if mq.topic not in read]:
+    for mq in [mq for mq in rows if read.isdisjoint((mq.topic, rows[mq].origin))]:
         row = rows.pop(mq)
         unread[row.origin or mq.topic] += row.lag
     found = [
@@ -93,6 +93,14 @@ async def _of_old_messages(session: Session, leaders: Mapping[str, str], group: 
         for topic, count in sorted(unread.items())
     ]
     return [*found, *_of_waits(group, rows, is_consuming=any(part.consumeTps for part in parts))]
+
+
+async def _read_at(session: Session, group: str, address: str) -> set[str]:
+    """Return the topics that the members at one broker read, also through patterns."""
+    if (members := await connected(session, group, address)) is None:
+        return set()
+    stats = await progress_at(session, group, "", address)
+    return {*members[0].subscriptionTable, *(mq.topic for mq in (stats.offsetTable if stats is not None else ()))}
 
 
 def _of_waits(group: str, rows: Mapping[MQ, OffsetWrapper], *, is_consuming: bool) -> Iterator[Finding]:
@@ -200,6 +208,8 @@ def of_member(
     A slow consumer leaves some queues waiting while it works on others, so progress in any queue counts. A queue that
     is consumed in order must make progress itself, because one message can block it while the others continue.
     """
+    if (own := info.properties.get("clockMs", "")).isdecimal() and len(own) <= 15:  # trimq's clients tell their time
+        now_ms = int(own)
     started = info.properties.get("PROP_CONSUMER_START_TIMESTAMP", "")
     started_ms = int(started) if started.isdecimal() and len(started) <= 15 else 0
     latest_ms = max((queue.lastConsumeTimestamp for queue in info.queues.values()), default=0)

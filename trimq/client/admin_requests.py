@@ -300,6 +300,7 @@ class ConsumerStats:
                 "PROP_CLIENT_VERSION": "V5_3_3",
                 "PROP_THREADPOOL_CORE_SIZE": "0",
                 "PROP_CONSUMER_START_TIMESTAMP": str(since_ms),
+                "clockMs": str(now_ms),
             },
             subscriptions=list(subscriptions),
             queues={

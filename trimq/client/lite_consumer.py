@@ -171,6 +171,8 @@ class LiteConsumer(PopConsumer):
                 missed.pop(name, None)
         if action == "PARTIAL_REMOVE":
             self._names.difference_update(names)
+            if not {message.lite_topic for message in self._offered.ready}.isdisjoint(names):
+                self._refetch(self._parent)
             if down:
                 self._warn_down("unsubscribed, but a replica group is down and does not rewind the lite topics", down)
             return

@@ -164,7 +164,7 @@ class PopConsumer:
         if (
             self._by_key
             and lease.batch is None
-            and self._outstanding.hold_back(message, (lease.queue, message.order_key))
+            and self._outstanding.hold_back(message, (lease.queue, message.order_key or message.lite_topic))
         ):
             return False
         if not self._outstanding.is_current(lease):
@@ -278,6 +278,7 @@ class PopConsumer:
                 "PROP_CONSUME_TYPE": "CONSUME_POP",
                 "PROP_CONSUMEORDERLY": str(bool(self._options.ordered)).lower(),
                 "PROP_CONSUMER_START_TIMESTAMP": str(self._since_ms),
+                "clockMs": str(self._instance.clock.wall_ms()),
             },
             subscriptions=list(self._described.subscriptionDataSet),
             queues=self._outstanding.queues(),

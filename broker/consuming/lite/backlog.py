@@ -259,6 +259,12 @@ class LiteBacklog:
                 del self.ready[subqueue]
             self._on_ready(subqueue, ready)
 
+    def recall(self, names: Iterable[str]) -> None:
+        """Have the members give up what they have prefetched, if one of these lite topics is in flight."""
+        subqueues = (subqueue for name in names for subqueue in self.subqueues(name))
+        if any(each.offsets and each.offsets[0] in self._scans[each.key].in_flight for each in subqueues):
+            self._cursors.recall(self.gid, self.topic)
+
     def taken(self, subqueues: Iterable[Subqueue]) -> None:
         """Note that the first messages of these subqueues have just been leased."""
         for subqueue in subqueues:

@@ -407,6 +407,7 @@ class LiteGroup:
         for other, lost in self.members.change(member, names, subscribed=True, taken_ms=taken_ms).items():
             other.evicted.update(dict.fromkeys(lost))
             self._sync_ready(other, lost)
+            self.backlog.recall(lost)
         self._sync_ready(member, names)
 
     def _unsubscribe(self, client_id: str, names: Sequence[str]) -> None:

@@ -40,13 +40,14 @@ AGAIN_S: Final = 1.0
 IDLE_MAX: Final = 1_024
 """The number of queues above which those without leases are forgotten."""
 _ORDER_KEY: Final = properties.SHARDING_KEY.encode()
+_LITE_TOPIC: Final = properties.LITE_TOPIC.encode()
 
 Key: TypeAlias = bytes | int
 """An order key. Messages without one share the empty key. A message that is gone has its offset instead."""
 
 
 def key_of(record: RecordHead) -> bytes:
-    return properties.get(record.properties, _ORDER_KEY) or b""
+    return properties.get(record.properties, _ORDER_KEY) or properties.get(record.properties, _LITE_TOPIC) or b""
 
 
 class KeysUnknown(Exception):
