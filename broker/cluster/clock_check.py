@@ -2,7 +2,7 @@
 
 A clock that is ahead would make messages look old to its own store. So a store asks the others if it is new, or has
 seen a leap (`broker.store.age_clock`). A clock that is behind would give messages early store times, which are wrong in
-every store, and one that has leapt would end delays and times to live. So the leader asks too, and neither leads.
+every store, and one that is ahead would end delays and times to live. So the leader asks too, and neither leads.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class ClockCheck(Component):
             moved_ms, _ = before = situation()
             readings = {**await self._readings(), replicator.node_id: ages.read()}
             past_ms = max(self._state.log_time, ages.read().wall_ms - moved_ms if moved_ms < 0 else 0)
-            wrong = _behind(readings, past_ms, replicator.wrong_clocks) | _leapt(readings)
+            wrong = _behind(readings, past_ms, replicator.wrong_clocks) | _ahead(readings, replicator.wrong_clocks)
             if new := wrong - replicator.wrong_clocks:
                 log.warning("the clocks of some replicas are wrong", extra={"nodes": ", ".join(sorted(new))})
             replicator.wrong_clocks = wrong
@@ -113,12 +113,20 @@ def _is_ahead(other: Reading, own: Reading) -> bool:
     return (other.after_outage_ms if had_outage else other.believed_ms) - own.wall_ms > BEHIND_MS
 
 
-def _leapt(members: Mapping[str, Reading | None]) -> frozenset[str]:
-    """Return the members whose clocks have leapt, and are ahead of a majority's."""
+def _ahead(members: Mapping[str, Reading | None], before: frozenset[str]) -> frozenset[str]:
+    """Return the members whose clocks are ahead of a majority's.
+
+    While a member is silent, one witness is enough against a clock that has leapt without it, or was wrong `before`.
+    """
     known = {node: reading for node, reading in members.items() if reading is not None}
-    return frozenset(
-        node
-        for node, own in known.items()
-        if own.wall_ms > own.believed_ms
-        and 2 * sum(own.wall_ms - other.wall_ms > LEAP_MS for other in known.values()) > len(members)
-    )
+
+    def is_ahead(node: str) -> bool:
+        own = known[node]
+        witnesses = [other for other in known.values() if own.wall_ms - other.wall_ms > LEAP_MS]
+        if witnesses and len(known) < len(members):
+            has_leapt = own.wall_ms > own.believed_ms and (own.leapt_ms or any(other.is_sure for other in witnesses))
+            if has_leapt or node in before:
+                return True
+        return 2 * len(witnesses) > len(members)
+
+    return frozenset(filter(is_ahead, known))

@@ -297,7 +297,7 @@ class RaftReplicator:
 
     @property
     def wrong_clocks(self) -> frozenset[str]:
-        """The nodes that lead only if no other can, because their clocks are behind."""
+        """The nodes that lead only if no other can, because their clocks are wrong."""
         return self._turns.hand_over.balance.wrong_clocks
 
     @wrong_clocks.setter

@@ -2,6 +2,7 @@
 
 import random
 import re
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from math import inf
 
@@ -14,6 +15,7 @@ from tests.spec.recovery import add_again
 from tests.support.seeds import further
 from trimq import Message, Outcome, Retry, Start
 from trimq.admin.consumers import progress_at
+from trimq.errors import BrokerError
 from trimq.sim import SimSettings, run_simulation, simulate
 from trimq.sim.cluster import SimClock
 from trimq.wire.body.stats import TimeSpans
@@ -199,9 +201,12 @@ async def test_nor_does_a_new_store_whose_log_has_the_leap_in_it(clocks, mq):
     assert await clocks.sim.until(lambda: bool(clocks.sim.leader("broker-a")), 60)
     await mq.admin.remove_replica("broker-a", node.name, maintenance=True)
     await add_again(mq, node)
-    await mq.admin.transfer_leader("broker-a", node.name)
+    await trio.sleep(12)
+    is_alone = len(clocks.nodes) == 1
+    with pytest.raises(BrokerError, match="is wrong") if is_alone else nullcontext():
+        await mq.admin.transfer_leader("broker-a", node.name)
     await trio.sleep(25)
-    assert (clocks.sim.leader("broker-a") is node) == (len(clocks.nodes) > 1)  # one that leaps alone hands over
+    assert (clocks.sim.leader("broker-a") is node) != is_alone
     assert node.replicas()[0].store.ages.doubt_ms() > MONTH_MS - 60_000
     assert (await mq.admin.topic_queues("jobs"))[0].messages == 1
 
@@ -270,16 +275,19 @@ async def test_clocks_that_leap_after_an_outage_do_not_take_leadership(sim):
     assert sim.leader("broker-a") is right
 
 
+@pytest.mark.parametrize("minutes", [further(45), 480])
 @simulate(seeds=1, settings=SimSettings())
-async def test_a_preferred_leader_that_returns_with_a_leap_does_not_lead(sim):
+async def test_a_preferred_leader_that_returns_with_a_leap_does_not_lead(sim, minutes):
     ahead = sim.nodes[0]
     await trio.sleep(15)  # until each has saved its time
     await ahead.kill()
-    ahead.clock.jump_ms = 8 * 3_600_000
+    ahead.clock.jump_ms = minutes * 60_000
     await trio.sleep(3)
     await ahead.start()
-    for _ in range(90):
+    for second in range(120):
         await trio.sleep(1)
+        if second == 45:
+            await next(node for node in sim.nodes[1:] if node is not sim.leader("broker-a")).stop()
         assert sim.leader("broker-a") is not ahead
 
 

@@ -82,8 +82,7 @@ async def _of_old_messages(session: Session, leaders: Mapping[str, str], group: 
     read = {topic for each in await in_parallel(leaders.values(), partial(_read_at, session, group)) for topic in each}
     unread: Counter[str] = Counter()
     for mq in [mq for mq in rows if read.isdisjoint((mq.topic, rows[mq].origin))]:
-        row = rows.pop(mq)
-        unread[row.origin or mq.topic] += row.lag
+        unread[mq.topic] += rows.pop(mq).lag
     found = [
         Finding(
             f"no member of {group} reads {topic}",

@@ -100,8 +100,6 @@ async def _plan(path: Path, broker: str | None, plans: list[dict[str, Any]]) -> 
         configs = await with_added(configs, env)
         if not (chosen := [config for config in configs if broker in (None, config.broker_name)]):
             raise BadRequest(f"{path} has no replica of {broker}, only of {', '.join(c.broker_name for c in configs)}")
-        for config in chosen:
-            _require_owner(Path(config.store_dir))
         if slaves := [config.broker_name for config in chosen if config.master_slave]:
             raise BadRequest(f"{slaves[0]} has a master and slaves: use trimq admin group promote --force")
         async with read_only(chosen, env, scratch) as unchanged:
@@ -124,10 +122,10 @@ async def _plan(path: Path, broker: str | None, plans: list[dict[str, Any]]) -> 
 
 def _require_owner(store: Path) -> None:
     """Raise `BadRequest` unless the files that this user writes will be the broker's."""
-    if (uid := store.stat().st_uid) != os.geteuid():
+    if (uid := (store / "identity").stat().st_uid) != os.geteuid():
         owner = f"'#{uid}'"
         with suppress(KeyError):
-            owner = store.owner()
+            owner = (store / "identity").owner()
         raise BadRequest(f"{store.resolve()} belongs to another user", advice=f"run this with sudo -u {owner}")
 
 
@@ -135,10 +133,12 @@ async def _recover(path: Path, names: set[str]) -> None:
     from broker.stopped_stores import open_stopped, with_added
 
     with _in_node(path) as (configs, env):
-        for config in await with_added(configs, env):
-            if config.broker_name in names:
-                async with open_stopped(config, env) as survivor:
-                    await survivor.recover(random.SystemRandom())
+        chosen = [config for config in await with_added(configs, env) if config.broker_name in names]
+        for config in chosen:
+            _require_owner(Path(config.store_dir))
+        for config in chosen:
+            async with open_stopped(config, env) as survivor:
+                await survivor.recover(random.SystemRandom())
 
 
 @asynccontextmanager
