@@ -139,7 +139,7 @@ async def test_a_pop_consumer_is_named_only_while_it_hangs(autojump_clock: objec
     ):
         await (await anext(consumer)).ack()
         await trio.sleep(90)
-        assert await here.findings() == []
+        assert [each.what for each in await here.findings()] == ["consumer group g is connected, but does not consume"]
         async with await anext(consumer):
             assert await here.findings() == []
             await trio.sleep(90)
