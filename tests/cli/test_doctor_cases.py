@@ -146,6 +146,7 @@ async def test_a_pop_consumer_is_named_only_while_it_hangs(autojump_clock: objec
             (found,) = await here.findings()
             assert found.what == "a consumer of g is stalled"
             assert "popping holds messages from 1 queue " in found.seen
+        await trio.sleep(10)  # the broker samples its rates that often
         assert await here.findings() == []
 
 
