@@ -35,6 +35,7 @@ async def drill(site: Site) -> None:
             await trio.sleep(rng.uniform(1, 4))
         await site.all_done()
         assert all(node.poll() is None for node in site.nodes.values())
+        await trio.sleep(15)  # for the last restart
         await site.run("machine list")
         nursery.cancel_scope.cancel()
 
