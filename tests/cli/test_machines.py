@@ -384,7 +384,41 @@ async def test_a_follower_with_outdated_accounts_keeps_no_service_away(monkeypat
                 trimq.connect(servers, user="new", secret="secret-of-new") as mq,
                 mq.pop("jobs", group="new", start=trimq.Start.FIRST) as jobs,
             ):
-                await (await anext(jobs)).ack()
+                with trio.fail_after(10):
+                    await (await anext(jobs)).ack()
+        site.world.network.heal()
+
+
+async def test_a_topic_that_a_cut_off_name_server_has_missed_is_found(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        site.world.network.partition("10.0.0.3", ["10.0.0.1", "10.0.0.2"])
+        await trio.sleep(10)
+        site.environment = {"NAMESRV_ADDR": SERVERS[0]}
+        await site.succeed("topic create new -q 1 --broker broker-b")
+        async with trimq.connect(SERVERS[2]) as mq:
+            mq.instance.namesrv.replace(SERVERS)
+            assert {(await mq.send("new", "x")).queue for _ in range(8)} == {trimq.Queue("new", "broker-b", 0)}
+        site.world.network.heal()
+
+
+@pytest.mark.parametrize("replica", ["runs", "is stopped"])
+async def test_clients_and_commands_leave_a_name_server_that_is_cut_off(monkeypatch, autojump_clock, tmp_path, replica):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        site.world.network.partition("10.0.0.3", ["10.0.0.1", "10.0.0.2"])
+        if replica == "is stopped":
+            await site.a.nodes[2].kill()
+        await trio.sleep(150)
+        site.environment = {"NAMESRV_ADDR": ";".join(SERVERS[::-1])}
+        assert "jobs" in await site.succeed("topic list")
+        await site.succeed("topic create other")
+        async with trimq.connect(SERVERS[2]) as mq:
+            mq.instance.namesrv.replace(SERVERS)  # it stays with the one that it has
+            with trio.fail_after(10):
+                async with mq.pop("jobs", group="g", start=trimq.Start.FIRST) as jobs:
+                    assert {(await anext(jobs)).body for _ in range(3)} == {b"one", b"two", b"three"}
+        async with trimq.connect(SERVERS[2]) as mq:
+            mq.instance.namesrv.replace(SERVERS)
+            await mq.send("other", "x")
         site.world.network.heal()
 
 

@@ -12,7 +12,7 @@ from typing import Final
 import anyio
 
 from trimq.admin.replica_groups import LAG_BYTES, BrokerAdmin, GroupReport, own_status
-from trimq.admin.session import ChangeFailed, leader_of
+from trimq.admin.session import ChangeFailed
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.remoting.listening import host_of
 from trimq.wire.body.group import ReplicaStatus
@@ -76,14 +76,11 @@ class Machines:
 
     async def wait_for_routes(self) -> None:
         """Wait until the name server in use lists every replica group that another does. It may have just started."""
-        session, known, led = self._admin.session, set[str](), dict[str, int]()
-
-        for address, table in (await session.cluster_at_each()).items():
-            led[address] = -1
-            if not isinstance(table, TrimqError):
-                known.update(table.brokerAddrTable)
-                led[address] = sum(leader_of(group) is not None for group in table.brokerAddrTable.values())
-        session.avoid(address for address, count in led.items() if count < max(led.values()))  # it may be cut off
+        session = self._admin.session
+        found = (await session.cluster_at_each()).items()
+        tables = {address: table for address, table in found if not isinstance(table, TrimqError)}
+        session.prefer_best(tables)
+        known = {name for table in tables.values() for name in table.brokerAddrTable}
         deadline = anyio.current_time() + SETTLE_S
         while lacking := ", ".join(sorted(known.difference((await session.cluster()).brokerAddrTable))):
             if anyio.current_time() >= deadline:

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import TypeVar
 
 import anyio
 
+from trimq.client.routes import COMPARE_PAUSE_S, COMPARE_TIMEOUT_S
 from trimq.client.timing import map_concurrently
 from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError, group_is_down, no_name_server
 from trimq.remoting.address_page import fetch_addresses, is_page
@@ -155,6 +157,7 @@ class Session:
         self._client = client
         self._namesrvs = name_servers(namesrv)
         self._avoided: set[str] = set()
+        self._compared_at = -inf
 
     async def request(
         self, addr: str, code: int, ext: Mapping[str, str] | None = None, body: bytes = b"", *, ok: Iterable[int] = (0,)
@@ -286,13 +289,15 @@ class Session:
             try:
                 return await self.request(addr, code, ext, ok=ok)
             except Disconnected as error:
-                self.avoid([addr])
+                self._avoided.add(addr)
                 failures.append(error.message)
         raise no_name_server(*failures)
 
-    def avoid(self, name_servers: Iterable[str]) -> None:
-        """Try these name servers last."""
-        self._avoided.update(name_servers)
+    def prefer_best(self, tables: Mapping[str, ClusterInfo]) -> int:
+        """Use the name servers that know the most leaders, since the others may be cut off. Return that number."""
+        most = max((table.leader_count for table in tables.values()), default=0)
+        self._avoided = {each for each in self.namesrvs if each not in tables or tables[each].leader_count < most}
+        return most
 
     async def cluster_at(self, address: str) -> ClusterInfo:
         """Return the replica groups that one name server knows, including those that are down."""
@@ -317,10 +322,26 @@ class Session:
         """
         ext = ClusterInfoHeader(missing=True, topic=topic, cluster=name).to_ext()
         info = ClusterInfo.from_json((await self.request_namesrv(RequestCode.GET_BROKER_CLUSTER_INFO, ext)).body)
+        if not info.is_complete and await self._has_better_than(info):
+            return await self.cluster(name, topic=topic)
         if name is not None and name not in info.clusterAddrTable:
             known = ", ".join(sorted(info.clusterAddrTable)) or "none"
             raise NoRoute(f"cluster {name} does not exist", advice=f"available: {known}")
         return info
+
+    async def _has_better_than(self, known: ClusterInfo) -> bool:
+        """Compare the name servers, and return whether the best knows more leaders than are in `known`."""
+        if len(self._namesrvs) < 2 or anyio.current_time() < self._compared_at + COMPARE_PAUSE_S:
+            return False
+        tables: dict[str, ClusterInfo] = {}
+
+        async def ask(address: str) -> None:
+            with anyio.move_on_after(COMPARE_TIMEOUT_S), suppress(TrimqError):
+                tables[address] = await self.cluster_at(address)
+
+        await in_parallel(self._namesrvs, ask)
+        self._compared_at = anyio.current_time()
+        return self.prefer_best(tables) > known.leader_count
 
     async def topics(self) -> list[str]:
         response = await self.request_namesrv(RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER)

@@ -585,6 +585,7 @@ async def open_instance(
             if page:
                 tasks.start_soon(_follow_page, page, network, instance.namesrv)
             tasks.start_soon(instance.routes.run)
+            tasks.start_soon(instance.namesrv.avoid_cut_off)
             tasks.start_soon(instance.links.run, instance._link_lost)
             ready.set()
             await anyio.sleep_forever()

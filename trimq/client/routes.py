@@ -6,7 +6,8 @@ replica group. A hint is trusted only if its term is at least the newest one see
 name itself. A route is always trusted, since the name server already rejects stale leaders.
 
 Name servers are independent and hold the same table. The client uses one until it fails, then tries the next in the
-list. The first is chosen at random, to spread the load.
+list. The first is chosen at random, to spread the load. One that is cut off from the leaders still responds, so while
+it lacks a leader or a topic, the client asks the others in the background, and changes to one that knows more.
 
 A route is fetched on first use, every 30 s, and whenever there is a sign that it is stale.
 
@@ -22,9 +23,12 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import reduce
+from math import inf
 from operator import or_
+from typing import TypeVar
 
 import anyio
 
@@ -65,6 +69,8 @@ __all__ = [
 ]
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 PERM_WRITE = 2
 PERM_READ = 4
@@ -123,6 +129,11 @@ class Route:
     def compacted(self) -> bool:
         """Whether the topic is compacted. Older brokers do not report this."""
         return bool(self.sys_flag & COMPACTED_FLAG)
+
+    @property
+    def has_leaders(self) -> bool:
+        """Whether every replica group that is known to have the topic is up, and has a leader."""
+        return not (self.missing or self.unknown) and all(group.leader for group in self.groups)
 
     def has_queues_of(self, other: Route) -> bool:
         """Return whether both routes have the same queues in the same groups, ignoring addresses and leaders."""
@@ -264,6 +275,17 @@ class GroupView:
 RESPONSE_TIMEOUT_S = 3.0
 """RocketMQ's default timeout for a route query."""
 
+COMPARE_PAUSE_S = 2.0
+"""The shortest time between two comparisons of the name servers."""
+
+COMPARE_TIMEOUT_S = 0.5
+"""How long a comparison waits for a name server."""
+
+
+def _route_request(topic: str) -> Command:
+    header = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True)
+    return Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header.to_ext())
+
 
 def split_addresses(namesrv: str | Sequence[str]) -> tuple[str, ...]:
     """Parse `host:port` or `ws://host:port` addresses from a sequence, or from text separated by `;`, `,` or spaces.
@@ -291,9 +313,15 @@ class NameServers:
         self.addresses = tuple(addresses)
         self.advertised: dict[str, str] = {}
         """Maps a broker's own address to the one in routes, where they differ for this client's network."""
+        self.on_better: Callable[[], None] = lambda: None
+        """Called after a change to a name server that knows more."""
         self._remoting = remoting
         self._current = rng.randrange(len(self.addresses))
         self._loop = EventLoop()
+        self._rng = rng
+        self._doubted = anyio.Event()
+        self._absent: set[str] = set()
+        """The topics that had no route since the last comparison."""
 
     def replace(self, addresses: Sequence[str]) -> None:
         """Replace the list of name servers. The current one stays in use if it is in the new list."""
@@ -318,6 +346,57 @@ class NameServers:
             self._current = (self.addresses.index(addr) + 1 if addr in self.addresses else 0) % len(self.addresses)
         raise no_name_server(*failures)
 
+    async def avoid_cut_off(self) -> None:
+        """Change to another name server when it knows more than the current one. Runs until cancelled."""
+        while True:
+            with anyio.move_on_after(ROUTE_REFRESH_S):  # a route does not show a group that has been missing for long
+                await self._doubted.wait()
+            await anyio.sleep(COMPARE_PAUSE_S)  # in an election, a cut-off name server would seem to know more
+            self._doubted, absent, self._absent = anyio.Event(), sorted(self._absent), set()
+            if len(self.addresses) > 1:
+                await self._look_for_leaders()
+                if absent:
+                    await self.look_for(self._rng.choice(absent))
+
+    async def _look_for_leaders(self) -> None:
+        request = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ClusterInfoHeader(missing=True).to_ext())
+        tables = await self._ask([self.addresses[self._current]], request, ClusterInfo.from_json)
+        if not all(table.is_complete for table in tables.values()):
+            tables |= await self._ask(self._others(), request, ClusterInfo.from_json)
+            self._change_to(max(tables, key=lambda address: tables[address].leader_count))
+
+    async def look_for(self, topic: str) -> None:
+        """Change to a name server that has a route with leaders for this topic, which the current one lacks."""
+        routes = await self._ask(
+            self._others(), _route_request(topic), lambda body: read_route(topic, TopicRouteData.from_json(body))
+        )
+        if better := [address for address, route in routes.items() if route.groups and route.has_leaders]:
+            self._change_to(better[0])
+
+    def _others(self) -> list[str]:
+        return [address for address in self.addresses if address != self.addresses[self._current]]
+
+    async def _ask(self, addresses: Sequence[str], request: Command, decode: Callable[[bytes], T]) -> dict[str, T]:
+        """Return the bodies of the successful responses that arrive promptly."""
+        found: dict[str, T] = {}
+
+        async def ask(address: str) -> None:
+            with anyio.move_on_after(COMPARE_TIMEOUT_S), suppress(TrimqError):
+                response = await self._remoting.invoke(address, request)
+                if response.code == ResponseCode.SUCCESS:
+                    found[address] = decode(response.body)
+
+        async with anyio.create_task_group() as tasks:
+            for address in addresses:
+                tasks.start_soon(ask, address)
+        return found
+
+    def _change_to(self, address: str) -> None:
+        if address in self._others():
+            log.info("changed to a name server that knows more", extra={"namesrv": address})
+            self._current = self.addresses.index(address)
+            self.on_better()
+
     def _note_addresses(self, dialled: str, response: Command) -> Command:
         if pairs := response.ext.get("advertised"):
             self.advertised = dict(each.partition("=")[::2] for each in pairs.split(";"))
@@ -328,23 +407,23 @@ class NameServers:
 
     async def route(self, topic: str) -> Route | None:
         """Return a topic's route, or None if no live broker has it. Raises `NoRoute` if no name server responds."""
-        response = await self._request_route(topic)
+        response = await self.request(_route_request(topic))
         if response.code == ResponseCode.TOPIC_NOT_EXIST:
+            self._absent.add(topic)
+            self._doubted.set()
             return None
         self._check(response)
         try:
             route = read_route(topic, TopicRouteData.from_json(response.body), anyio.current_time())
         except ProtocolError as error:
             raise NoRoute(f"cannot decode the name server's route for {topic!r}: {error}") from error
+        if not route.has_leaders:
+            self._doubted.set()
         return route if route.groups else None
 
     async def down_with(self, topic: str) -> str:
         """For a topic without a route, return the replica groups that had it when they just went down, or ""."""
-        return (await self._request_route(topic)).ext.get("down", "")
-
-    async def _request_route(self, topic: str) -> Command:
-        header = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True)
-        return await self.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header.to_ext()))
+        return (await self.request(_route_request(topic))).ext.get("down", "")
 
     async def cluster(self, topic: str = "") -> ClusterInfo:
         """Return all brokers, and the replica groups that are down. `topic` limits the latter to those that had it."""
@@ -426,6 +505,9 @@ class Routes:
         self._unconfirmed: set[str] = set()
         """The topics without a route that a replica group may have, because the name server lacks its topics."""
         self._sooner = anyio.Event()
+        self._next_full = inf
+        """When all routes are refreshed next."""
+        namesrv.on_better = self._refresh_all
 
     @property
     def groups(self) -> tuple[GroupView, ...]:
@@ -498,6 +580,7 @@ class Routes:
 
         Raises `NoRoute` if a replica group that has just gone down had it, because new queues would move its keys.
         """
+        await self._namesrv.look_for(topic)
         if down := await self._namesrv.down_with(topic):
             raise topic_may_be_down(topic, down)
         return await self.refresh(topic)
@@ -653,20 +736,25 @@ class Routes:
         if young is None or young.due > anyio.current_time() + pause:
             self._refresh_soon(topic, pause)
 
+    def _refresh_all(self) -> None:
+        self._used.update(self._routes)
+        self._next_full = anyio.current_time()
+        self._sooner.set()
+
     async def run(self) -> None:
         """Refresh wanted and recently used routes every 30 s, and young ones sooner. Runs until cancelled."""
-        next_full = anyio.current_time() + ROUTE_REFRESH_S
+        self._next_full = anyio.current_time() + ROUTE_REFRESH_S
         while True:
-            due = min((young.due for young in self._young.values()), default=next_full)
-            with anyio.move_on_after(max(min(due, next_full) - anyio.current_time(), 0)):
+            due = min((young.due for young in self._young.values()), default=inf)
+            with anyio.move_on_after(max(min(due, self._next_full) - anyio.current_time(), 0)):
                 await self._sooner.wait()
             self._sooner = anyio.Event()
             now = anyio.current_time()
             topics = [topic for topic, young in self._young.items() if young.due <= now]
             for topic in topics:
                 self._grow(topic, now)
-            if now >= next_full:
-                next_full = now + ROUTE_REFRESH_S
+            if now >= self._next_full:
+                self._next_full = now + ROUTE_REFRESH_S
                 self._forget_unused()
                 topics = list(dict.fromkeys([*self._wanted, *self._routes]))
             for topic in topics:

@@ -138,6 +138,16 @@ class ClusterInfo(Body, frozen=True, kw_only=True):
         """`missingGroups` by name."""
         return {group.brokerName: group for group in self.missingGroups or ()}
 
+    @property
+    def leader_count(self) -> int:
+        """The number of replica groups with a leader. Of two name servers, the one that knows more is preferred."""
+        return sum(0 in group.brokerAddrs for group in self.brokerAddrTable.values())
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every known replica group has a leader. If not, the name server may be cut off from some brokers."""
+        return 0 < self.leader_count == len(self.brokerAddrTable) + len(self.missing)
+
 
 class TopicList(Body, frozen=True, kw_only=True):
     brokerAddr: Optional[str] = UNSET
