@@ -2,7 +2,8 @@
 
 A clock that is ahead would make messages look old to its own store. So a store asks the others if it is new, or has
 seen a leap (`broker.store.age_clock`). A clock that is behind would give messages early store times, which are wrong in
-every store, and one that is ahead would end delays and times to live. So the leader asks too, and neither leads.
+every store, and one that is ahead would end delays and times to live. So the leader asks too, and neither leads. One
+that wins an election with a doubtful clock asks before it writes anything.
 """
 
 from __future__ import annotations
@@ -15,19 +16,23 @@ import trio
 
 from broker.hooks import Component, background_task, leader_task
 from broker.metadata.state import GroupState
-from broker.peers import Peers
+from broker.peers import REQUEST_TIMEOUT_S, Peers
 from broker.replication.replicator import RaftReplicator
 from broker.store.age_clock import LEAP_MS, Reading
 from broker.store.message_store import MessageStore
 from trimq.logs import ThrottledLog
+from trimq.message.record import AHEAD_MS
 
 __all__ = ["ClockCheck"]
 
 log = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0
+ELECTED_S: Final = 0.3
+"""How long a new leader with a doubtful clock waits for the others' readings. Its predecessor may never respond."""
 ATTEMPTS: Final = 10
 SHORT_PAUSE_S: Final = 10.0
+ARRIVALS_S: Final = 5.0
 PAUSE_S: Final = 600.0
 BEHIND_MS: Final = LEAP_MS // 2
 """The most by which a leader's clock may be behind. It allows for the time that a comparison takes."""
@@ -40,6 +45,7 @@ class ClockCheck(Component):
         self._replicator = replicator
         self._peers = peers
         self._log = ThrottledLog(log)
+        replicator.check_when_elected(self._has_wrong_clock)
 
     @background_task
     async def confirm_leaps(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -51,6 +57,30 @@ class ClockCheck(Component):
                 ages.compare(list((await self._readings()).values()))
             await trio.sleep(pause_s := POLL_S if ages.awaits_comparison else min(2 * pause_s, PAUSE_S))
 
+    @background_task
+    async def note_arrivals(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        while True:
+            if self._state.log_time > self._store.ages.read().wall_ms + AHEAD_MS:
+                self._store.note_arrivals()
+            await trio.sleep(ARRIVALS_S)
+
+    async def _has_wrong_clock(self) -> bool:
+        """Compare this clock with the others if it has moved, leapt, or is behind the log."""
+        ages = self._store.ages
+        if not (ages.moved_ms() or ages.doubt_ms() or self._state.log_time - ages.read().wall_ms > BEHIND_MS):
+            return False
+        self._judge(await self._ask(ELECTED_S))
+        return self._replicator.node_id in self._replicator.wrong_clocks
+
+    def _judge(self, others: Mapping[str, Reading | None]) -> None:
+        replicator, own, moved_ms = self._replicator, self._store.ages.read(), self._store.ages.moved_ms()
+        readings, before = {**others, replicator.node_id: own}, replicator.wrong_clocks
+        past_ms = max(self._state.log_time, own.wall_ms - moved_ms if moved_ms < 0 else 0)
+        replicator.wrong_clocks = _behind(readings, past_ms, before) | _ahead(readings, before)
+        if new := replicator.wrong_clocks - before:
+            log.warning("the clocks of some replicas are wrong", extra={"nodes": ", ".join(sorted(new))})
+
     @leader_task
     async def avoid_wrong_clocks(self) -> None:
         """Compare when the term begins, when this clock is set or a replica returns, and from time to time."""
@@ -60,24 +90,23 @@ class ClockCheck(Component):
             return ages.moved_ms(), [peer.connected for peer in replicator.status().peers]
 
         while True:
-            moved_ms, _ = before = situation()
-            readings = {**await self._readings(), replicator.node_id: ages.read()}
-            past_ms = max(self._state.log_time, ages.read().wall_ms - moved_ms if moved_ms < 0 else 0)
-            wrong = _behind(readings, past_ms, replicator.wrong_clocks) | _ahead(readings, replicator.wrong_clocks)
-            if new := wrong - replicator.wrong_clocks:
-                log.warning("the clocks of some replicas are wrong", extra={"nodes": ", ".join(sorted(new))})
-            replicator.wrong_clocks = wrong
+            before = situation()
+            self._judge(await self._readings())
             with trio.move_on_after(SHORT_PAUSE_S):
                 while situation() == before:  # noqa: ASYNC110  (nothing announces a step of the clock)
                     await trio.sleep(POLL_S)
 
-    async def _readings(self) -> dict[str, Reading | None]:
+    async def _ask(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, Reading | None]:
         """Return each other member's reading, or None for a silent one. An earlier version counts as agreeing."""
+        return {
+            node: None if response is None else Reading.from_ext(response.ext) or self._store.ages.read()
+            for node, response in (await self._peers.hellos(timeout_s)).items()
+        }
+
+    async def _readings(self) -> dict[str, Reading | None]:
+        """Like `_ask`, but repeat it while the group has a leader and nobody responds."""
         for _ in range(ATTEMPTS):
-            readings = {
-                node: None if response is None else Reading.from_ext(response.ext) or self._store.ages.read()
-                for node, response in (await self._peers.hellos()).items()
-            }
+            readings = await self._ask()
             if any(readings.values()) or not readings or not self._replicator.leader.leader_id:
                 return readings
             await trio.sleep(POLL_S)

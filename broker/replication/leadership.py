@@ -167,7 +167,11 @@ class LeaderStage(enum.IntEnum):
 
 
 class LeadingHost(Protocol):
-    """Synchronous callbacks for the stages of a leader's term."""
+    """Callbacks for the stages of a leader's term."""
+
+    async def elected(self) -> None:
+        """Called before anything is scanned or accepted. It may hand over leadership, which cancels it."""
+        ...
 
     def began_admitting(self) -> None:
         """Called when the leader view is complete and requests are accepted."""
@@ -213,6 +217,9 @@ class Leading:
         """Advance from ELECTED to READY. The core may stop at any time. A read error (OSError) fails the group."""
         with scope:
             began = trio.current_time()
+            await self._host.elected()
+            if self._superseded(term, scope):
+                return
             tail = LogTail(core, group.storage, self._store)
             try:
                 await self._source.scan(term, tail)

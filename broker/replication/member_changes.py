@@ -29,6 +29,7 @@ import logging
 import math
 import random
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -67,6 +68,8 @@ FULL_STRENGTH = 3
 
 STEADY_MS: Final = 30_000
 JITTER_S: Final = 10.0
+DECLINE_S: Final = 1.0
+"""How long a leader with a wrong clock tries to hand over before it serves."""
 PAUSE_S: Final = 60.0
 FRESH_TERM: Final = 2
 """The term of a group's first leader, which follows the term of its formation."""
@@ -325,7 +328,7 @@ class LeadershipTransfer:
         self._leading = leading
         self._moved = moved
         self.balance = Balance(rng)
-        self._next_balance = 0.0
+        self._next_balance = self._next_decline = 0.0
 
     async def transfer(self, group: RaftGroup, target: str | None, hint: KnownLeader) -> None:
         """Transfer leadership to `target`, or to the best replica. Raises NotLeading or TransferFailed."""
@@ -340,6 +343,18 @@ class LeadershipTransfer:
             raise TransferFailed(str(error)) from error
         if not ended.done:
             raise TransferFailed(ended.reason)
+
+    async def decline(self, group: RaftGroup) -> None:
+        """Hand over leadership right after winning it. Give up if nobody takes it, or it has just come back."""
+        if trio.current_time() < self._next_decline or group.core is None:
+            return
+        self._next_decline = trio.current_time() + PAUSE_S
+        group.core.shunned = self.balance.shunned
+        with trio.move_on_after(DECLINE_S):
+            while True:
+                with suppress(CoreNotLeader, RaftRefused):
+                    await group.transfer(None)
+                await trio.sleep(DECLINE_S / 20)
 
     async def _flush_source(self) -> None:
         """Propose the deferred offsets while this replica is still the leader."""

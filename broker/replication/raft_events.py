@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -101,6 +101,7 @@ class GroupTurns:
         self.rules.lone_async_flush = config.lone_async_flush
         self.had_core = False
         """Whether a core has started since the store was opened."""
+        self.has_wrong_clock: Callable[[], Awaitable[bool]] | None = None
         self.moved = ProgressSignal()
         self.role_state = RoleState(config.group, config.node_id)
         self.proof = HistoryCheck()
@@ -221,6 +222,10 @@ class GroupTurns:
         self.master.end()
         if not self.plain:  # the next master may discard entries that this one accepted
             self.proposals.give_up(leader)
+
+    async def elected(self) -> None:
+        if self.has_wrong_clock is not None and self.plain and await self.has_wrong_clock():
+            await self.hand_over.decline(self._running)
 
     def began_admitting(self) -> None:
         self._forwarder.leader_changed()

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -303,6 +303,10 @@ class RaftReplicator:
     @wrong_clocks.setter
     def wrong_clocks(self, nodes: frozenset[str]) -> None:
         self._turns.hand_over.balance.wrong_clocks = nodes
+
+    def check_when_elected(self, has_wrong_clock: Callable[[], Awaitable[bool]]) -> None:
+        """Let each term begin with this check. If it is true, the replica hands over before it accepts anything."""
+        self._turns.has_wrong_clock = has_wrong_clock
 
     @property
     def unlinked_voters(self) -> Sequence[str]:

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 import trio
 
 from broker.store.age_clock import AgeClock
+from broker.store.arrivals import Arrivals
 from broker.store.commit_log import COLD_BYTES, RECENT_BYTES, CommitLog, LogCondition, open_commit_log
 from broker.store.dispatch import EntryDispatcher, StateMachine
 from broker.store.errors import EntryDamaged, LogUnusable, StoreBroken, StoreError, StoreRefused, TierDamaged, TierError
@@ -43,7 +44,7 @@ from broker.store.segment import LOG_DIR, segment_path
 from broker.store.snapshot import Snapshot, list_snapshots, read_snapshot, remove_old, write_snapshot
 from broker.store.tier import TierConfig, TieredFiles
 from trimq.env import Clock
-from trimq.message.record import age_basis, unpack_record
+from trimq.message.record import AHEAD_MS, Buffer, age_basis, unpack_record
 
 __all__ = [
     "Found",
@@ -119,6 +120,7 @@ class MessageStore:
     ) -> None:
         self.fs = fs
         self.clock = clock
+        self._arrivals = Arrivals()
         self.ages = AgeClock(clock.wall_ms, trio.current_time)
         self.config = config
         self.log = commit_log
@@ -297,15 +299,26 @@ class MessageStore:
         try:
             if key in self.queues.compacted:  # within a gap, use the next message
                 found = await self._pulls.get_from_disk(key, offset, 1, 0, None)
-                return age_basis(found.parts[0], now_ms)
+                return self._age_basis(found.parts[0], now_ms)
             words = await self.queues.units(key, offset, 1)
             if not words:
                 return 0
-            return age_basis(await self.log.read_record(words[0]), now_ms)
+            return self._age_basis(await self.log.read_record(words[0]), now_ms)
         except (LookupError, StoreError, OSError) as error:
             if sure and isinstance(error, TierError):
                 raise
             return 0
+
+    def _age_basis(self, record: Buffer, now_ms: int | None) -> int:
+        """Like `age_basis`. If the producer's clock was ahead too, use the time at which the record was seen here."""
+        found_ms = age_basis(record, now_ms)
+        if now_ms is None or found_ms <= now_ms + AHEAD_MS:
+            return found_ms
+        return now_ms - self._arrivals.age_ms(unpack_record(record).position, trio.current_time())
+
+    def note_arrivals(self) -> None:
+        """Call this periodically while store times are in the future."""
+        self._arrivals.note(self.log.last.end, trio.current_time())
 
     async def earliest_store_time(self, key: int, *, sure: bool = True) -> int:
         """Return the store time of a queue's oldest message, or -1 if it has none."""

@@ -351,3 +351,42 @@ async def test_lag_ages_after_a_correction(clocks, mq):
     stats = await progress_at(mq.admin.session, "g", "jobs", "broker-a")
     assert max(row.lastTimestamp for row in stats.offsetTable.values()) < SimClock().wall_ms() - 40_000
     assert 40_000 <= TimeSpans.from_json(response.body).consumeTimeSpanSet[0].delayTime < 41_000
+
+
+@with_clocks
+async def test_lag_ages_even_if_the_producers_clock_leapt_too(clocks, mq):
+    async with mq.subscribe("jobs", group="g", start=Start.FIRST) as jobs:
+        await mq.send("jobs", "done")
+        await (await anext(jobs)).ack()
+    await clocks.set(MONTH_MS)
+    mq.instance.clock.jump_ms = MONTH_MS
+    await mq.send("jobs", "waiting")
+    await clocks.set(0)
+    await trio.sleep(100)
+    response = await mq.admin.session.request(
+        "broker-a", RequestCode.QUERY_CONSUME_TIME_SPAN, {"topic": "jobs", "group": "g"}
+    )
+    assert 90_000 <= TimeSpans.from_json(response.body).consumeTimeSpanSet[0].delayTime < 110_000
+
+
+@pytest.mark.parametrize("crash", ["killed", "cut off"])
+@pytest.mark.parametrize("error_ms", [MONTH_MS, -MONTH_MS])
+@simulate(seeds=1)
+async def test_a_wrong_clock_that_wins_an_election_writes_nothing(sim, error_ms, crash):
+    await trio.sleep(15)
+    leader = sim.leader("broker-a")
+    wrong, right = (node for node in sim.nodes if node is not leader)
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        wrong.clock.jump_ms = error_ms
+        await right.kill()
+        await mq.send("jobs", "later", delay=timedelta(hours=1))  # so only the wrong one can be elected
+        await mq.send("jobs", "kept", ttl=timedelta(hours=1))
+        if crash == "killed":
+            await leader.kill()
+        else:
+            sim.isolate(leader)
+        await right.start()
+        assert await sim.until(lambda: sim.leader("broker-a") is right, 10)
+        assert not any(each.event.ready for each in wrong.replicas()[0].parts.replicator.status().history)
+        assert list(await arrivals(mq, 20)) == ["kept"]
