@@ -440,14 +440,16 @@ class Cursor:
 
     def was_pushed(self, offset: int) -> bool:
         """Return whether a member that pulls has finished a message that is under an ordered lease."""
-        return offset < (self.committed or 0) or includes(self.pushed.finished, offset)
+        return self._pushed_test()(offset)
 
     def _pushed_in_batch(self) -> set[int]:
         """Return the offsets of an ordered pop's leases whose messages a member that pulls has finished since."""
-        if not (batch := self._leases.batch()):
-            return set()
+        batch = self._leases.batch()
+        return set(filter(self._pushed_test(), batch)) if batch else set()
+
+    def _pushed_test(self) -> Callable[[int], bool]:
         committed, finished = self.committed or 0, self.pushed.finished
-        return {offset for offset in batch if offset < committed or includes(finished, offset)}
+        return lambda offset: offset < committed or includes(finished, offset)
 
     def pull_start(self) -> int | None:
         """Return where a member that pulls continues: after the leases, except for the ordered ones."""

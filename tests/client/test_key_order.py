@@ -150,16 +150,20 @@ async def test_prefetched_messages_do_not_start_after_a_skip(sim, mode, how):
             assert await jobs.receive(wait=1) == []
 
 
+@pytest.mark.parametrize("mode", ["key", "lite"])
 @simulate(seeds=1, settings=SimSettings(groups=1, broker=ADMIN))
-async def test_a_new_leader_knows_the_key_of_a_purged_message_in_flight(sim):
+async def test_a_new_leader_knows_the_key_of_a_purged_message_in_flight(sim, mode):
     async with sim.client() as mq:
-        await fill(mq, "a")
-        async with opening(mq) as jobs:
+        send = await sender(mq, mode)
+        await send("a0", "a")
+        await send("purged", "a")
+        async with opening(mq) if mode == "key" else mq.lite("jobs", group="g", lite_topics=["a", "b"]) as jobs:
             held = await anext(jobs)
             await mq.admin.purge_topic("jobs")
             await mq.admin.transfer_leader("broker-a")
-            await mq.send("jobs", "a1", order_key="a")
-            assert await available(jobs) == {}
+            await send("a1", "a")
+            await send("b2", "b")
+            assert list(await available(jobs)) == ["b2"]
             await held.ack()
             assert list(await available(jobs)) == ["a1"]
 
@@ -235,3 +239,12 @@ async def test_a_backlog_of_many_keys_takes_few_entries(sim):
 
                 await jobs.run(handle, concurrency=64)
             assert log()[0].store.log.last.index - before < 60
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_other_text_for_ordered_keeps_the_queue_in_order_with_a_warning(sim, caplog):
+    async with sim.client() as mq:
+        await fill(mq, "ab")
+        async with mq.pop("jobs", group="g", start=Start.FIRST, ordered="true") as jobs:
+            assert list(await available(jobs)) == ["a0"]
+    assert "ordered='true' counts as True" in caplog.text

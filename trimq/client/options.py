@@ -178,8 +178,8 @@ class ConsumerOptions:
                 raise BadRequest(f"filter={wanted!r}", advice='pass trimq.Tag("paid") or trimq.Sql("n > 1")')
         if isinstance(self.start, str):
             raise BadRequest(f"start={self.start!r}", advice="pass trimq.Start.FIRST, trimq.Start.LAST or a datetime")
-        if isinstance(self.ordered, str) and cast(str, self.ordered) != "key":
-            raise BadRequest(f"ordered={self.ordered!r}", advice='pass True for order per queue, or "key"')
+        if isinstance(self.ordered, str) and cast(str, self.ordered) not in ("", "key"):  # released versions accept it
+            log.warning('ordered=%r counts as True, which orders whole queues: pass True, or "key"', self.ordered)
         if self.strict_filter and self.patterns:
             raise BadRequest("strict_filter cannot check the filters of patterns", advice="name the topics")
         if not topics or self.max_attempts < 1:

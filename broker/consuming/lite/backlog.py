@@ -32,7 +32,7 @@ from broker.slices import Sliced
 from broker.store.errors import StoreError
 from trimq.logs import ThrottledLog
 from trimq.message import names, properties
-from trimq.message.record import unpack_records
+from trimq.message.record import Buffer, unpack_records
 from trimq.wire.body.holds import includes
 
 if TYPE_CHECKING:
@@ -79,6 +79,10 @@ OnRead: TypeAlias = Callable[[Sequence[NamedMessage]], None]
 async def read_names(queue: Queue, start: int) -> tuple[list[NamedMessage], int]:
     """Read a batch of messages from `start`. Return their lite topics and the next offset to read."""
     found = await queue.fetch_stored("", start, SCAN_COUNT, SCAN_BYTES)
+    return _named(found.parts), found.next_offset
+
+
+def _named(parts: Iterable[Buffer]) -> list[NamedMessage]:
     return [
         NamedMessage(
             (properties.get(record.properties, _LITE_TOPIC) or b"").decode(errors="replace"),
@@ -86,9 +90,9 @@ async def read_names(queue: Queue, start: int) -> tuple[list[NamedMessage], int]
             record.store_ms,
             record.size,
         )
-        for part in found.parts
+        for part in parts
         for record in unpack_records(part)
-    ], found.next_offset
+    ]
 
 
 @dataclass(slots=True, eq=False)
@@ -365,7 +369,10 @@ class LiteBacklog:
                 self._cursors.write(change)
             scan = self._scans[key] = _Scan(array("q", cursor.offsets()))
         first, end = queue.bounds()
-        del scan.inherited[: bisect_left(scan.inherited, max(scan.position, first))]
+        del scan.inherited[: bisect_left(scan.inherited, scan.position)]
+        if scan.inherited and scan.inherited[0] < first:
+            await self._enter_deleted(queue, scan, first)
+            return True
         start = min(scan.inherited[0], unread) if scan.inherited else unread
         if start >= end:
             scan.position = unread
@@ -386,6 +393,17 @@ class LiteBacklog:
         if len(messages) >= SCAN_COUNT // 8:  # reading from the cache lets no other task run
             await trio.lowlevel.checkpoint()
         return True
+
+    async def _enter_deleted(self, queue: Queue, scan: _Scan, first: int) -> None:
+        """Pass the inherited messages before `first`. One that is still in a handler holds up its lite topic."""
+        async for offset in Sliced(scan.inherited[: bisect_left(scan.inherited, first)]):
+            if (lease := self._lease(queue.key, offset)) is not None and lease.is_held:
+                with suppress(*READ_ERRORS):  # its record is gone too
+                    found = await queue.fetch_delivered("", offset, 1, SCAN_BYTES)
+                    for message in _named(found.parts):
+                        if message.offset == offset and self._scans.get(queue.key) is scan:
+                            self._append(queue.key, scan, message)
+            scan.position = offset + 1
 
     def _enter(self, queue: Queue, scan: _Scan, messages: Sequence[NamedMessage], unread: int, following: int) -> None:
         key = queue.key
