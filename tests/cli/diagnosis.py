@@ -557,6 +557,20 @@ async def _(p):
     await p.follow("group update g --resume")
 
 
+@fault("a topic is write-only", "topic work cannot be read", LATE, minutes=16)
+async def _(p):
+    await p.site.succeed("topic create work -q 1")
+    p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), 0)
+    await trio.sleep(5)
+    await p.site.succeed("topic update work --permission write")
+    for _ in range(3):
+        await p.site.succeed(f"send work {'job ' * 60}")
+        await trio.sleep(10)
+    yield
+    resumed.set()
+    await p.follow("topic update work --permission read-write")
+
+
 @fault("one job hangs", "group g is late.*unfinished", LATE, minutes=16)
 async def _(p):
     async def handle(job) -> None:

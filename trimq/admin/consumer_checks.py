@@ -23,6 +23,7 @@ from trimq.admin.dead_letters import open_since
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.session import Session, in_parallel
 from trimq.admin.topics import counted
+from trimq.client.routes import PERM_READ
 from trimq.env import Clock
 from trimq.errors import TrimqError
 from trimq.message.names import is_derived
@@ -69,7 +70,29 @@ async def _of_delays(session: Session, clock: Clock, leaders: Mapping[str, str],
     if not all(each.get("consumeEnable", True) for each in settings):
         advice = f"trimq group update {quote(group.group)} --resume"
         return [Finding(f"consumer group {group.group} is paused", found[0].seen, advice)]
-    return found
+    return (found and await _of_unreadable(session, leaders, group.group)) or found
+
+
+async def _of_unreadable(session: Session, leaders: Mapping[str, str], group: str) -> list[Finding]:
+    """Check for topics in which a group has a backlog that it is not permitted to read."""
+    header = ConsumeStatsHeader(consumer_group=group, waits=True)
+    parts = [each for each in await in_parallel(leaders.values(), partial(stats_at, session, header=header)) if each]
+    places = {(mq.topic, mq.brokerName) for part in parts for mq, row in part.offsetTable.items() if row.lag}
+    topics = sorted({topic for topic, _ in places})
+    return [
+        Finding(
+            f"topic {topic} cannot be read",
+            f"it has no read permission in {', '.join(closed)}, where {group} has a backlog",
+            f"trimq topic update {quote(topic)} --permission read-write",
+        )
+        for topic, route in zip(topics, await in_parallel(topics, session.route), strict=True)
+        if route is not None
+        and (
+            closed := [
+                q.brokerName for q in route.queueDatas if (topic, q.brokerName) in places and not q.perm & PERM_READ
+            ]
+        )
+    ]
 
 
 async def _of_old_messages(session: Session, leaders: Mapping[str, str], group: str) -> list[Finding]:
@@ -87,7 +110,8 @@ async def _of_old_messages(session: Session, leaders: Mapping[str, str], group: 
         Finding(
             f"no member of {group} reads {topic}",
             f"its backlog is {plural(count, 'message')}",
-            f"start a consumer of that topic, or drop the backlog with trimq group skip {quote(group)} {quote(topic)}",
+            f"start a consumer of that topic, or drop the backlog with trimq group skip {quote(group)} {quote(topic)}; "
+            "if the topic is retired, delete it",
         )
         for topic, count in sorted(unread.items())
     ]
