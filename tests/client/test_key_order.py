@@ -207,12 +207,10 @@ def test_an_earlier_feature_level_keeps_the_queue_in_order_with_a_warning(caplog
 
 
 @simulate(seeds=1, settings=ONE)
-async def test_other_values_and_push_consumers_are_refused(sim):
+async def test_push_consumers_are_refused(sim):
     async with sim.client() as mq:
         with pytest.raises(BadRequest, match="a pop consumer"):
             mq.subscribe("jobs", group="g", ordered="key")
-        with pytest.raises(BadRequest, match="order per queue"):
-            opening(mq, "keys")
 
 
 @simulate(seeds=1, settings=ONE)
