@@ -12,11 +12,11 @@ import trio
 
 from broker.store.fs import FileSystem, read_whole
 from trimq.env import Clock
+from trimq.wire.body.group import RECENT_MS
 
 __all__ = ["Crashes"]
 
 PATH: Final = "crashes"
-RECENT_MS: Final = 15 * 60_000
 KEPT: Final = 100
 RUNNING, STOPPED = b"running", b"stopped"
 

@@ -27,6 +27,7 @@ from broker.supervisor import Broker, StartError, Supervisor
 from raft.node import RaftNode
 from trimq.errors import BadName
 from trimq.message import names
+from trimq.wire.body.group import PORT_STRIDE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader, RemoveGroupHeader
 
@@ -43,8 +44,8 @@ PATH = "taken-groups"
 MAX_BYTES = 1 << 20
 _peers = peers_parser()
 
-PORT_STRIDE, PORT_TRIES = 20, 100
-"""The step and number of attempts in the search for a free client port, starting from the first replica's port."""
+PORT_TRIES = 100
+"""The number of attempts in the search for a free client port, starting from the first replica's port."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -99,9 +99,9 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
     @property
     def op_bytes(self) -> int:
         """An upper bound on the size of the ops that rebuild this state, in any release."""
-        size = sum(_OP_BYTES + _OFFSET_BYTES * len(offsets) for _, _, offsets in self.leases)
         if not self.leases and self.batch is None:
             return sum(_OP_BYTES + _OFFSET_BYTES * len(offsets) for _, offsets in self.rows or ())
+        size = sum(_OP_BYTES + _OFFSET_BYTES * len(offsets) for _, _, offsets in self.leases)
         if (batch := self.batch) is not None:
             size += (2 + batch.failures + len(batch.offsets)) * (
                 _OP_BYTES + _OFFSET_BYTES + len(batch.attempt.encode())

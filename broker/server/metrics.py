@@ -25,6 +25,7 @@ LABELLED_MAX = 2_000
 """Maximum number of series per metric with a topic or consumer group label."""
 _LABELS_MAX = 512
 """Maximum combined length of topic and consumer group. A request may contain names longer than any valid one."""
+_REMARK_MAX = 512
 
 
 @dataclass(slots=True)
@@ -96,7 +97,7 @@ class Counters:
 
     def refused(self, remark: str) -> None:
         self.put_refused += 1
-        self.last_refusal = remark[:_LABELS_MAX]
+        self.last_refusal = remark[:_REMARK_MAX]
 
     def took(self, count: int, size: int, topic: str) -> None:
         self.add("put_messages", count, topic)

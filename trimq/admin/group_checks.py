@@ -8,13 +8,12 @@ from trimq.admin.findings import Finding, unchecked, untrusted
 from trimq.admin.machines import VOTERS_MIN
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport
 from trimq.plural import plural
-from trimq.wire.body.group import ReplicaStatus
+from trimq.wire.body.group import RECENT_MS, ReplicaStatus
 
 __all__ = ["FAILOVERS_MAX", "of_group"]
 
-RECENT_MS = 900_000
 FAILOVERS_MAX = 3
-"""How many leaders may fail within that time. The alert tolerates as many elections."""
+"""How many leaders may fail within `RECENT_MS`. The alert tolerates as many elections."""
 FIRST_TERM = 2
 """The term in which a new group elects its leader."""
 

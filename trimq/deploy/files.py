@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory
 
 from trimq.deploy.certificates import check_host, is_address, issue
 from trimq.errors import BadRequest
+from trimq.wire.body.group import PORT_STRIDE
 
 __all__ = [
     "ADMIN",
@@ -36,8 +37,6 @@ __all__ = [
 NAMESRV_PORT, BROKER_PORT, METRICS_PORT, PEER_PORT = 9876, 10911, 10919, 40911
 HOSTS_MIN, HOSTS_MAX = 3, 7
 GROUPS_MAX = len(ascii_lowercase)
-PORT_STRIDE = 20
-"""The distance between the client ports of a machine's replica groups."""
 ADMIN, BROKERS, MONITORING = "admin", "brokers", "prometheus"
 """The names of the accounts."""
 

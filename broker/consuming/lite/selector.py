@@ -227,7 +227,8 @@ class LiteSelector:
             part.records.append(record)
             part.offsets.append(offset)
             self._selected.append(subqueue)
-        rest = len(ready) + sum(len(subqueue.offsets) - 2 for subqueue in self._selected)
+        waiting_behind = sum(len(subqueue.offsets) - 1 for subqueue in self._selected)
+        rest = len(ready) - len(self._selected) + waiting_behind
         return Gathered(list(by_key.values()), rest if by_key else 0, refusal=response.refusal)
 
     def alike(self, wait: PopWait) -> Hashable:

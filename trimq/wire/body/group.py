@@ -12,12 +12,19 @@ __all__ = [
     "FEATURES",
     "FEATURE_OF_LEVEL",
     "KEY_RULE",
+    "PORT_STRIDE",
+    "RECENT_MS",
     "GroupStatus",
     "Hello",
     "ReplicaStatus",
     "RoleChangeRow",
     "features_up_to",
 ]
+
+PORT_STRIDE: Final = 20
+"""The distance between the client ports of a machine's replica groups."""
+RECENT_MS: Final = 15 * 60_000
+"""For how long a replica's crashes and elections are reported. The alerts use the same period."""
 
 KEY_RULE: Final = "key-rule"
 """The broker chooses the queue of a FIFO message group among all replica groups."""

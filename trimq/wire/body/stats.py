@@ -112,7 +112,7 @@ class OffsetWrapper(Body, frozen=True, kw_only=True):
     oldestMs: Optional[I64] = UNSET
     """The same for the oldest unfinished message."""
     idleMs: Optional[I64] = UNSET
-    """With those, the time since the group last advanced, or gained a member. Unknown after a clock's leap."""
+    """The time since the group last advanced or gained a member. Sent with `waitedMs`, unless a clock has leapt."""
 
     @property
     def lag(self) -> int:

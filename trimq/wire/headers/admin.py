@@ -156,7 +156,7 @@ class ConsumeStatsHeader(Header, frozen=True, kw_only=True):
     subscribed: bool = False
     """trimq extension: the group subscribes to these topics elsewhere, so report them even if it is unknown here."""
     waits: bool = False
-    """trimq extension: report how long the messages have waited to be delivered."""
+    """trimq extension: report `waitedMs`, `oldestMs` and `idleMs`, in all topics that the group has read."""
 
     def topics(self) -> list[str]:
         """Return the requested topics. Empty means all for which the consumer group has offsets."""
