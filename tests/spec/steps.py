@@ -478,7 +478,7 @@ class Join(Step):
     """Start a member. `source`, `tag` and `start` apply only to a new group, but each member may change the mode."""
 
     group: str = one_of(*GROUPS)
-    mode: str = one_of("push", "ordered", "pop", "pop-key", "pop-ordered", "grpc", "grpc-fifo")
+    mode: str = one_of("push", "ordered", "pop", "pop", "pop-key", "pop-ordered", "grpc", "grpc-fifo")
     source: str = one_of(*TOPICS, "orders", "eu_*")
     tag: str | None = one_of(None, None, None, None, "red", "blue")
     """"red" is selected by a tag filter, "blue" by SQL."""
