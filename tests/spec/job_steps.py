@@ -34,7 +34,7 @@ class StartingWorker(Step):
 class StartWorker(Join, StartingWorker):
     """Start a group's first member."""
 
-    mode: str = one_of("pop", "pop", "pop-key", "push", "ordered", "pop-ordered")
+    mode: str = one_of("pop", "pop", "pop", "pop-key", "push", "ordered", "pop-ordered")
 
     def enabled(self, stage: Stage) -> bool:
         return super().enabled(stage) and self.resolve(stage)[4] not in GRPC
