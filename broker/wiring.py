@@ -677,6 +677,11 @@ class Wiring:
         replicator, clients, clock, access = self.replicator, self.clients, self.clock, self.access
         queues, subscriptions = self.queues, self.subscriptions
         add, registration, owners = self._add, self.registration, queues.owners
+        retention = TopicRetention(state, store, admission, clock, self.counters, peers)
+        if self.env.copied_groups:  # a copy is read for a backup, and deletes nothing meanwhile
+            store.pins.append(1)
+        else:
+            add(retention)
         add(
             TopicAdmin(
                 config,
@@ -689,7 +694,7 @@ class Wiring:
                 queues,
                 subscriptions,
                 registration,
-                add(TopicRetention(state, store, admission, clock, self.counters, peers)),
+                retention,
                 owners,
                 backlog,
                 peers,

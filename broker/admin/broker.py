@@ -24,7 +24,7 @@ import trio
 from broker.admin.consumer_lag import ConsumerLag
 from broker.admin.store_metrics import StoreMetrics
 from broker.auth.rights import INSPECT, SEE_TOPIC
-from broker.cluster.live_config import LiveConfig, check
+from broker.cluster.live_config import LiveConfig, check, in_force
 from broker.cluster.registration import create_system_topics, resized_template
 from broker.cluster.wire_forms import data_version
 from broker.config import BrokerConfig, BrokerRole, ConfigError, FlushDiskType, Strategy
@@ -75,7 +75,7 @@ if TYPE_CHECKING:
     from broker.store.message_store import MessageStore
     from trimq.env import Clock
 
-__all__ = ["BrokerAdmin", "CleanupAdmin", "Inspection", "Parts", "group_status"]
+__all__ = ["BrokerAdmin", "CleanupAdmin", "Inspection", "Parts", "group_status", "shared_settings"]
 
 log = logging.getLogger(__name__)
 
@@ -91,6 +91,15 @@ PROBE_S = 1.0
 REFUSALS_MAX = 20
 """The number of exceeded quotas that the runtime statistics name."""
 
+SHARED_KEYS = (
+    *("fileReservedTime", "fileReservedSeconds", "cleanFileForciblyEnable", "raftUnsafeAsyncFlush"),
+    *("autoCreateTopicEnable", "autoCreateSubscriptionGroup", "defaultTopicQueueNums", "brokerPermission"),
+    *("namespaceIsolationEnable", "strictSubscription", "enablePropertyFilter", "extensions", "maxMessageSize"),
+    *("messageDelayLevel", "timerWheelEnable", "timerMaxDelaySec", "timerRollSeconds", "recallMessageEnable"),
+    *("rejectTransactionMessage", "transactionCheckMax", "duplicateWindowSeconds", "idempotencyKeysMax"),
+)
+"""The settings by which clients would notice which replica leads, if they differed."""
+_SHARED = {each.metadata["key"]: each.name for each in fields(BrokerConfig) if each.metadata["key"] in SHARED_KEYS}
 FACTS = {"filterServerNums": "0", "useTLS": "false"}
 """Keys that are not trimq settings, but that tools such as exportConfigs assume to be present."""
 
@@ -162,13 +171,9 @@ class BrokerAdmin(Component):
     async def configuration(self, request: Request) -> bytes:
         """Return every setting with its effective value, in Java properties format."""
         config = self._live.now
-        shown = {**FACTS, **{each.metadata["key"]: _text(getattr(config, each.name)) for each in fields(config)}}
-        for each in fields(config):
-            if isinstance(seconds := getattr(config, each.name), float):  # these settings are in milliseconds
-                shown[each.metadata["key"]] = str(round(seconds * 1000))
+        shown = {**FACTS, **{each.metadata["key"]: _setting_text(config, each.name) for each in fields(config)}}
         shown["tls.server.keyPassword"] = ""
         shown["tierRegion"] = config.bucket_region
-        shown["messageDelayLevel"] = " ".join(_level(delay) for delay in config.delay_levels_ms)
         lines = [f"{key}={value}" for key, value in (shown | self._in_effect()).items()]
         version = data_version(self._parts.state, self._parts.replicator)
         body = ("\n".join(sorted(lines)) + "\n").encode()
@@ -340,6 +345,19 @@ class BrokerAdmin(Component):
         return dict(sorted(figures.items()))
 
 
+def shared_settings(parts: Parts) -> dict[str, str]:
+    config = in_force(parts.config, parts.state)
+    found = {key: _setting_text(config, name) for key, name in _SHARED.items()}
+    return found | {"tierLocation": "set" if config.tier else ""}  # each replica may have its own
+
+
+def _setting_text(config: BrokerConfig, name: str) -> str:
+    value = getattr(config, name)
+    if name == "delay_levels_ms":
+        return " ".join(map(_level, value))
+    return str(round(value * 1000)) if isinstance(value, float) else _text(value)  # such a setting is in milliseconds
+
+
 def group_status(parts: Parts) -> dict[str, object]:
     """Return the GROUP_STATUS body: `GroupStatus` with a few more fields. Only this replica's row is complete."""
     status = parts.replicator.status()
@@ -358,6 +376,8 @@ def group_status(parts: Parts) -> dict[str, object]:
         uuid=status.store_uuid,
         version=parts.version,
         rank=status.rank,
+        overridden=sorted(parts.state.settings.all()),
+        settings=shared_settings(parts),
         suspect=status.health is StorageHealth.SUSPECT,
         took=parts.counters.put_messages,
         gave=parts.counters.get_messages,

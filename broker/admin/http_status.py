@@ -17,12 +17,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from urllib.parse import parse_qsl
+from zlib import crc32
 
 import h11
 import trio
 from msgspec import to_builtins
 
-from broker.admin.broker import Parts, group_status
+from broker.admin.broker import Parts, group_status, shared_settings
 from broker.admin.quotas import quota_metrics
 from broker.histogram import Histogram, Latencies, Timings
 from broker.replication.base import Replicator
@@ -264,6 +265,11 @@ def _of_replica(parts: Parts) -> list[Family]:
         Family("trimq_build_info", "gauge", "Always 1; labelled with the version.", [({"version": parts.version}, 1)]),
         gauge(
             "trimq_recent_crashes", "Starts after a crash or failure in the last 15 minutes.", parts.crashes.recent()
+        ),
+        gauge(
+            "trimq_settings_checksum",
+            "Checksum of the settings that should be the same on all replicas of a group.",
+            crc32(json.dumps(shared_settings(parts), sort_keys=True).encode()),
         ),
         gauge("trimq_term", "Current term, which increases with each election.", status.term),
         gauge("trimq_leader", "1 if this replica is the ready leader.", int(status.ready)),

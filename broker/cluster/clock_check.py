@@ -2,8 +2,8 @@
 
 A clock that is ahead would make messages look old to its own store. So a store asks the others if it is new, or has
 seen a leap (`broker.store.age_clock`). A clock that is behind would give messages early store times, which are wrong in
-every store, and one that is ahead would end delays and times to live. So the leader asks too, and neither leads. One
-that wins an election with a doubtful clock asks before it writes anything.
+every store, and one that is ahead would end delays and times to live. So every replica compares regularly, and
+neither kind leads. The verdict outlasts a failure of the leader, after which two clocks could not outvote each other.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from broker.hooks import Component, background_task, leader_task
+from broker.hooks import Component, background_task
 from broker.metadata.state import GroupState
 from broker.peers import REQUEST_TIMEOUT_S, Peers
 from broker.replication.replicator import RaftReplicator
@@ -45,6 +45,8 @@ class ClockCheck(Component):
         self._replicator = replicator
         self._peers = peers
         self._log = ThrottledLog(log)
+        self._judged_after_ms: int | None = None
+        """The store's `moved_ms` at the last comparison."""
         replicator.check_when_elected(self._has_wrong_clock)
 
     @background_task
@@ -66,32 +68,39 @@ class ClockCheck(Component):
             await trio.sleep(ARRIVALS_S)
 
     async def _has_wrong_clock(self) -> bool:
-        """Compare this clock with the others if it has moved, leapt, or is behind the log."""
-        ages = self._store.ages
-        if not (ages.moved_ms() or ages.doubt_ms() or self._state.log_time - ages.read().wall_ms > BEHIND_MS):
-            return False
-        self._judge(await self._ask(ELECTED_S))
+        """Return the verdict on this clock. Compare first, unless it was found right since it last moved."""
+        if self._is_wrong or self._judged_after_ms != self._store.ages.moved_ms():
+            self._judge(await self._ask(ELECTED_S))
+        return self._is_wrong
+
+    @property
+    def _is_wrong(self) -> bool:
         return self._replicator.node_id in self._replicator.wrong_clocks
 
     def _judge(self, others: Mapping[str, Reading | None]) -> None:
         replicator, own, moved_ms = self._replicator, self._store.ages.read(), self._store.ages.moved_ms()
+        if others and not any(others.values()):
+            return
+        self._judged_after_ms = moved_ms
         readings, before = {**others, replicator.node_id: own}, replicator.wrong_clocks
         past_ms = max(self._state.log_time, own.wall_ms - moved_ms if moved_ms < 0 else 0)
         replicator.wrong_clocks = _behind(readings, past_ms, before) | _ahead(readings, before)
         if new := replicator.wrong_clocks - before:
             log.warning("the clocks of some replicas are wrong", extra={"nodes": ", ".join(sorted(new))})
 
-    @leader_task
-    async def avoid_wrong_clocks(self) -> None:
-        """Compare when the term begins, when this clock is set or a replica returns, and from time to time."""
+    @background_task
+    async def avoid_wrong_clocks(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Compare when the leader changes, when this clock is set or a follower returns, and from time to time."""
         ages, replicator = self._store.ages, self._replicator
 
-        def situation() -> tuple[int, list[bool]]:
-            return ages.moved_ms(), [peer.connected for peer in replicator.status().peers]
+        def situation() -> tuple[object, ...]:
+            return ages.moved_ms(), replicator.leader, [peer.connected for peer in replicator.status().peers]
 
+        task_status.started()
         while True:
             before = situation()
-            self._judge(await self._readings())
+            if self._store.log.formed:
+                self._judge(await self._ask())
             with trio.move_on_after(SHORT_PAUSE_S):
                 while situation() == before:  # noqa: ASYNC110  (nothing announces a step of the clock)
                     await trio.sleep(POLL_S)

@@ -70,6 +70,8 @@ STEADY_MS: Final = 30_000
 JITTER_S: Final = 10.0
 DECLINE_S: Final = 1.0
 """How long a leader with a wrong clock tries to hand over before it serves."""
+DECLINES_MAX: Final = 3
+"""How often it does within that time. Two replicas may each take their own clock for the wrong one."""
 PAUSE_S: Final = 60.0
 FRESH_TERM: Final = 2
 """The term of a group's first leader, which follows the term of its formation."""
@@ -328,7 +330,8 @@ class LeadershipTransfer:
         self._leading = leading
         self._moved = moved
         self.balance = Balance(rng)
-        self._next_balance = self._next_decline = 0.0
+        self._next_balance = 0.0
+        self._declined: list[float] = []
 
     async def transfer(self, group: RaftGroup, target: str | None, hint: KnownLeader) -> None:
         """Transfer leadership to `target`, or to the best replica. Raises NotLeading or TransferFailed."""
@@ -345,13 +348,16 @@ class LeadershipTransfer:
             raise TransferFailed(ended.reason)
 
     async def decline(self, group: RaftGroup) -> None:
-        """Hand over leadership right after winning it. Give up if nobody takes it, or it has just come back."""
-        if trio.current_time() < self._next_decline or group.core is None:
+        """Hand over leadership right after winning it. Give up if nobody takes it, or it keeps coming back."""
+        now, core = trio.current_time(), group.core
+        self._declined = [*(at for at in self._declined if at > now - DECLINE_S), now]
+        if len(self._declined) > DECLINES_MAX or core is None:
             return
-        self._next_decline = trio.current_time() + PAUSE_S
-        group.core.shunned = self.balance.shunned
-        with trio.move_on_after(DECLINE_S):
+        core.shunned = self.balance.shunned
+        with trio.CancelScope() as scope:
             while True:
+                if core.commit == core.last.index:  # until then, it could not serve anyway
+                    scope.deadline = min(scope.deadline, trio.current_time() + DECLINE_S)
                 with suppress(CoreNotLeader, RaftRefused):
                     await group.transfer(None)
                 await trio.sleep(DECLINE_S / 20)

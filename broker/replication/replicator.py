@@ -426,6 +426,9 @@ class RaftReplicator:
                 with trio.CancelScope(shield=True):  # waits only for the disk
                     await store_fence(self._fs, fenced.term)
                 raise refusal() from None
+            if isinstance(refused := first_cause(error), StoreRefused):
+                self._failure = str(refused)
+                raise refused from None
             if not started:
                 raise
             planned = first_cause(error)

@@ -39,7 +39,7 @@ from broker.replication.membership import (
 )
 from broker.store.commit_log import CommitLog
 from broker.store.entry import Entry, EntryKind, StoredEntryId, parse_entries
-from broker.store.errors import EntryDamaged, LogMismatch, LogUnusable
+from broker.store.errors import EntryDamaged, LogMismatch, LogUnusable, StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
 from raft.codec import CodecError
 from raft.core.types import (
@@ -195,6 +195,10 @@ class RaftStorage:
         return decode_membership(self._notes[-1].payload) if self._notes else None
 
     async def form(self, lineage: int, membership: Membership, first: Sequence[EntryLike] | None) -> None:
+        if (fault := self._log.fault) is not None and fault.damage is not None:
+            raise StoreRefused(
+                f"{fault.detail}. Move the rest of this store away, start the node, and run trimq machine replace"
+            )
         entry = cast("Entry", first[0]) if first else first_entry(lineage, membership, self._detail, self._wall_ms())
         detail = decode_membership(entry.control).detail
         assert isinstance(detail, GroupDetail), "a decoded membership has a GroupDetail"

@@ -57,6 +57,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.node_id }} copies the log but does not vote. See `trimq doctor`."
+      - alert: TrimqSettingsDiffer
+        expr: max by (cluster, node_id) (trimq_settings_checksum) != min by (cluster, node_id) (trimq_settings_checksum)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replicas of {{ $labels.node_id }} differ in retention or other settings. See `trimq doctor`."
       - alert: TrimqDiskUnreadable
         expr: increase(trimq_read_failures_total[2m]) > 0
         labels: {severity: page}

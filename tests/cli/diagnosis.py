@@ -228,6 +228,25 @@ async def _(p):
     await p.follow("broker promote-learner broker-a n2")
 
 
+@fault(
+    "a replica has a shorter retention",
+    "n1 of broker-a has other settings.*fileReservedTime is 1,",
+    {"TrimqSettingsDiffer"},
+    minutes=11,
+)
+async def _(p):
+    async def restart(**changes):
+        await p.nodes[1].stop()
+        usual, p.site.a.changes = p.site.a.changes, p.site.a.changes | changes
+        await p.nodes[1].start()
+        p.site.a.changes = usual
+
+    await restart(reserved_hours=1)
+    yield
+    p.advises("put the same values into the files")
+    await restart()
+
+
 @fault("a disk cannot be read", "the disk of n0 .* cannot be read", {"TrimqDiskUnreadable"}, minutes=1)
 async def _(p):
     async def consume() -> None:

@@ -18,7 +18,7 @@ from broker.admin.http_status import make_pages
 from broker.config import Peer
 from broker.peers import Peers
 from broker.replication.readiness import why_not_ready
-from broker.stopped_stores import open_stopped
+from broker.stopped_stores import open_copies, open_stopped, read_only
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.broker.machines import Node, node_ip, open_cluster
@@ -28,7 +28,7 @@ from trimq.admin.replica_groups import BrokerAdmin
 from trimq.admin.session import Session
 from trimq.deploy.directory import ClusterDirectory
 from trimq.deploy.files import metrics_address
-from trimq.errors import NoRoute
+from trimq.errors import NoRoute, first_cause
 from trimq.remoting.client import open_remoting_client
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -561,3 +561,55 @@ async def test_prometheus_follows_the_replica_groups(monkeypatch, autojump_clock
 
         ClusterDirectory(Path("trimq-cluster")).set_targets(["10.0.0.9:1"], keep=True)
         assert await targets() == before - new | {"10.0.0.9:1"}
+
+
+async def test_a_machine_that_would_keep_less_than_its_group_is_refused(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        site.a.changes |= {"reserved_hours": 24, "auto_create_group": False}
+        await start_another(site)
+        assert "fileReservedTime is 24, and 72 on the leader" in await refusal(site, "machine add 10.0.0.4")
+        await site.succeed("broker set fileReservedTime 500")  # it overrides every file
+        assert "n3 has other settings: autoCreateSubscriptionGroup" in await site.succeed("machine add 10.0.0.4")
+        assert await voters(site) == ["n0", "n1", "n2", "n3"]
+
+
+async def test_a_new_replica_group_has_the_settings_that_were_changed(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("broker set fileReservedTime 500")
+        await site.succeed("broker set autoCreateTopicEnable false")
+        await site.succeed("broker create new " + " ".join(f"--on {node_ip(number)}:10911" for number in range(3)))
+        async with trimq.connect(SERVERS) as mq:
+            config = await mq.admin.replica_config("new")
+        assert (config["fileReservedTime"], config["autoCreateTopicEnable"]) == ("500", "false")
+
+
+async def test_a_store_without_its_log_is_refused_with_advice_that_works(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        node = site.a.nodes[1]
+        await node.stop()
+        for path in node.disks["broker-a"].paths():
+            if path.startswith("commitlog/"):
+                await node.disks["broker-a"].unlink(path)
+        with pytest.raises(BaseException) as raised:
+            await node.start()
+        assert "files are missing. Move the rest of this store away" in str(first_cause(raised.value))
+        node.wipe()
+        await node.start()
+        await site.succeed("machine replace n1")
+
+
+async def test_the_copy_of_a_stopped_store_deletes_nothing(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("topic create brief -q 1 --broker broker-a")
+        await site.succeed("topic retention brief --age 1m --yes")
+        await site.succeed("send brief one two")
+        await site.a.nodes[2].stop()
+        configs, env = [site.a.config(2, 0)], site.world.env("127.0.0.1", "1")
+        async with trio.open_nursery() as nursery, read_only(configs, env, "scratch") as unchanged:
+            await nursery.start(partial(serve_namesrv, NamesrvConfig(), env.network))
+            async with open_copies(configs, unchanged, "127.0.0.1:9876") as copies:
+                await trio.sleep(120)
+                (copy,) = copies.replicas
+                (key,) = copy.state.topics.get(b"brief").keys()
+                assert (copy.store.queues.first_offset(key), copy.store.queues.next_offset(key)) == (0, 2)
+            nursery.cancel_scope.cancel()

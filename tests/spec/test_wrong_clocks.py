@@ -390,3 +390,25 @@ async def test_a_wrong_clock_that_wins_an_election_writes_nothing(sim, error_ms,
         assert await sim.until(lambda: sim.leader("broker-a") is right, 10)
         assert not any(each.event.ready for each in wrong.replicas()[0].parts.replicator.status().history)
         assert list(await arrivals(mq, 20)) == ["kept"]
+
+
+@pytest.mark.parametrize("failure", ["crash", further("restart while the third is down")])
+@pytest.mark.parametrize("minutes", [45, further(480)])
+@simulate(seeds=1)
+async def test_nor_does_one_that_was_wrong_at_its_start(sim, minutes, failure):
+    await trio.sleep(15)
+    leader = sim.leader("broker-a")
+    wrong, right = (node for node in sim.nodes if node is not leader)
+    await wrong.stop()
+    wrong.clock.jump_ms = minutes * 60_000
+    await wrong.start()
+    await trio.sleep(15)
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await right.kill()
+        await mq.send("jobs", "later", delay=timedelta(minutes=30))
+        await mq.send("jobs", "kept", ttl=timedelta(minutes=30))
+        await (leader.kill() if failure == "crash" else leader.stop())
+        await (right if failure == "crash" else leader).start()
+        assert list(await arrivals(mq, 20)) == ["kept"]
+        assert not any(each.event.ready for each in wrong.replicas()[0].parts.replicator.status().history)

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from trimq.admin.findings import Finding, unchecked, untrusted
 from trimq.admin.machines import VOTERS_MIN
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport
+from trimq.admin.replica_settings import differences, keeps_less
 from trimq.plural import plural
 from trimq.wire.body.group import RECENT_MS, ReplicaStatus
 
@@ -168,8 +169,16 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
             f"repeat the trimq machine command that was adding it, or run trimq broker promote-learner "
             f"{group.name} {node}",
         )
-    lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
-    if lacks > LAG_BYTES:
+    if leader is None or not replica.pid:
+        return
+    if differing := differences(replica, leader):
+        advice = (
+            "put the same values into the files of all replicas, and of the directory from trimq init; restart those"
+        )
+        if keeps_less(replica, leader):
+            advice += f". If {node} has deleted messages by now, empty its store and run trimq machine replace {node}"
+        yield Finding(f"{node} of {group.name} has other settings than the leader", "; ".join(differing), advice)
+    if (lacks := leader.lastPosition - replica.lastPosition) > LAG_BYTES and not replica.is_empty:
         yield Finding(
             f"{node} of {group.name} is lagging",
             f"its log is {lacks >> 20:,} MiB behind the leader's",

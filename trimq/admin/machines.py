@@ -12,6 +12,7 @@ from typing import Final
 import anyio
 
 from trimq.admin.replica_groups import LAG_BYTES, BrokerAdmin, GroupReport, own_status
+from trimq.admin.replica_settings import differences, keeps_less
 from trimq.admin.session import ChangeFailed
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.remoting.listening import host_of
@@ -146,7 +147,20 @@ class Machines:
                 header = CreateGroupHeader(group=name, node=node, peers=listing)
                 at = (await session.request(address, RequestCode.CREATE_GROUP, header.to_ext())).ext["addr"]
                 await self.wait_for_start(at)  # another process of the node may have it
+            await self._check_settings(group, node, at)
             await self._join_one(name, node, at, listed, instead_of)
+
+    async def _check_settings(self, group: GroupReport, node: str, address: str) -> None:
+        """Raise `BadRequest` if an empty replica would keep fewer messages than its group. Report other differences."""
+        (_, own), leader = await own_status(self._admin.session, address), (group.replicas or {})[group.leader or ""]
+        differing = "; ".join(differences(own, leader))
+        if own.is_empty and keeps_less(own, leader):
+            raise BadRequest(
+                f"{node} would delete messages that {group.name} keeps: {differing}",
+                advice="put the members' settings into its files, restart it, and run this again",
+            )
+        if differing:
+            self._report(f"{group.name}: warning: {node} has other settings: {differing}")
 
     async def refill(self, name: str) -> None:
         """Wait for a machine that has lost stores to start, and make it a voter of its replica groups again.
@@ -400,7 +414,8 @@ def _shortcoming(group: GroupReport, node: str) -> str:
     if leader is None:
         return "there is no leader"
     if (lag := leader.lastPosition - replica.lastPosition) > LAG_BYTES:
-        return f"{node} is {lag >> 20:,} MiB behind"
+        behind = f"{node} is {lag >> 20:,} MiB behind"
+        return f"{behind}: {replica.detail}" if replica.detail and not replica.suspect else behind
     if replica.detail:
         return f"{node}: {replica.detail}"
     if not replica.connected or replica.term != leader.term:

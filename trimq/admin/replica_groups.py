@@ -334,7 +334,21 @@ class BrokerAdmin(AdminBase):
         with anyio.move_on_after(FORM_S):  # so that the next command finds its leader
             while not any(each.name == name and each.leader for each in (await self.cluster()).groups):  # noqa: ASYNC110
                 await anyio.sleep(RETRY_S)
+        await self._inherit_settings(name, hosts[0])
         return made
+
+    async def _inherit_settings(self, name: str, model: str) -> None:
+        """Repeat the run-time changes of the replica at the address `model` in a new group, which has only its file."""
+        _, own = await own_status(self.session, model)
+        if keys := [key for key in own.overridden if key not in ("maintenanceNode", "clusterNamesrvAddr")]:
+            values = await self.replica_config(model)
+            for key in keys:
+                try:
+                    await self.set_broker_config(key, values[key], broker=name)
+                except TrimqError as error:
+                    wanted = ", ".join(f"{each}={values[each]}" for each in keys)
+                    problem = f"{name} was created, but lacks the other group's settings ({wanted}): {error}"
+                    raise NoRoute(problem, advice=f"set them with trimq broker set --broker {name}") from error
 
     async def drain_replica_group(
         self,

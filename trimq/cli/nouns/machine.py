@@ -142,7 +142,7 @@ class _Change:
             await self.machines.remove(machine)
         host = machine.host if machine is not None else self.listed(name)
         await self._record(directory, [each for each in directory.hosts if each != host], [host])
-        echo(f"removed {name}: stop its node")
+        echo(f"removed {name}: stop its node" if machine else f"{name} is no member: stop its node if it runs")
 
     def listed(self, name: str) -> str:
         """Return the host of a machine that is in no replica group any more, but still has its directory."""
@@ -153,8 +153,11 @@ class _Change:
         raise NoRoute(f"{name} is not a machine of this cluster", advice="see trimq machine list")
 
     async def _record(self, directory: ClusterDirectory, hosts: Sequence[str], removed: Sequence[str] = ()) -> None:
-        self.has_new_servers |= list(hosts) != directory.hosts
-        nodes = {machine.node for machine in await self.machines.all()}  # this copy of the directory may be old
+        members = await self.machines.all()  # this copy of the directory may be old, or from before a recovery
+        known = [each.host for each in members if directory.node_of(each.host) == each.node and each.is_running]
+        hosts = [host for host in dict.fromkeys([*hosts, *known]) if host not in removed]
+        self.has_new_servers |= hosts != directory.hosts
+        nodes = {machine.node for machine in members}
         added = [host for host in hosts if directory.node_of(host) in nodes or not directory.node_of(host)]
         await self.machines.register_with(directory.name_servers_of(added), directory.name_servers_of(removed))
         await update_targets(self.admin, self._path)

@@ -118,6 +118,8 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     """Whether its disk is so full that it cannot take more messages for long."""
     learner: bool = False
     """Whether the replica receives the log but does not count towards a quorum."""
+    overridden: list[str] = []
+    """The settings that were changed at run time, for the whole group. Self-reported only."""
     peer: str = ""
     """The `host:port` of the peer listener. Self-reported only, like `uuid`."""
     pid: I64 = 0
@@ -129,6 +131,8 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     """The recent role changes, oldest first. Self-reported only."""
     role: str = "unknown"
     """`leader`, `follower`, `candidate`, `learner`, `unformed`, `impaired`, ..., or `unknown` if it is silent."""
+    settings: dict[str, str] = {}
+    """The effective values of the settings that should be the same on all replicas. Self-reported only."""
     suspect: bool = False
     """Whether its log may lack entries that it acknowledged. It does not vote until a leader has repaired the log."""
     term: I64 = 0
