@@ -68,13 +68,9 @@ class ClockCheck(Component):
             await trio.sleep(ARRIVALS_S)
 
     async def _has_wrong_clock(self) -> bool:
-        """Return the verdict on this clock. Compare first, unless it was found right since it last moved."""
-        if self._is_wrong or self._judged_after_ms != self._store.ages.moved_ms():
+        """Return the verdict on this clock. Compare first, unless that was done since it last moved."""
+        if self._judged_after_ms != self._store.ages.moved_ms():
             self._judge(await self._ask(ELECTED_S))
-        return self._is_wrong
-
-    @property
-    def _is_wrong(self) -> bool:
         return self._replicator.node_id in self._replicator.wrong_clocks
 
     def _judge(self, others: Mapping[str, Reading | None]) -> None:

@@ -71,7 +71,7 @@ JITTER_S: Final = 10.0
 DECLINE_S: Final = 1.0
 """How long a leader with a wrong clock tries to hand over before it serves."""
 DECLINES_MAX: Final = 3
-"""How often it does within that time. Two replicas may each take their own clock for the wrong one."""
+"""How often it does within `PAUSE_S`. Two replicas may each take their own clock for the wrong one."""
 PAUSE_S: Final = 60.0
 FRESH_TERM: Final = 2
 """The term of a group's first leader, which follows the term of its formation."""
@@ -289,7 +289,8 @@ class Balance:
 
     def target(self, core: RaftCore, now: float) -> NodeId:
         """Return the node that should take over leadership now, or "". Called periodically."""
-        best = self._better(core)
+        is_hurried = core.term <= FRESH_TERM or core.id in self.shunned
+        best = self._better(core, FRESH_STEADY_MS if is_hurried else STEADY_MS)
         if not best:
             if self._target:
                 self._target, self._due = "", None
@@ -301,7 +302,11 @@ class Balance:
         self._target = best
         return best if now >= self._due else ""
 
-    def _better(self, core: RaftCore) -> NodeId:
+    def successor(self, core: RaftCore) -> NodeId:
+        """Return the best-ranked voter that outranks this leader and has its whole log, or ""."""
+        return self._better(core, 0, core.last.index)
+
+    def _better(self, core: RaftCore, enough_ms: int, match: int = 0) -> NodeId:
         """Return the best-ranked voter that outranks this leader and has been caught up for long enough, or ""."""
         membership = core.membership
         if core.role is not CoreRole.LEADER or core.transferring or membership is None:
@@ -310,11 +315,13 @@ class Balance:
         own = ranks.get(core.id)
         if own is None:
             return ""
-        enough_ms = FRESH_STEADY_MS if core.term <= FRESH_TERM or core.id in self.shunned else STEADY_MS
         steady = [
             (ranks[peer.id], peer.id)
             for peer in core.status().peers
-            if peer.id in ranks and peer.health is Health.OK and peer.steady_ms >= enough_ms and ranks[peer.id] < own
+            if ranks.get(peer.id, own) < own
+            and peer.health is Health.OK
+            and peer.steady_ms >= enough_ms
+            and peer.match >= match
         ]
         return min(steady)[1] if steady else ""
 
@@ -348,18 +355,18 @@ class LeadershipTransfer:
             raise TransferFailed(ended.reason)
 
     async def decline(self, group: RaftGroup) -> None:
-        """Hand over leadership right after winning it. Give up if nobody takes it, or it keeps coming back."""
+        """Hand over leadership right after winning it. Give up if no better replica takes it, or it keeps returning."""
         now, core = trio.current_time(), group.core
-        self._declined = [*(at for at in self._declined if at > now - DECLINE_S), now]
+        self._declined = [*(at for at in self._declined if at > now - PAUSE_S), now]
         if len(self._declined) > DECLINES_MAX or core is None:
             return
-        core.shunned = self.balance.shunned
         with trio.CancelScope() as scope:
             while True:
                 if core.commit == core.last.index:  # until then, it could not serve anyway
                     scope.deadline = min(scope.deadline, trio.current_time() + DECLINE_S)
-                with suppress(CoreNotLeader, RaftRefused):
-                    await group.transfer(None)
+                if target := self.balance.successor(core):
+                    with suppress(CoreNotLeader, RaftRefused):
+                        await group.transfer(target)
                 await trio.sleep(DECLINE_S / 20)
 
     async def _flush_source(self) -> None:

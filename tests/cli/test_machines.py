@@ -398,6 +398,9 @@ async def test_a_topic_that_a_cut_off_name_server_has_missed_is_found(monkeypatc
         async with trimq.connect(SERVERS[2]) as mq:
             mq.instance.namesrv.replace(SERVERS)
             assert {(await mq.send("new", "x")).queue for _ in range(8)} == {trimq.Queue("new", "broker-b", 0)}
+        async with trimq.connect(SERVERS[2]) as mq:
+            mq.instance.namesrv.replace(SERVERS)
+            assert (await mq.instance.routes.route("new")).has_leaders  # as for `trimq consume`
         site.world.network.heal()
 
 
@@ -577,10 +580,14 @@ async def test_a_new_replica_group_has_the_settings_that_were_changed(monkeypatc
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await site.succeed("broker set fileReservedTime 500")
         await site.succeed("broker set autoCreateTopicEnable false")
-        await site.succeed("broker create new " + " ".join(f"--on {node_ip(number)}:10911" for number in range(3)))
+        create = "broker create new " + " ".join(f"--on {node_ip(number)}:10911" for number in range(3))
+        await site.succeed(create)
         async with trimq.connect(SERVERS) as mq:
             config = await mq.admin.replica_config("new")
         assert (config["fileReservedTime"], config["autoCreateTopicEnable"]) == ("500", "false")
+        await site.succeed("broker set fileReservedTime '' --broker new")  # as if it had been interrupted
+        assert "other settings" not in (await site.run("doctor")).output
+        assert "trimq broker set fileReservedTime 500 --broker new" in await refusal(site, create)
 
 
 async def test_a_store_without_its_log_is_refused_with_advice_that_works(monkeypatch, autojump_clock, tmp_path):

@@ -17,7 +17,7 @@ from trimq import Message, Outcome, Retry, Start
 from trimq.admin.consumers import progress_at
 from trimq.errors import BrokerError
 from trimq.sim import SimSettings, run_simulation, simulate
-from trimq.sim.cluster import SimClock
+from trimq.sim.cluster import CLIENT_IP, SimClock
 from trimq.wire.body.stats import TimeSpans
 from trimq.wire.codes import RequestCode
 
@@ -412,3 +412,23 @@ async def test_nor_does_one_that_was_wrong_at_its_start(sim, minutes, failure):
         await (right if failure == "crash" else leader).start()
         assert list(await arrivals(mq, 20)) == ["kept"]
         assert not any(each.event.ready for each in wrong.replicas()[0].parts.replicator.status().history)
+
+
+@pytest.mark.parametrize("other", ["is behind", "is in maintenance"])
+@simulate(seeds=1, settings=SimSettings(groups=1, broker={"admin_allow": (CLIENT_IP,)}))
+async def test_a_wrong_clock_leads_if_no_better_replica_is_left(sim, other):
+    await trio.sleep(15)
+    leader = sim.leader("broker-a")
+    ahead, second = (node for node in sim.nodes if node is not leader)
+    async with sim.client() as mq:
+        ahead.clock.jump_ms = 120_000
+        if other == "is behind":
+            second.clock.jump_ms = -120_000
+        else:
+            await mq.admin.set_broker_config("maintenanceNode", second.name)
+        await trio.sleep(20)
+    term = leader.replicas()[0].parts.replicator.status().term
+    await leader.kill(power=True)
+    assert await sim.until(lambda: bool(sim.leader("broker-a")), 3)
+    await trio.sleep(20)
+    assert sim.leader("broker-a").replicas()[0].parts.replicator.status().term <= term + 3

@@ -70,7 +70,7 @@ async def _of_delays(session: Session, clock: Clock, leaders: Mapping[str, str],
     if not all(each.get("consumeEnable", True) for each in settings):
         advice = f"trimq group update {quote(group.group)} --resume"
         return [Finding(f"consumer group {group.group} is paused", found[0].seen, advice)]
-    return (found and await _of_unreadable(session, leaders, group.group)) or found
+    return [*await _of_unreadable(session, leaders, group.group), *found] if found else []
 
 
 async def _of_unreadable(session: Session, leaders: Mapping[str, str], group: str) -> list[Finding]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal
@@ -329,7 +330,14 @@ class BrokerAdmin(AdminBase):
         """
         registered = (await self.session.cluster()).brokerAddrTable.get(name)
         if registered is not None and not await _lacks_replicas(self.session, registered, hosts):
-            raise BadRequest(f"replica group {name} already exists: use add-replica to add replicas to it")
+            problem = f"replica group {name} already exists: use add-replica to add replicas to it"
+            with suppress(TrimqError):
+                own = await self._changed_settings(name)
+                lacking = {
+                    key: value for key, value in (await self._changed_settings(hosts[0])).items() if key not in own
+                }
+                problem += f". {_to_set(name, lacking)}" if lacking else ""
+            raise BadRequest(problem)
         made = await create_group(self.session, name, tuple(hosts), preferred)
         with anyio.move_on_after(FORM_S):  # so that the next command finds its leader
             while not any(each.name == name and each.leader for each in (await self.cluster()).groups):  # noqa: ASYNC110
@@ -339,16 +347,18 @@ class BrokerAdmin(AdminBase):
 
     async def _inherit_settings(self, name: str, model: str) -> None:
         """Repeat the run-time changes of the replica at the address `model` in a new group, which has only its file."""
-        _, own = await own_status(self.session, model)
-        if keys := [key for key in own.overridden if key not in ("maintenanceNode", "clusterNamesrvAddr")]:
-            values = await self.replica_config(model)
-            for key in keys:
-                try:
-                    await self.set_broker_config(key, values[key], broker=name)
-                except TrimqError as error:
-                    wanted = ", ".join(f"{each}={values[each]}" for each in keys)
-                    problem = f"{name} was created, but lacks the other group's settings ({wanted}): {error}"
-                    raise NoRoute(problem, advice=f"set them with trimq broker set --broker {name}") from error
+        settings = await self._changed_settings(model)
+        try:
+            for key, value in settings.items():
+                await self.set_broker_config(key, value, broker=name)
+        except TrimqError as error:
+            raise NoRoute(f"{name} was created, but: {error}. {_to_set(name, settings)}") from error
+
+    async def _changed_settings(self, target: str) -> dict[str, str]:
+        _, own = await own_status(self.session, target)
+        keys = [key for key in own.overridden if key not in ("maintenanceNode", "clusterNamesrvAddr")]
+        config = await self.replica_config(target) if keys else {}
+        return {key: config[key] for key in keys}
 
     async def drain_replica_group(
         self,
@@ -444,6 +454,11 @@ class BrokerAdmin(AdminBase):
             known = ", ".join(sorted(report.replicas or {})) or "none responding"
             raise NoRoute(f"{node} is not a known replica of {broker}", advice=f"replicas: {known}")
         return replica.addr
+
+
+def _to_set(group: str, settings: Mapping[str, str]) -> str:
+    commands = "; ".join(f"trimq broker set {key} {value} --broker {group}" for key, value in settings.items())
+    return f"To give it the other group's settings, run {commands}"
 
 
 async def promote_at(session: Session, address: str, group: str, node: str, force: bool) -> str:

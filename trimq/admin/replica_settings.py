@@ -26,7 +26,8 @@ def keeps_less(replica: ReplicaStatus, leader: ReplicaStatus) -> bool:
 
 def _as_member(replica: ReplicaStatus, leader: ReplicaStatus) -> dict[str, str]:
     """Return the settings that a replica has once it has copied the log, with its run-time changes."""
-    return replica.settings | {key: leader.settings[key] for key in leader.overridden if key in leader.settings}
+    changed = {*leader.overridden, *replica.overridden}
+    return replica.settings | {key: value for key, value in leader.settings.items() if key in changed}
 
 
 def _retention_s(settings: dict[str, str]) -> int:

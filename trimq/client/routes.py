@@ -319,6 +319,8 @@ class NameServers:
         self._current = rng.randrange(len(self.addresses))
         self._loop = EventLoop()
         self._rng = rng
+        self._silent_until: dict[str, float] = {}
+        """The name servers for which `look_for` does not wait again yet."""
         self._doubted = anyio.Event()
         self._absent: set[str] = set()
         """The topics that had no route since the last comparison."""
@@ -367,8 +369,9 @@ class NameServers:
 
     async def look_for(self, topic: str) -> None:
         """Change to a name server that has a route with leaders for this topic, which the current one lacks."""
+        responsive = [each for each in self._others() if self._silent_until.get(each, -inf) <= anyio.current_time()]
         routes = await self._ask(
-            self._others(), _route_request(topic), lambda body: read_route(topic, TopicRouteData.from_json(body))
+            responsive, _route_request(topic), lambda body: read_route(topic, TopicRouteData.from_json(body))
         )
         if better := [address for address, route in routes.items() if route.groups and route.has_leaders]:
             self._change_to(better[0])
@@ -381,10 +384,12 @@ class NameServers:
         found: dict[str, T] = {}
 
         async def ask(address: str) -> None:
-            with anyio.move_on_after(COMPARE_TIMEOUT_S), suppress(TrimqError):
+            with anyio.move_on_after(COMPARE_TIMEOUT_S) as limit, suppress(TrimqError):
                 response = await self._remoting.invoke(address, request)
                 if response.code == ResponseCode.SUCCESS:
                     found[address] = decode(response.body)
+            if limit.cancelled_caught:
+                self._silent_until[address] = anyio.current_time() + ROUTE_REFRESH_S
 
         async with anyio.create_task_group() as tasks:
             for address in addresses:
@@ -549,6 +554,9 @@ class Routes:
         patience = anyio.current_time() + ROUTE_MISSING_S
         backoff = Backoff(self._rng)
         route = self.known(topic) or await self.refresh(topic)
+        if route is None:
+            await self._namesrv.look_for(topic)
+            route = await self.refresh(topic)
         while route is None and anyio.current_time() < patience:
             await anyio.sleep(backoff.next_s())
             route = await self.refresh(topic)

@@ -371,7 +371,11 @@ class LiteBacklog:
         first, end = queue.bounds()
         del scan.inherited[: bisect_left(scan.inherited, scan.position)]
         if scan.inherited and scan.inherited[0] < first:
-            await self._enter_deleted(queue, scan, first)
+            try:
+                await self._enter_deleted(queue, scan, first)
+            except READ_ERRORS as error:
+                self.failure = error
+                return False
             return True
         start = min(scan.inherited[0], unread) if scan.inherited else unread
         if start >= end:
@@ -398,11 +402,10 @@ class LiteBacklog:
         """Pass the inherited messages before `first`. One that is still in a handler holds up its lite topic."""
         async for offset in Sliced(scan.inherited[: bisect_left(scan.inherited, first)]):
             if (lease := self._lease(queue.key, offset)) is not None and lease.is_held:
-                with suppress(*READ_ERRORS):  # its record is gone too
-                    found = await queue.fetch_delivered("", offset, 1, SCAN_BYTES)
-                    for message in _named(found.parts):
-                        if message.offset == offset and self._scans.get(queue.key) is scan:
-                            self._append(queue.key, scan, message)
+                found = await queue.fetch_delivered("", offset, 1, SCAN_BYTES)
+                for message in _named(found.parts):
+                    if message.offset == offset and self._scans.get(queue.key) is scan:
+                        self._append(queue.key, scan, message)
             scan.position = offset + 1
 
     def _enter(self, queue: Queue, scan: _Scan, messages: Sequence[NamedMessage], unread: int, following: int) -> None:

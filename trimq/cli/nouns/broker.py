@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,7 @@ from trimq.cli.output import echo, fail, json_option, print_fields, print_json, 
 from trimq.cli.shared import broker as shared
 from trimq.cli.shared import diverged
 from trimq.cli.stores import recover
+from trimq.errors import TrimqError
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -200,7 +202,13 @@ async def add_replica(admin: Admin, group: str, address: str, rank: int, wait_s:
     HOST:PORT is its client address. Start it first, with the group's brokerName, an empty store, and dLegerPeers
     listing itself and the current members. Afterwards, run promote-learner.
     """
+    from trimq.admin.replica_settings import differences
+
     await shared.report_members(group, admin.add_replica(group, address, rank=rank, wait=wait_s), as_json)
+    with suppress(TrimqError):  # it has been added, and doctor compares them too
+        (_, own), (_, leader) = await admin.replica_status(address), await admin.replica_status(group)
+        for difference in differences(own, leader):
+            echo(f"warning: on that replica, {difference}", err=True)
 
 
 @command.command("promote-learner")
