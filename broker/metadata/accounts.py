@@ -72,7 +72,7 @@ class AccountDel(Encodable, frozen=True):
 
 
 class Audited(Encodable, frozen=True):
-    """Record an administrative action, at the entry's log time."""
+    """Record an administrative action, at the time of its entry."""
 
     code: ClassVar[int] = 39
     account: str

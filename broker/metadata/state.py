@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from broker.metadata import ops
-from broker.metadata.accounts import AccountDel, AccountPut, Accounts
+from broker.metadata.accounts import AccountDel, AccountPut, Accounts, Audited
 from broker.metadata.change_times import TIMED_OPS, ChangeTimes
 from broker.metadata.groups import Groups
 from broker.metadata.id_window import COUNT_MAX, PERIOD_MS, IdWindow
@@ -27,7 +27,7 @@ from broker.metadata.offsets import Offsets
 from broker.metadata.pop import PopTable
 from broker.metadata.producers import Producers, SequenceRun, pack_positions
 from broker.metadata.progress import ProgressTable
-from broker.metadata.row_kinds import LITE_FAILURES
+from broker.metadata.row_kinds import CLOCK_SHIFT, LITE_FAILURES
 from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.snapshot_encoding import decode_snapshot, encode_snapshot
@@ -164,6 +164,11 @@ class GroupState:
 
     # --- called by the dispatcher
 
+    def _wall_time(self, log_time: int) -> int:
+        """Return the leader's wall clock, to a second. It is behind a log time that a corrected leap has stopped."""
+        row = self.rows.single(CLOCK_SHIFT)
+        return log_time if row is None or log_time > row.log_ms else min(log_time, row.steady_ms - row.shift_ms)
+
     def apply_control(self, entry: Entry, payload: bytes) -> None:
         """Apply an entry's control payload. Raises `ops.NewerVersion` or `ops.ControlError`, which stop the group."""
         if entry.kind == EntryKind.MEMBERSHIP:
@@ -173,6 +178,7 @@ class GroupState:
         log_time, changes = ops.decode_payload(payload)
         self.log_time = max(self.log_time, log_time)
         deleted: Deleted | None = None
+        audited: tuple[Audited, ...] = ()
         for op in changes:
             if type(op) is ops.ProducersPut:
                 self._runs = op.runs
@@ -180,6 +186,8 @@ class GroupState:
                 self._own = op.ranges
             elif isinstance(op, ops.Compacted):
                 self._enter_block(entry, op)
+            elif type(op) is Audited:
+                audited += (op,)
             else:
                 if type(op) in TIMED_OPS:
                     self.change_times.apply(op, self.tables, log_time)
@@ -188,6 +196,8 @@ class GroupState:
                     self._note_deletion(op, deleted)
                 self.tables.apply(op, log_time, entry.position)
                 self._note(entry, op)
+        for op in audited:  # last, because the entry may end with the time
+            self.tables.apply(op, self._wall_time(log_time))
         if deleted is not None:
             self._callbacks.extend(partial(callback, deleted) for callback in self.on_deleted)
 

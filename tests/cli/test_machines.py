@@ -321,9 +321,9 @@ async def test_a_removal_does_not_count_on_such_a_disk_either(monkeypatch, autoj
         for _ in range(2):
             await start_another(site)
         await site.succeed("machine add 10.0.0.4 10.0.0.5")
-        await site.a.nodes[2].kill()
         await trio.sleep(50)
-        site.a.nodes[3].disks["broker-a"].stall("sync", 100)
+        for node in site.a.nodes[2:4]:
+            node.disks["broker-a"].stall("sync", 100)
         assert "no healthy majority without n4" in await refusal(site, "machine remove n4 --yes --wait 60")
         await site.succeed("topic create still-writable")
 
@@ -620,3 +620,16 @@ async def test_the_copy_of_a_stopped_store_deletes_nothing(monkeypatch, autojump
                 (key,) = copy.state.topics.get(b"brief").keys()
                 assert (copy.store.queues.first_offset(key), copy.store.queues.next_offset(key)) == (0, 2)
             nursery.cancel_scope.cancel()
+
+
+async def test_a_removal_leaves_a_spare_voter_while_another_is_down(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        for _ in range(2):
+            await start_another(site)
+        await site.succeed("machine add 10.0.0.4 10.0.0.5")
+        await site.a.nodes[2].kill()
+        await trio.sleep(10)
+        for machines in "n3", "n3 n4":
+            assert "because n2 is down" in await refusal(site, f"machine remove {machines} --yes")
+        await site.succeed("machine remove n3 n2 --yes")
+        assert await voters(site) == ["n0", "n1", "n4"]

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from broker.admin.http_status import make_pages
-from tests.spec.deployment import Deployment, Setup, simulated_tools
+from tests.spec.deployment import SECRET, Deployment, Setup, simulated_tools
 from tests.spec.recovery import add_again
 from tests.support.seeds import further
 from trimq import Message, Outcome, Retry, Start
@@ -432,3 +432,13 @@ async def test_a_wrong_clock_leads_if_no_better_replica_is_left(sim, other):
     assert await sim.until(lambda: bool(sim.leader("broker-a")), 3)
     await trio.sleep(20)
     assert sim.leader("broker-a").replicas()[0].parts.replicator.status().term <= term + 3
+
+
+@with_clocks
+async def test_the_audit_log_has_real_times_after_a_correction(clocks, mq):
+    await pollute(clocks, mq)
+    await mq.admin.create_account("root", admin=True, secret=SECRET)
+    await trio.sleep(100)
+    await mq.admin.delete_topic("other")
+    ages = [now().timestamp() - each.at_ms / 1000 for each in await mq.admin.audit()]
+    assert (ages[0], ages[-1]) == pytest.approx((0, 100), abs=5)

@@ -243,16 +243,22 @@ class Machines:
 
     def check_removal(self, machine: Machine, *, replaced: bool = False, also: Collection[str] = ()) -> None:
         """Raise `BadRequest` if a replica group would be too weak without a machine and the nodes `also`."""
+        leaving = ", ".join(sorted(also)) if len(also) > 1 else machine
         for group in machine.groups:
             _require_leader(group)
             others = [node for node in group.voters if node != machine.node and node not in also]
             if machine.node in group.voters and len(others) + replaced < VOTERS_MIN:
-                leaving = ", ".join(sorted(also)) if len(also) > 1 else machine
                 raise BadRequest(
                     f"without {leaving}, one failure would stop {group.name}: use trimq machine replace, or add "
                     "another machine first"
                 )
             _require_majority(group, machine, others, len(others) + replaced, extra=replaced)
+            down = [node for node in others if not (group.replicas or {})[node].pid]
+            if down and not replaced and _spare(group, others) < 1 <= _spare(group, group.voters):
+                raise BadRequest(
+                    f"without {leaving}, one failure would stop {group.name}, because {', '.join(down)} is down: "
+                    "start, replace or remove that first"
+                )
 
     async def remove(self, machine: Machine) -> None:
         """Remove a machine from all its replica groups."""
@@ -403,6 +409,11 @@ def _is_member(group: GroupReport, node: str, host: str) -> bool:
 
 def _is_learner(group: GroupReport, node: str, host: str) -> bool:
     return _is_member(group, node, host) and node not in group.voters
+
+
+def _spare(group: GroupReport, voters: Collection[str]) -> int:
+    """Return how many more of these voters could fail."""
+    return sum(bool((group.replicas or {})[node].pid) for node in voters) - len(voters) // 2 - 1
 
 
 def _shortcoming(group: GroupReport, node: str) -> str:

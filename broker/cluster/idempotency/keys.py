@@ -24,11 +24,15 @@ from trimq.wire.body.once import WINDOW_MAX_MS, StoredRow
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
-__all__ = ["Keys"]
+__all__ = ["Keys", "StillCounting"]
 
 SWEEP_S: Final = 1.0
 SAVE_MS: Final = 50_000
 SLICE: Final = 256
+
+
+class StillCounting(Refused):
+    """A new leader's brief refusal, which clients outlast. It is no fault to report."""
 
 
 class Keys(Component):
@@ -62,7 +66,7 @@ class Keys(Component):
     def require_room(self, topic: Topic, messages: int) -> None:
         """Raise `Refused` if a new key does not fit. A topic may have as many as stay free."""
         if not self._is_loaded:
-            raise Refused(ResponseCode.SYSTEM_BUSY, "the new leader is still counting the idempotency keys")
+            raise StillCounting(ResponseCode.SYSTEM_BUSY, "the new leader is still counting the idempotency keys")
         if self._counts[topic.tid] + messages > self._limit - self.total - messages:
             raise Refused(
                 ResponseCode.SYSTEM_BUSY,

@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Final
 
 from broker.auth import rights
-from broker.cluster.idempotency.keys import Keys
+from broker.cluster.idempotency.keys import Keys, StillCounting
 from broker.cluster.idempotency.placement import Placements
 from broker.config import BrokerConfig
 from broker.deferred.delay import DELAY_TOPIC
@@ -87,6 +87,8 @@ class OnceProcessor(Component):
             return encode_response(response.opaque, response.serialize, code, {}, "", correction.to_json())
         try:
             self._store(topic, digest, messages, response)
+        except StillCounting:
+            raise
         except Refused as refused:
             self._counters.refused(refused.remark)
             raise

@@ -192,7 +192,7 @@ def _name_servers_changed(directory: Path) -> None:
     echo(
         "The name servers have changed. The other nodes need no restart.",
         f"  1. Run again: . {shlex.quote(str(directory / 'admin.env'))}",
-        "  2. Give its NAMESRV_ADDR to your applications.",
+        "  2. Give its NAMESRV_ADDR to your applications and to the console.",
         "  3. Reload Prometheus.",
     )
 
@@ -312,7 +312,8 @@ def remove(machines: tuple[str, ...], directory: Path, wait_s: float | None, yes
 
     _change(namesrv, directory, wait_s, check)
     if not yes:
-        confirm_on_cluster(f"Remove {', '.join(machines)}")
+        listed = (name if name == host else f"{name} ({host})" for host, name in names.items())
+        confirm_on_cluster(f"Remove {', '.join(listed)}")
     _change(namesrv, directory, wait_s, work)
 
 
