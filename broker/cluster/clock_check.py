@@ -32,7 +32,6 @@ ELECTED_S: Final = 0.3
 """How long a new leader with a doubtful clock waits for the others' readings. Its predecessor may never respond."""
 ATTEMPTS: Final = 10
 SHORT_PAUSE_S: Final = 10.0
-ARRIVALS_S: Final = 5.0
 PAUSE_S: Final = 600.0
 BEHIND_MS: Final = LEAP_MS // 2
 """The most by which a leader's clock may be behind. It allows for the time that a comparison takes."""
@@ -58,14 +57,6 @@ class ClockCheck(Component):
             if self._store.log.formed and ages.doubt_ms():
                 ages.compare(list((await self._readings()).values()))
             await trio.sleep(pause_s := POLL_S if ages.awaits_comparison else min(2 * pause_s, PAUSE_S))
-
-    @background_task
-    async def note_arrivals(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        task_status.started()
-        while True:
-            if self._state.log_time > self._store.ages.read().wall_ms + AHEAD_MS:
-                self._store.note_arrivals()
-            await trio.sleep(ARRIVALS_S)
 
     async def _has_wrong_clock(self) -> bool:
         """Return the verdict on this clock. Compare first, unless that was done since it last moved."""
@@ -98,7 +89,9 @@ class ClockCheck(Component):
             if self._store.log.formed:
                 self._judge(await self._ask())
             with trio.move_on_after(SHORT_PAUSE_S):
-                while situation() == before:  # noqa: ASYNC110  (nothing announces a step of the clock)
+                while situation() == before:  # nothing announces a step of the clock
+                    if self._state.log_time > ages.read().wall_ms + AHEAD_MS:
+                        self._store.note_arrivals()
                     await trio.sleep(POLL_S)
 
     async def _ask(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, Reading | None]:

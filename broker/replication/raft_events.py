@@ -224,7 +224,8 @@ class GroupTurns:
             self.proposals.give_up(leader)
 
     async def elected(self) -> None:
-        if self.has_wrong_clock is not None and self.plain and await self.has_wrong_clock():
+        may_hand_over = self.plain and bool(self._running.members.other_voters)
+        if may_hand_over and self.has_wrong_clock is not None and await self.has_wrong_clock():
             await self.hand_over.decline(self._running)
 
     def began_admitting(self) -> None:

@@ -67,7 +67,8 @@ async def test_the_later_of_two_recoveries_prevails_and_the_other_can_be_repeate
     await earlier.start()
     await trio.sleep(3)
     assert (is_fenced(earlier), is_fenced(later), sim.leader(GROUP)) == (True, False, later)
-    await earlier.kill()
+    if earlier.up:  # a process exits if it is fenced before it has started
+        await earlier.kill()
     await later.kill()
     await recover(earlier)
     await earlier.start()
