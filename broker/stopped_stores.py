@@ -118,11 +118,23 @@ async def open_copies(configs: Sequence[BrokerConfig], env: Env, namesrv: str) -
     async with open_broker(
         alone, replace(env, network=_PrivateNetwork(env.network, namesrv), copied_groups=names)
     ) as broker:
-        await broker.wait_ready()
+        await _wait_ready(broker)
         with trio.move_on_after(RESOLVE_S):  # a reader then finds logical queues without an owner, and reports them
             while any(map(_is_resolving, broker.replicas)):  # noqa: ASYNC110
                 await trio.sleep(0.05)
         yield broker
+
+
+async def _wait_ready(broker: Broker) -> None:
+    """Raises `StartError` for a copy that cannot lead. It has no peers to repair it."""
+    while True:
+        with trio.move_on_after(PROBE_S):
+            return await broker.wait_ready()
+        for replica in broker.replicas:
+            if (fault := replica.store.log.fault) is not None:
+                raise StartError(f"{replica.config.broker_name}: its log is {fault.kind}: {fault.detail}")
+        if broker.failures:
+            raise StartError(broker.failures[0])
 
 
 def _is_resolving(replica: Replica) -> bool:

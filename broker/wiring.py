@@ -400,7 +400,7 @@ class Wiring:
         recalls = add(TimerProcessor(config, state, store, admission, replicator, clock, counters, access, timers))
         resends = add(Resends(state, store))
         add(AtomicProcessor(admission, counters, pipeline, resends))
-        add(
+        schedules = add(
             CronSchedules(
                 config,
                 state,
@@ -414,6 +414,7 @@ class Wiring:
                 self._copier("schedules"),
             )
         )
+        schedules.is_paused = bool(self.env.copied_groups)  # a backup has no messages that the store never had
         add(ReplyProcessor(config, admission, clock, counters, pipeline, reach, lambda: self.address))
         return _Producing(
             pipeline=pipeline,

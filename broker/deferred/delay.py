@@ -133,6 +133,7 @@ class DeliveryLoop(Component, ABC):
     topic = DELAY_TOPIC.encode()
 
     def __init__(self, state: GroupState, admission: Admission, copier: Copier) -> None:
+        self.is_paused = False
         self._state = state
         self._admission = admission
         self._copier = copier
@@ -144,7 +145,7 @@ class DeliveryLoop(Component, ABC):
     async def run_term(self) -> None:
         """Deliver until cancelled."""
         self._failed = True
-        while True:
+        while not self.is_paused:
             topic = self._state.topics.get(self.topic)
             self._wake = trio.Event()
             pause_s = FORMING_S

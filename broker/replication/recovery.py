@@ -13,6 +13,7 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Final
 
 import trio
@@ -30,6 +31,8 @@ from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
 from broker.store.identity import LogTrust, record_incarnation
 from broker.store.message_store import StoreConfig, prepare_files
+from broker.store.scrub import scrub_once
+from broker.store.tier import TieredFiles
 from raft.core.types import EntryId, Member, Membership
 from raft.hard_state import SPENT_VOTE, HardStateFile, StoredState
 from trimq.env import Clock
@@ -137,6 +140,12 @@ class Survivor:
             return "suspect: it may lack entries that it had acknowledged"
         return "intact"
 
+    async def verify(self) -> None:
+        """Read the whole local log, since no peer could repair it afterwards. Raises `StoreRefused` and `OSError`."""
+        moved = self._fs.moved if isinstance(self._fs, TieredFiles) else ()
+        await scrub_once(self.log, bytes_per_s=inf, moved=moved, waits=False)
+        _require_intact(self.log)
+
     async def recover(self, rng: random.Random) -> None:
         """Make this store the group's only member, at its configured address. Raises `OSError`."""
         config, state, last = self.config, self._hard.state, self.log.last
@@ -173,8 +182,7 @@ async def open_survivor(
     async with open_commit_log(fs, boot_id=config.boot_id) as log:
         if not log.formed:
             raise StoreRefused("it is empty: choose a node that has the replica group's data")
-        if log.fault is not None:
-            raise StoreRefused(f"its log is damaged, so choose another node or restore a backup: {log.fault.detail}")
+        _require_intact(log)
         own = Member(config.node_id, 0, "")
         storage = await open_raft_storage(log, fs, own, detail_of(None), wall_ms=clock.wall_ms, committed=lambda: 0)
         if (membership := storage.membership) is None:
@@ -187,6 +195,11 @@ async def open_survivor(
         finally:
             with trio.CancelScope(shield=True):  # waits only for the disk
                 await hard.aclose()
+
+
+def _require_intact(log: CommitLog) -> None:
+    if log.fault is not None:
+        raise StoreRefused(f"its log is damaged, so choose another node or restore a backup: {log.fault.detail}")
 
 
 async def _newest_ms(log: CommitLog) -> int:

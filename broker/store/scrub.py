@@ -47,11 +47,18 @@ async def scrub(
         await trio.sleep(period_s)
 
 
-async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PER_S, moved: Container[str] = ()) -> int:
-    """Verify the entries that are on the local disk now, and return the bytes checked. Raises `OSError`."""
+async def scrub_once(
+    commit_log: CommitLog, *, bytes_per_s: float = SCRUB_BYTES_PER_S, moved: Container[str] = (), waits: bool = True
+) -> int:
+    """Verify the entries that are on the local disk now, and return the bytes checked. Raises `OSError`.
+
+    At damage, it `waits` for the repair, or else stops.
+    """
     index, last, checked = commit_log.first_index, commit_log.last.index, 0
     while index <= min(last, commit_log.last.index):
         if commit_log.fault is not None:
+            if not waits:
+                break
             await trio.sleep(1.0)
             continue
         index = max(index, commit_log.first_index)

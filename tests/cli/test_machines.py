@@ -19,6 +19,7 @@ from broker.config import Peer
 from broker.peers import Peers
 from broker.replication.readiness import why_not_ready
 from broker.stopped_stores import open_copies, open_stopped, read_only
+from broker.supervisor import StartError
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
 from tests.broker.machines import Node, node_ip, open_cluster
@@ -605,11 +606,12 @@ async def test_a_store_without_its_log_is_refused_with_advice_that_works(monkeyp
         await site.succeed("machine replace n1")
 
 
-async def test_the_copy_of_a_stopped_store_deletes_nothing(monkeypatch, autojump_clock, tmp_path):
+async def test_the_copy_of_a_stopped_store_deletes_and_sends_nothing(monkeypatch, autojump_clock, tmp_path):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         await site.succeed("topic create brief -q 1 --broker broker-a")
         await site.succeed("topic retention brief --age 1m --yes")
         await site.succeed("send brief one two")
+        await site.succeed("schedule create brief tick --cron '* * * * *' --body tick")
         await site.a.nodes[2].stop()
         configs, env = [site.a.config(2, 0)], site.world.env("127.0.0.1", "1")
         async with trio.open_nursery() as nursery, read_only(configs, env, "scratch") as unchanged:
@@ -622,14 +624,36 @@ async def test_the_copy_of_a_stopped_store_deletes_nothing(monkeypatch, autojump
             nursery.cancel_scope.cancel()
 
 
-async def test_a_removal_leaves_a_spare_voter_while_another_is_down(monkeypatch, autojump_clock, tmp_path):
+@pytest.mark.parametrize("fault", ["is down", "is empty"])
+async def test_a_removal_leaves_a_spare_voter_beside_a_weak_one(monkeypatch, autojump_clock, tmp_path, fault):
     async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
         for _ in range(2):
             await start_another(site)
         await site.succeed("machine add 10.0.0.4 10.0.0.5")
         await site.a.nodes[2].kill()
+        if fault == "is empty":
+            site.a.nodes[2].wipe()
+            await site.a.nodes[2].start()
         await trio.sleep(10)
         for machines in "n3", "n3 n4":
-            assert "because n2 is down" in await refusal(site, f"machine remove {machines} --yes")
+            assert "one failure would stop broker-a, because n2" in await refusal(
+                site, f"machine remove {machines} --yes"
+            )
         await site.succeed("machine remove n3 n2 --yes")
         assert await voters(site) == ["n0", "n1", "n4"]
+
+
+async def test_damage_in_an_old_message_is_found_before_a_recovery(monkeypatch, autojump_clock, tmp_path):
+    async with open_machines(monkeypatch, autojump_clock, tmp_path) as site:
+        await site.succeed("topic create own -q 1 --broker broker-a")
+        for body in "ROTTING", "later", "still-later", "last":
+            await site.succeed(f"send own {body}")
+            await trio.sleep(1)
+        await site.a.nodes[2].stop()
+        disk, path = site.a.nodes[2].disks["broker-a"], "commitlog/" + "0" * 20
+        disk.flip(path, disk.content(path).index(b"ROTTING"), 1)
+        with pytest.raises(BaseException) as raised:
+            async with open_stopped(site.a.config(2, 0), site.world.env("10.0.0.3", "1")) as store:
+                await store.verify()
+        assert isinstance(cause := first_cause(raised.value), StartError)
+        assert "its log is damaged, so choose another node" in str(cause)

@@ -42,6 +42,10 @@ class Machine:
     def is_running(self) -> bool:
         return any((group.replicas or {})[self.node].pid for group in self.groups)
 
+    @property
+    def is_healthy(self) -> bool:
+        return not any(_weak(group, self, [self.node]) for group in self.groups)
+
     def is_in(self, group: str) -> bool:
         return any(each.name == group for each in self.groups)
 
@@ -253,11 +257,11 @@ class Machines:
                     "another machine first"
                 )
             _require_majority(group, machine, others, len(others) + replaced, extra=replaced)
-            down = [node for node in others if not (group.replicas or {})[node].pid]
-            if down and not replaced and _spare(group, others) < 1 <= _spare(group, group.voters):
+            weak = _weak(group, machine, others)
+            if weak and not replaced and _spare(group, machine, others) < 1 <= _spare(group, machine, group.voters):
                 raise BadRequest(
-                    f"without {leaving}, one failure would stop {group.name}, because {', '.join(down)} is down: "
-                    "start, replace or remove that first"
+                    f"without {leaving}, one failure would stop {group.name}, because {'; '.join(weak)}",
+                    advice="repair, replace or remove that machine first",
                 )
 
     async def remove(self, machine: Machine) -> None:
@@ -411,9 +415,9 @@ def _is_learner(group: GroupReport, node: str, host: str) -> bool:
     return _is_member(group, node, host) and node not in group.voters
 
 
-def _spare(group: GroupReport, voters: Collection[str]) -> int:
+def _spare(group: GroupReport, machine: Machine, voters: Collection[str]) -> int:
     """Return how many more of these voters could fail."""
-    return sum(bool((group.replicas or {})[node].pid) for node in voters) - len(voters) // 2 - 1
+    return len(voters) - len(_weak(group, machine, voters)) - len(voters) // 2 - 1
 
 
 def _shortcoming(group: GroupReport, node: str) -> str:
@@ -446,6 +450,15 @@ def _require_leader(group: GroupReport) -> None:
 def _require_majority(
     group: GroupReport, machine: Machine, others: Collection[str], voters: int, *, extra: int = 0, stored: int = 0
 ) -> None:
+    weak = _weak(group, machine, others, stored)
+    if len(others) - len(weak) + extra <= voters // 2:
+        why = "; ".join(weak) or "it has too few voters"
+        raise BadRequest(f"{group.name} would have no healthy majority without {machine}: {why}")
+
+
+def _weak(group: GroupReport, machine: Machine, nodes: Collection[str], stored: int = 0) -> list[str]:
+    """Return why each of these nodes, if any, cannot be counted on when a machine leaves."""
+
     def reason(node: str) -> str:
         if node == group.maintenance:
             return f"{node} is in maintenance"
@@ -458,7 +471,4 @@ def _require_majority(
     replicas = group.replicas or {}
     # A machine that is full or down takes no room with it, and must be able to go.
     has_room = bool(replicas[machine.node].pid) and not replicas[machine.node].onReserve
-    weak = sorted(filter(None, map(reason, others)))
-    if len(others) - len(weak) + extra <= voters // 2:
-        why = "; ".join(weak) or "it has too few voters"
-        raise BadRequest(f"{group.name} would have no healthy majority without {machine}: {why}")
+    return sorted(filter(None, map(reason, nodes)))

@@ -105,6 +105,7 @@ async def _plan(path: Path, broker: str | None, plans: list[dict[str, Any]]) -> 
         async with read_only(chosen, env, scratch) as unchanged:
             for config in chosen:
                 async with open_stopped(config, unchanged) as survivor:
+                    await survivor.verify()
                     newest = datetime.fromtimestamp(survivor.newest_ms / 1000).astimezone()
                     plans.append(
                         {

@@ -299,7 +299,7 @@ def remove(machines: tuple[str, ...], directory: Path, wait_s: float | None, yes
         change.directory()
         leaving = {}
         members = {name: await change.find(name) for name in machines}
-        for name, found in sorted(members.items(), key=lambda each: bool(each[1] and each[1].is_running)):  # dead first
+        for name, found in sorted(members.items(), key=lambda each: bool(each[1] and each[1].is_healthy)):  # weak first
             if found is not None:
                 leaving[found.node] = found
             names.setdefault(change.listed(name) if found is None else found.host or found.node, name)
