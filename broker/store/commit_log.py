@@ -32,7 +32,7 @@ import errno
 import logging
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import trio
@@ -65,6 +65,8 @@ RECENT_BYTES: Final = 32 * 1024 * 1024
 COLD_BYTES: Final = 16 * 1024 * 1024
 FIRST_STRIP_BYTES: Final = 1024 * 1024
 """Zero-filled before a new or truncated segment is used. The rest is filled in the background."""
+RECHECK_S: Final = 1.0
+"""A file counts as deleted if it is missing twice, this far apart."""
 
 
 class CommitLog(CommitLogReader):
@@ -427,6 +429,19 @@ class CommitLog(CommitLogReader):
     def _impair(self, error: OSError) -> None:
         """Record a failed write or sync. The log stays impaired until it is reopened."""
         self._set_fault(LogFault("impaired", str(error)))
+
+    async def check_files(self) -> None:
+        """Impair the log if a segment was deleted from outside, since writes to its open file still succeed."""
+        if missing := await self._missing_files():
+            await trio.sleep(RECHECK_S)  # the log may be removing it
+            if missing := missing & await self._missing_files():
+                self._impair(OSError(errno.ENOENT, f"{min(missing)} has been deleted"))
+
+    async def _missing_files(self) -> set[str]:
+        paths = {segment_path(segment.base_position) for segment in self._segments}
+        with suppress(FileNotFoundError):
+            return paths.difference(f"{LOG_DIR}/{name}" for name in await self._fs.listdir(LOG_DIR))
+        return paths
 
     def declare_lost(self, detail: str) -> None:
         """Mark the log as needing an installation, because state that entries cannot repair is lost.

@@ -325,6 +325,18 @@ async def _(p):
     p.disk(1).heal()
 
 
+@fault("log files are deleted", "n1 of broker-a is not responding", DOWN)
+async def _(p):
+    for path in p.disk(1).paths():
+        if path.startswith("commitlog/"):
+            await p.disk(1).unlink(path)
+    yield
+    await p.nodes[1].stop()
+    p.nodes[1].wipe()
+    await p.nodes[1].start()
+    await p.follow("machine replace n1")
+
+
 @fault("a record is corrupt", "", set())
 async def _(p):
     segment = min(path for path in p.disk(1).paths() if path.startswith("commitlog/"))
