@@ -26,6 +26,8 @@ ESSENTIAL = (
     "test_every_crash_point",
     "test_send_consume_and_inspect",
     "test_tasks_results_control_and_events",
+    "test_a_follower_with_outdated_accounts_keeps_no_service_away",
+    "test_clients_and_commands_leave_a_name_server_that_is_cut_off",
 )
 """CI runs a case of each of these and of each file, whatever it costs."""
 
