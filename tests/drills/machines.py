@@ -162,8 +162,10 @@ async def lose_two(site: Site) -> None:
     site.start("c")
     site.start("a")
     site.start("f")
-    await trio.sleep(10)
-    assert "it is fenced" in Path("a.log").read_text()  # noqa: ASYNC240
+    with trio.fail_after(60):  # nine processes start at once
+        while "it is fenced" not in await trio.Path("a.log").read_text():  # noqa: ASYNC110
+            await trio.sleep(1)
+    await trio.sleep(5)  # for the survivor's other replica groups
     site.stop("a")
     shutil.rmtree("a/data")
     site.start("a")
