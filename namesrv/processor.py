@@ -248,15 +248,17 @@ def cluster_info(
     missing: Iterable[MissingGroup] = (),
     removed: list[str] | None = None,
     *,
-    rivals: bool = False,
+    in_detail: bool = False,
 ) -> bytes:
     """Return the response body for code 106."""
     brokers: dict[str, BrokerData] = {}
     clusters: dict[str, list[str]] = {}
     for group in groups:
         brokers[group.name] = _group(group)
-        if rivals and group.rivals:
-            brokers[group.name] = structs.replace(brokers[group.name], rivalAddrs=sorted(group.rivals))
+        if in_detail:
+            brokers[group.name] = structs.replace(
+                brokers[group.name], rivalAddrs=sorted(group.rivals) or UNSET, lostLog=group.has_lost_log or UNSET
+            )
         clusters.setdefault(group.cluster, []).append(group.name)
     gone = [
         BrokerData(
@@ -601,7 +603,7 @@ class Processor:
         header = ClusterInfoHeader.from_ext(request.command.ext)
         missing = self.table.missing(header.topic) if header.missing else ()
         body = cluster_info(
-            self.table.groups(), missing, self._removed() if header.removed else None, rivals=header.missing
+            self.table.groups(), missing, self._removed() if header.removed else None, in_detail=header.missing
         )
         if is_aliased(self.table):
             body = with_alias(body, request.command, header.cluster)

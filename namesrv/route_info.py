@@ -183,6 +183,11 @@ class BrokerGroup:
     def is_unrelated(self, reg: BrokerRegistration) -> bool:
         return bool(self.lineage and reg.lineage) and self.lineage != reg.lineage
 
+    @property
+    def has_lost_log(self) -> bool:
+        """Whether an earlier log has had this name, and no administrator has given it up."""
+        return bool(self.lineage) and self.lineage != self.lineages[0]
+
     def add_rival(self, replica: RegisteredReplica) -> None:
         if len(self.rivals) < REPLICAS_MAX:
             self.rivals[replica.addr] = replica
@@ -287,7 +292,7 @@ class RouteTable:
             group.lineage = reg.lineage
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
-            self.forget(group.name)
+            self._missing.pop(group.name, None)
             return Registered(True)
         leader = group.replicas.get(LEADER_ID)
         return Registered(True, master_addr=leader.addr, ha_addr=leader.ha_addr) if leader else Registered(True)
@@ -362,7 +367,7 @@ class RouteTable:
         own_topic = group.topics.queues.get(broker_name)
         self._remove(group, replica, now)
         if own_topic is not None and not group.permitted(own_topic).perm & PERM_WRITE:  # draining makes it read-only
-            self.forget(broker_name)
+            self._missing.pop(broker_name, None)
         return True
 
     def refresh(
@@ -397,8 +402,12 @@ class RouteTable:
     # -- updates from administrators -------------------------------------------------------------------------------
 
     def forget(self, broker_name: str) -> bool:
-        """Stop reporting a replica group as missing. Return False if it was not missing."""
-        return self._missing.pop(broker_name, None) is not None
+        """Stop reporting a replica group, or its earlier log, as missing. Return False if neither was."""
+        was_missing = self._missing.pop(broker_name, None) is not None
+        if (group := self._groups.get(broker_name)) is None or not group.has_lost_log:
+            return was_missing
+        group.lineages = (group.lineage,)
+        return True
 
     def delete_topic(self, topic: str, cluster: str = "") -> bool:
         """Remove a topic from one cluster, or from all. Return False if the topic is unknown."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import random
 import re
+import shlex
 import shutil
 import ssl
 from collections.abc import Awaitable, Callable
@@ -198,6 +199,23 @@ async def _(p):
     for node in p.nodes[:2]:
         await p.site.succeed(f"broker add-replica broker-a {node.ip}:10911")
         await p.site.succeed(f"broker promote-learner broker-a {node.name}")
+
+
+@fault("every store is lost", "broker-a has started again without its data", set())
+async def _(p):
+    await p.site.succeed("backup saved")
+    await p.site.lose_group()
+    for node in p.nodes:
+        node.wipe()
+        await node.start()
+    await p.site.a.ready()
+    yield
+    await p.follow("broker forget broker-a", "--yes")
+    p.advises("save and delete the topics")
+    newer = re.findall(r"at \d+$", await p.site.succeed("consume T --no-follow"), re.MULTILINE)
+    await p.site.succeed("topic delete T --yes")
+    await p.site.succeed("restore saved")
+    await p.site.succeed(f"send T {shlex.join(newer)}")
 
 
 @fault("a replica is removed", "broker-a has too few voters", DOWN)
@@ -574,32 +592,28 @@ fault("a consumer hangs", "g is connected, but does not consume", LATE, minutes=
 fault("a consumer is too slow", "group g is late", LATE, minutes=6)(_slow_consumer(20, "add consumers"))
 
 
-@fault("a consumer group is paused", "group g is paused", LATE, minutes=16)
-async def _(p):
-    await p.site.succeed("topic create work -q 1")
-    p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), 0)
-    await trio.sleep(5)
-    await p.site.succeed("group update g --pause")
-    for _ in range(3):
-        await p.site.succeed(f"send work {'job ' * 60}")
-        await trio.sleep(10)
-    yield
-    resumed.set()
-    await p.follow("group update g --resume")
+def _blocked_consumer(command: str, repair: str):
+    async def steps(p):
+        await p.site.succeed("topic create work -q 1")
+        p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), 0)
+        await trio.sleep(5)
+        await p.site.succeed(command)
+        for _ in range(3):
+            await p.site.succeed(f"send work {'job ' * 60}")
+            await trio.sleep(10)
+        yield
+        resumed.set()
+        await p.follow(repair)
+
+    return steps
 
 
-@fault("a topic is write-only", "topic work cannot be read", LATE, minutes=16)
-async def _(p):
-    await p.site.succeed("topic create work -q 1")
-    p.site.a.nursery.start_soon(_consume_after, p, resumed := trio.Event(), 0)
-    await trio.sleep(5)
-    await p.site.succeed("topic update work --permission write")
-    for _ in range(3):
-        await p.site.succeed(f"send work {'job ' * 60}")
-        await trio.sleep(10)
-    yield
-    resumed.set()
-    await p.follow("topic update work --permission read-write")
+fault("a consumer group is paused", "group g is paused", LATE, minutes=16)(
+    _blocked_consumer("group update g --pause", "group update g --resume")
+)
+fault("a topic is write-only", "topic work cannot be read", LATE, minutes=16)(
+    _blocked_consumer("topic update work --permission write", "topic update work --permission read-write")
+)
 
 
 @fault("one job hangs", "group g is late.*unfinished", LATE, minutes=16)

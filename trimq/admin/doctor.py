@@ -136,6 +136,16 @@ def _down(group: BrokerData) -> Finding:
     return Finding(f"{name} is down", seen, advice)
 
 
+def _formed_anew(name: str) -> Finding:
+    return Finding(
+        f"{name} has started again without its data",
+        "its log is unrelated to the one that it had, so its earlier messages, topics and offsets are missing",
+        "if its stores still exist, for example on volumes that were not mounted, stop it, save the new messages with "
+        f"trimq backup --store, and start it with them. Otherwise run trimq broker forget {name}; to restore a "
+        "backup, first save and delete the topics that producers have created again",
+    )
+
+
 async def _of_name_servers(session: Session, first: ClusterInfo) -> tuple[list[Finding], list[str]]:
     """Check that the name servers agree, since clients may pick any. Also return those that respond."""
 
@@ -165,6 +175,7 @@ def _of_name_server(
     others = [
         each for other in tables.values() if isinstance(other, ClusterInfo) for each in other.brokerAddrTable.values()
     ]
+    yield from (_formed_anew(name) for name, each in sorted(table.brokerAddrTable.items()) if each.lostLog)
     for name in sorted(table.missing.keys() - first.missing.keys()):
         if name not in first.brokerAddrTable:
             yield _down(table.missing[name])

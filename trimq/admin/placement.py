@@ -480,6 +480,12 @@ def _reports(tables: Mapping[str, ClusterInfo], group: str) -> dict[str, BrokerD
     return {address: info.missing[group] for address, info in tables.items() if group in info.missing}
 
 
+def _losses(tables: Mapping[str, ClusterInfo], group: str) -> dict[str, BrokerData]:
+    """Like `_reports`, but also with the name servers that remember an earlier log of the group."""
+    running = {address: info.brokerAddrTable.get(group) for address, info in tables.items()}
+    return {address: each for address, each in running.items() if each and each.lostLog} | _reports(tables, group)
+
+
 async def release_name(session: Session, group: str) -> list[str]:
     """Call `forget_group`, unless that would hide an outage. Raises `BadRequest`."""
     tables = await _tables(session)
@@ -493,9 +499,9 @@ async def release_name(session: Session, group: str) -> list[str]:
 
 
 async def forget_group(session: Session, group: str, *, of_all: bool = True) -> list[str]:
-    """Make the name servers stop reporting a replica group as down. Return those that did report it."""
+    """Make the name servers stop reporting a replica group as down, or its log as lost. Return those that did."""
     tables = await _tables(session, of_all=of_all)
-    reports, ext = _reports(tables, group), {"brokerName": group}
+    reports, ext = _losses(tables, group), {"brokerName": group}
     ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # such name servers keep no record of it
     refusal: BrokerError | None = None
     for address in tables:
@@ -511,6 +517,6 @@ async def forget_group(session: Session, group: str, *, of_all: bool = True) -> 
             with suppress(Disconnected):
                 await session.request(address, RequestCode.FORGET_GROUP, ext, ok=ok)
                 break
-        if _reports(await _tables(session, of_all=of_all), group):
+        if _losses(await _tables(session, of_all=of_all), group):
             raise refusal
     return list(reports)

@@ -391,8 +391,8 @@ def delete(group: str, force: bool, directory: Path, dry_run: bool, yes: bool, n
 def forget(group: str, yes: bool, namesrv: str, as_json: bool) -> None:
     """Release the name of a replica group that is down.
 
-    Run it when trimq doctor says so: if the name servers refuse other brokers under that name, or disagree on whether
-    it is down. It stops no broker.
+    Run it when trimq doctor says so: if the name servers refuse other brokers under that name, disagree on whether it
+    is down, or remember stores that it has lost for good. It stops no broker.
     """
     if not yes:
         confirm_on_cluster(f"Forget the replicas of {group} that are down", "Other brokers may then take its name.")
@@ -400,7 +400,7 @@ def forget(group: str, yes: bool, namesrv: str, as_json: bool) -> None:
     if as_json:
         print_json({"group": group, "name_servers": servers})
     else:
-        echo(f"{', '.join(servers)} forgot {group}" if servers else f"no name server reports {group} as down")
+        echo(f"{', '.join(servers)} forgot {group}" if servers else f"no name server reports {group} as down or lost")
 
 
 @command.command()

@@ -45,6 +45,8 @@ class BrokerData(Body, frozen=True, kw_only=True):
     zoneName: Optional[str] = UNSET
     rivalAddrs: Optional[list[str]] = UNSET
     """trimq extension, for code 106 with `missing`: the connected brokers whose broker id another one has taken."""
+    lostLog: Optional[bool] = UNSET
+    """trimq extension, for the same request: whether its log has replaced an earlier, unrelated one."""
 
 
 class QueueData(Body, frozen=True, kw_only=True):
