@@ -414,7 +414,7 @@ class Wiring:
                 self._copier("schedules"),
             )
         )
-        schedules.is_paused = bool(self.env.copied_groups)  # a backup has no messages that the store never had
+        schedules.is_disabled = bool(self.env.copied_groups)  # a backup has no messages that the store never had
         add(ReplyProcessor(config, admission, clock, counters, pipeline, reach, lambda: self.address))
         return _Producing(
             pipeline=pipeline,

@@ -248,16 +248,16 @@ def cluster_info(
     missing: Iterable[MissingGroup] = (),
     removed: list[str] | None = None,
     *,
-    in_detail: bool = False,
+    lost_log: Callable[[str], bool] | None = None,
 ) -> bytes:
-    """Return the response body for code 106."""
+    """Return the response body for code 106. With `lost_log`, it has trimq's details of each group."""
     brokers: dict[str, BrokerData] = {}
     clusters: dict[str, list[str]] = {}
     for group in groups:
         brokers[group.name] = _group(group)
-        if in_detail:
+        if lost_log is not None:
             brokers[group.name] = structs.replace(
-                brokers[group.name], rivalAddrs=sorted(group.rivals) or UNSET, lostLog=group.has_lost_log or UNSET
+                brokers[group.name], rivalAddrs=sorted(group.rivals) or UNSET, lostLog=lost_log(group.name) or UNSET
             )
         clusters.setdefault(group.cluster, []).append(group.name)
     gone = [
@@ -602,8 +602,9 @@ class Processor:
     def cluster_info(self, request: NamesrvRequest) -> bytes:
         header = ClusterInfoHeader.from_ext(request.command.ext)
         missing = self.table.missing(header.topic) if header.missing else ()
+        lost_log = self.table.has_lost_log if header.missing else None
         body = cluster_info(
-            self.table.groups(), missing, self._removed() if header.removed else None, in_detail=header.missing
+            self.table.groups(), missing, self._removed() if header.removed else None, lost_log=lost_log
         )
         if is_aliased(self.table):
             body = with_alias(body, request.command, header.cluster)

@@ -183,11 +183,6 @@ class BrokerGroup:
     def is_unrelated(self, reg: BrokerRegistration) -> bool:
         return bool(self.lineage and reg.lineage) and self.lineage != reg.lineage
 
-    @property
-    def has_lost_log(self) -> bool:
-        """Whether an earlier log has had this name, and no administrator has given it up."""
-        return bool(self.lineage) and self.lineage != self.lineages[0]
-
     def add_rival(self, replica: RegisteredReplica) -> None:
         if len(self.rivals) < REPLICAS_MAX:
             self.rivals[replica.addr] = replica
@@ -244,6 +239,8 @@ class RouteTable:
         self._loading: dict[int, GroupTopics] = {}
         """First tables whose last page has not arrived, by connection."""
         self._missing: dict[str, MissingGroup] = {}
+        self._first_logs: dict[str, int] = {}
+        """By broker name, the lineage of its first leader since an administrator last ran `forget`."""
         self.generation = 0
         """Increases whenever the result of a query may change."""
 
@@ -290,6 +287,7 @@ class RouteTable:
                 group.leader_version, group.topics_version = 0, None
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
             group.lineage = reg.lineage
+            self._note_log(group)
             group.topics = self._loading.pop(conn_id, group.topics)
             self._take_topics(group, reg)
             self._missing.pop(group.name, None)
@@ -404,10 +402,20 @@ class RouteTable:
     def forget(self, broker_name: str) -> bool:
         """Stop reporting a replica group, or its earlier log, as missing. Return False if neither was."""
         was_missing = self._missing.pop(broker_name, None) is not None
-        if (group := self._groups.get(broker_name)) is None or not group.has_lost_log:
-            return was_missing
-        group.lineages = (group.lineage,)
-        return True
+        had_lost_log = self.has_lost_log(broker_name)
+        self._first_logs.pop(broker_name, None)
+        if (group := self._groups.get(broker_name)) is not None:
+            self._note_log(group)
+        return was_missing or had_lost_log
+
+    def has_lost_log(self, broker_name: str) -> bool:
+        """Return whether a registered group's log is another than the first that has led under its name."""
+        group = self._groups.get(broker_name)
+        return group is not None and group.lineage not in (0, self._first_logs.get(broker_name, group.lineage))
+
+    def _note_log(self, group: BrokerGroup) -> None:
+        if group.lineage and group.name not in self._first_logs and len(self._first_logs) < GROUPS_MAX + MISSING_MAX:
+            self._first_logs[group.name] = group.lineage
 
     def delete_topic(self, topic: str, cluster: str = "") -> bool:
         """Remove a topic from one cluster, or from all. Return False if the topic is unknown."""

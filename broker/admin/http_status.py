@@ -260,7 +260,7 @@ def _of_replica(parts: Parts) -> list[Family]:
     """Return the metrics of this replica's current state."""
     status, members = parts.replicator.status(), parts.members
     free, total = parts.store.space
-    written, synced = parts.store.log.last.end, parts.store.log.durable.end
+    written, synced, lineage = parts.store.log.last.end, parts.store.log.durable.end, parts.store.log.lineage
     return [
         Family("trimq_build_info", "gauge", "Always 1; labelled with the version.", [({"version": parts.version}, 1)]),
         gauge(
@@ -273,6 +273,7 @@ def _of_replica(parts: Parts) -> list[Family]:
         ),
         gauge("trimq_term", "Current term, which increases with each election.", status.term),
         gauge("trimq_leader", "1 if this replica is the ready leader.", int(status.ready)),
+        *([gauge("trimq_log_id", "Changes if the replica group is formed anew.", lineage)] if lineage else []),
         gauge("trimq_log_last_index", "Index of the last entry in this replica's log.", status.last),
         gauge("trimq_commit_index", "Index of the last committed entry.", status.commit),
         gauge("trimq_dispatched_index", "Index of the last entry that is visible to consumers.", status.dispatched),

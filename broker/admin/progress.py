@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Sized
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 
@@ -189,7 +190,9 @@ class ProgressAdmin(Component):
         return table
 
     async def _waiting_since(self, group: GroupInfo, row: QueueBacklog, offset: int) -> int:
-        return await row.queue.time_at(group.name, offset, self._clock.wall_ms()) if offset < row.end else 0
+        with suppress(Refused):  # a logical queue's former owner is unreachable, which has a finding of its own
+            return await row.queue.time_at(group.name, offset, self._clock.wall_ms()) if offset < row.end else 0
+        return 0
 
     async def _consumed_ms(self, row: QueueBacklog, lookups: Iterator[int]) -> int:
         """Return the store time of the message before the group's offset, or 0 if it is not stored here."""

@@ -133,7 +133,8 @@ class DeliveryLoop(Component, ABC):
     topic = DELAY_TOPIC.encode()
 
     def __init__(self, state: GroupState, admission: Admission, copier: Copier) -> None:
-        self.is_paused = False
+        self.is_disabled = False
+        """Set it before the replica leads."""
         self._state = state
         self._admission = admission
         self._copier = copier
@@ -145,7 +146,7 @@ class DeliveryLoop(Component, ABC):
     async def run_term(self) -> None:
         """Deliver until cancelled."""
         self._failed = True
-        while not self.is_paused:
+        while not self.is_disabled:
             topic = self._state.topics.get(self.topic)
             self._wake = trio.Event()
             pause_s = FORMING_S

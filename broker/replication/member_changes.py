@@ -78,7 +78,7 @@ FRESH_TERM: Final = 2
 FRESH_STEADY_MS: Final = 500
 FRESH_JITTER_S: Final = 0.5
 
-WRONG_CLOCK_RANK: Final = 1 << 62
+MAINTENANCE_RANK: Final = 1 << 62
 
 FLUSH_S = 0.2
 BALANCE_S = 1.0
@@ -268,7 +268,7 @@ class Balance:
         self._due: float | None = None
         self._target: NodeId = ""
         self.avoided: NodeId = ""
-        """A node in maintenance. It ranks last, and hands over without delay."""
+        """A node in maintenance. It ranks after the others, and hands over without delay."""
         self.wrong_clocks: frozenset[NodeId] = frozenset()
         """The nodes whose clocks are wrong, which are avoided likewise."""
 
@@ -277,10 +277,10 @@ class Balance:
         return self.wrong_clocks | {self.avoided}
 
     def _rank(self, member: Member) -> float:
-        """Maintenance counts for more than a wrong clock, because that node is about to stop."""
-        if member.id == self.avoided:
+        """A wrong clock counts for more than maintenance: another failover is harmless, and an early expiry is not."""
+        if member.id in self.wrong_clocks:
             return math.inf
-        return WRONG_CLOCK_RANK if member.id in self.wrong_clocks else member.rank
+        return MAINTENANCE_RANK if member.id == self.avoided else member.rank
 
     def tried(self, now: float) -> None:
         """Record an attempted transfer, and delay the next one by `PAUSE_S`."""

@@ -53,6 +53,7 @@ from broker.replication.promotion import Promotion, StrategyChanges, promote
 from broker.replication.raft_events import GroupTurns
 from broker.replication.repair import LogRepair
 from broker.replication.storage import ReplicatedStore, open_raft_storage
+from broker.store.commit_log import CommitLog
 from broker.store.commit_mark import open_commit_mark
 from broker.store.errors import StoreError, StoreRefused
 from broker.store.fs import FileSystem
@@ -120,6 +121,7 @@ async def open_group(
     try:
         if not own.address:
             _check_alone(storage.membership, own, hard.state.store_uuid)
+        await _check_start(store.log, storage.membership, own)
         await trust.validate(store.log)
         storage.has_diverged = trust.has_diverged
         settings = RaftSettings(
@@ -143,6 +145,17 @@ async def open_group(
         store.log.on_fault = None
         with trio.CancelScope(shield=True):  # waits only for the disk
             await hard.aclose()
+
+
+async def _check_start(commit_log: CommitLog, found: Membership | None, own: Member) -> None:
+    """Have a log whose oldest files were deleted installed again. Otherwise consumers would skip their messages."""
+    if commit_log.fault is not None or not commit_log.lacks_start:
+        return
+    if found is not None and any(member.id != own.id for member in (*found.voters, *found.learners)):
+        commit_log.declare_lost("its oldest log files were deleted: if no replica has them, run trimq broker recover")
+    else:
+        log.error("the oldest log files were deleted, and their messages are lost: no other replica exists")
+        await commit_log.mark_start()
 
 
 def _check_alone(found: Membership | None, own: Member, uuid: str) -> None:

@@ -174,8 +174,7 @@ class CommitLog(CommitLogReader):
                 await self._write_group(entries[at:end], sync)
                 at = end
             if not self._lineage_marked:
-                await self.marks.put(lineage=self.lineage, segment_bytes=self.segment_bytes)
-                self._lineage_marked = True
+                await self.mark_start()
         except NoSpace:
             raise
         except OSError as error:
@@ -403,6 +402,7 @@ class CommitLog(CommitLogReader):
             raise ValueError(f"cannot drop {count} of {len(self._segments)} segments")
         with trio.CancelScope(shield=True):
             async with self._files.layout:
+                await self.marks.put(first_segment=self._segments[count].base_position // self.segment_bytes)
                 for _ in range(count):
                     gone = self._segments[0]
                     self.terms.drop_to(gone.last_index)
@@ -442,6 +442,18 @@ class CommitLog(CommitLogReader):
         with suppress(FileNotFoundError):
             return paths.difference(f"{LOG_DIR}/{name}" for name in await self._fs.listdir(LOG_DIR))
         return paths
+
+    @property
+    def lacks_start(self) -> bool:
+        """Whether its oldest segments were deleted from outside."""
+        first = self.marks.values.first_segment
+        return first is not None and self.first_position > first * self.segment_bytes
+
+    async def mark_start(self) -> None:
+        """Record the log's identity and its present start. That accepts the loss of any earlier segments."""
+        first = self.first_position // self.segment_bytes
+        await self.marks.put(lineage=self.lineage, segment_bytes=self.segment_bytes, first_segment=first)
+        self._lineage_marked = True
 
     def declare_lost(self, detail: str) -> None:
         """Mark the log as needing an installation, because state that entries cannot repair is lost.
@@ -557,9 +569,8 @@ class CommitLog(CommitLogReader):
                 again.truncate |= found.truncate
                 await self._adopt(again)
                 return
-        if self.formed and not self._lineage_marked:
-            await self.marks.put(lineage=self.lineage, segment_bytes=self.segment_bytes)
-            self._lineage_marked = True
+        if self.formed and (not self._lineage_marked or self.marks.values.first_segment is None):
+            await self.mark_start()
         self.durable = self.last
 
 

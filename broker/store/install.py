@@ -352,7 +352,9 @@ async def _set_marks(fs: FileSystem, lineage: int, at: StoredEntryId) -> None:
     marks = await open_marks(fs)
     try:
         size = header.segment_bytes if header is not None else 0
-        await marks.put(lineage=lineage, segment_bytes=size, dispatched=at.index, floor=at, clean=None)
+        await marks.put(
+            lineage=lineage, segment_bytes=size, dispatched=at.index, floor=at, clean=None, first_segment=None
+        )
     finally:
         await marks.aclose()
 

@@ -8,6 +8,8 @@ implies nothing about what follows.
 - `dispatched`: the index up to which queues and tables had been fed.
 - `clean`: the log's end at a clean stop. It is **durably cleared before the first write of the next run**.
 - `lineage`, `segment_bytes`: the log was formed. If its files are gone, the store is damaged, not new.
+- `first_segment`: the number of the segment at which the log starts at the latest. It is raised *before* retention
+  deletes files, so a later start means that something else has. Earlier releases reset it to None, for unknown.
 - `suspect`: recovery truncated a tail that may have been acknowledged. It is set *before* the truncation and kept
   across restarts, until the replica has caught up with a leader that was elected without it.
 - `accounts`: the entries up to `dispatched` had accounts, so clients must authenticate to read here.
@@ -41,7 +43,8 @@ _MAGIC: Final = 0x54514D4B  # TQMK
 _VERSION: Final = 1
 _HEAD = struct.Struct(">IIQI")  # magic, version, sequence, body length; followed by a CRC over these and the body
 _U32 = struct.Struct(">I")
-_BODY = struct.Struct(">IIQQQIQQQIQBxxx")
+_BODY = struct.Struct(">IIQQQIQQQIQB3s")
+_FIRST_SEGMENT_MAX: Final = (1 << 24) - 2
 PENDING_MAX_BYTES: Final = SLOT_BYTES - _HEAD.size - 4 - _BODY.size
 
 
@@ -55,23 +58,26 @@ class MarkValues:
     suspect: bool = False
     pending: bytes = b""
     accounts: bool = False
+    first_segment: int | None = None
 
     def pack(self) -> bytes:
         clean = self.clean or START
         flags = (self.clean is not None) | self.suspect << 1 | self.accounts << 2
-        f = self.floor
+        f, first = self.floor, self.first_segment
         fixed = _BODY.pack(
             self.lineage, self.segment_bytes, self.dispatched,
             f.index, f.term, f.crc, f.end, clean.index, clean.term, clean.crc, clean.end, flags,
+            (0 if first is None or first > _FIRST_SEGMENT_MAX else first + 1).to_bytes(3),
         )  # fmt: skip
         return fixed + (self.pending if len(self.pending) <= PENDING_MAX_BYTES else b"")
 
     @classmethod
     def unpack(cls, body: bytes) -> MarkValues:
-        lineage, size, dispatched, fi, ft, fc, fe, ci, ct, cc, ce, flags = _BODY.unpack_from(body)
+        lineage, size, dispatched, fi, ft, fc, fe, ci, ct, cc, ce, flags, first = _BODY.unpack_from(body)
         clean = StoredEntryId(ci, ct, cc, ce) if flags & 1 else None
         floor, pending = StoredEntryId(fi, ft, fc, fe), body[_BODY.size :]
-        return cls(lineage, size, dispatched, floor, clean, bool(flags & 2), pending, bool(flags & 4))
+        first = int.from_bytes(first) - 1 if any(first) else None
+        return cls(lineage, size, dispatched, floor, clean, bool(flags & 2), pending, bool(flags & 4), first)
 
 
 class Marks:

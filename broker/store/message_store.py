@@ -522,7 +522,7 @@ class MessageStore:
             self._grown = trio.Event()
             if self.log.formed and self.log.fault is None:
                 await self._try(self.log.check_files, "cannot list the log's files")
-            if self.log.formed and self.log.fault is None:
+            if self.log.formed and self.log.fault is None:  # that check may have set a fault
                 self.ages.anchor(log_ms := getattr(self.machine, "log_time", 0))
                 await self._try(self.retain, "retention failed")
                 if log_ms:  # a saved time would take the anchor's place

@@ -151,7 +151,7 @@ class Cluster:
 async def open_cluster(groups: int = 1, *, world: World | None = None, **changes: Any) -> AsyncIterator[Cluster]:
     """Start three nodes. The test must wait for their leaders to be ready."""
     async with trio.open_nursery() as nursery:
-        cluster = Cluster(world or World(), nursery, groups, changes)
+        cluster = Cluster(world or World(), nursery, groups, changes, count=changes.get("nodes", 3))
         for node in cluster.nodes:
             await node.start()
         yield cluster

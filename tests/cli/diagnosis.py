@@ -199,11 +199,14 @@ async def _(p):
     for node in p.nodes[:2]:
         await p.site.succeed(f"broker add-replica broker-a {node.ip}:10911")
         await p.site.succeed(f"broker promote-learner broker-a {node.name}")
+    await trio.sleep(300)  # the empty replicas have refused sends, and that alert looks back this far
 
 
-@fault("every store is lost", "broker-a has started again without its data", set())
+@fault("every store is lost", "broker-a has lost an earlier log", {"TrimqLogReplaced"}, minutes=1)
 async def _(p):
+    await trio.sleep(900)  # the alert compares with that long ago
     await p.site.succeed("backup saved")
+    await p.site.succeed("admin wipeWritePerm -b broker-a")  # like a drained group
     await p.site.lose_group()
     for node in p.nodes:
         node.wipe()
@@ -216,6 +219,7 @@ async def _(p):
     await p.site.succeed("topic delete T --yes")
     await p.site.succeed("restore saved")
     await p.site.succeed(f"send T {shlex.join(newer)}")
+    await trio.sleep(900)
 
 
 @fault("a replica is removed", "broker-a has too few voters", DOWN)
@@ -353,6 +357,15 @@ async def _(p):
     p.nodes[1].wipe()
     await p.nodes[1].start()
     await p.follow("machine replace n1")
+
+
+@fault("the oldest log files are deleted", "", set(), minutes=1, segment_bytes=KEYS["segment_bytes"])
+async def _(p):
+    await _send_segments(p)
+    await trio.sleep(130)  # for snapshots, without which it could not start at all
+    await p.disk(0).unlink(min(path for path in p.disk(0).paths() if path.startswith("commitlog/")))
+    yield
+    assert [node.replica().store.log.first_index for node in p.nodes] == [1, 1, 1]
 
 
 @fault("a record is corrupt", "", set())

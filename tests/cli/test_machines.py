@@ -639,6 +639,8 @@ async def test_a_removal_leaves_a_spare_voter_beside_a_weak_one(monkeypatch, aut
             assert "one failure would stop broker-a, because n2" in await refusal(
                 site, f"machine remove {machines} --yes"
             )
+        await site.succeed("machine maintenance n3")
+        assert "one failure would stop broker-a" in await refusal(site, "machine remove n3 n4 --yes")
         await site.succeed("machine remove n3 n2 --yes")
         assert await voters(site) == ["n0", "n1", "n4"]
 

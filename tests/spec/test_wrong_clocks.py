@@ -414,9 +414,25 @@ async def test_nor_does_one_that_was_wrong_at_its_start(sim, minutes, failure):
         assert not any(each.event.ready for each in wrong.replicas()[0].parts.replicator.status().history)
 
 
+@simulate(seeds=1, settings=SimSettings(groups=1, broker={"admin_allow": (CLIENT_IP,)}))
+async def test_a_replica_in_maintenance_leads_rather_than_a_wrong_clock(sim):
+    await trio.sleep(15)
+    leader = sim.leader("broker-a")
+    wrong, right = (node for node in sim.nodes if node is not leader)
+    async with sim.client() as mq:
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.admin.set_broker_config("maintenanceNode", right.name)
+        wrong.clock.jump_ms = MONTH_MS
+        await trio.sleep(20)
+        await mq.send("jobs", "later", delay=timedelta(hours=1))
+        await mq.send("jobs", "kept", ttl=timedelta(hours=1))
+        await leader.kill()
+        assert list(await arrivals(mq, 30)) == ["kept"]
+
+
 @pytest.mark.parametrize("other", ["is behind", "is in maintenance"])
 @simulate(seeds=1, settings=SimSettings(groups=1, broker={"admin_allow": (CLIENT_IP,)}))
-async def test_a_wrong_clock_leads_if_no_better_replica_is_left(sim, other):
+async def test_two_shunned_replicas_settle_on_a_leader(sim, other):
     await trio.sleep(15)
     leader = sim.leader("broker-a")
     ahead, second = (node for node in sim.nodes if node is not leader)

@@ -122,7 +122,7 @@ async def test_a_full_disk_while_the_file_grows_is_reported_as_full() -> None:
 
 @pytest.mark.trio
 async def test_marks_survive_one_bad_slot_and_every_torn_write() -> None:
-    values = MarkValues(7, 4096, 12, chain()[0].id, chain()[0].id, True, b"pending")
+    values = MarkValues(7, 4096, 12, chain()[0].id, chain()[0].id, True, b"pending", first_segment=0)
     assert MarkValues.unpack(values.pack()) == values
     for victim in range(2):
         fs = memory(victim)

@@ -136,13 +136,13 @@ def _down(group: BrokerData) -> Finding:
     return Finding(f"{name} is down", seen, advice)
 
 
-def _formed_anew(name: str) -> Finding:
+def _lost_log(name: str) -> Finding:
     return Finding(
-        f"{name} has started again without its data",
-        "its log is unrelated to the one that it had, so its earlier messages, topics and offsets are missing",
-        "if its stores still exist, for example on volumes that were not mounted, stop it, save the new messages with "
-        f"trimq backup --store, and start it with them. Otherwise run trimq broker forget {name}; to restore a "
-        "backup, first save and delete the topics that producers have created again",
+        f"{name} has lost an earlier log",
+        "its log is unrelated to one that it had before, whose messages, topics and offsets are missing",
+        "to go back to the earlier stores, for example on volumes that were not mounted, stop it, save the new "
+        f"messages with trimq backup --store, and start it with those. To keep this log, run trimq broker forget {name}"
+        "; to restore a backup, first save and delete the topics that producers have created again",
     )
 
 
@@ -175,7 +175,7 @@ def _of_name_server(
     others = [
         each for other in tables.values() if isinstance(other, ClusterInfo) for each in other.brokerAddrTable.values()
     ]
-    yield from (_formed_anew(name) for name, each in sorted(table.brokerAddrTable.items()) if each.lostLog)
+    yield from (_lost_log(name) for name, each in sorted(table.brokerAddrTable.items()) if each.lostLog)
     for name in sorted(table.missing.keys() - first.missing.keys()):
         if name not in first.brokerAddrTable:
             yield _down(table.missing[name])

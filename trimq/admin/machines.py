@@ -6,7 +6,7 @@ Each step first looks at the cluster and does only what is missing, so an interr
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import anyio
@@ -44,7 +44,8 @@ class Machine:
 
     @property
     def is_healthy(self) -> bool:
-        return not any(_weak(group, self, [self.node]) for group in self.groups)
+        """Whether it could take over in all its replica groups, even if it is marked for maintenance."""
+        return not any(_weak(replace(group, maintenance=""), self, [self.node]) for group in self.groups)
 
     def is_in(self, group: str) -> bool:
         return any(each.name == group for each in self.groups)
@@ -258,7 +259,8 @@ class Machines:
                 )
             _require_majority(group, machine, others, len(others) + replaced, extra=replaced)
             weak = _weak(group, machine, others)
-            if weak and not replaced and _spare(group, machine, others) < 1 <= _spare(group, machine, group.voters):
+            before = replace(group, maintenance="") if group.maintenance not in others else group
+            if weak and not replaced and _spare(group, machine, others) < 1 <= _spare(before, machine, group.voters):
                 raise BadRequest(
                     f"without {leaving}, one failure would stop {group.name}, because {'; '.join(weak)}",
                     advice="repair, replace or remove that machine first",

@@ -79,6 +79,11 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.replica }} has messages that {{ $labels.node_id }} lost. See `trimq doctor`."
+      - alert: TrimqLogReplaced
+        expr: trimq_log_id != last_over_time(trimq_log_id[7d] offset 15m)
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.replica }} ({{ $labels.node_id }}) has another log than before. See `trimq doctor`."
       - alert: TrimqClockWrong
         expr: abs(trimq_clock_timestamp_seconds - timestamp(trimq_clock_timestamp_seconds)) > 2
         for: 2m
