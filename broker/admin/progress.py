@@ -190,7 +190,7 @@ class ProgressAdmin(Component):
         return table
 
     async def _waiting_since(self, group: GroupInfo, row: QueueBacklog, offset: int) -> int:
-        with suppress(Refused):  # a logical queue's former owner is unreachable, which has a finding of its own
+        with suppress(Refused):  # only a logical queue's former owner refuses, and that must not hide the other queues
             return await row.queue.time_at(group.name, offset, self._clock.wall_ms()) if offset < row.end else 0
         return 0
 

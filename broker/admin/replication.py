@@ -202,6 +202,8 @@ class ReplicationAdmin(Component):
         if header.node and header.node == self._replicator.avoided:
             remark = f"{header.node} is in maintenance: run trimq machine maintenance {header.node} --end first"
             raise Refused(ResponseCode.ILLEGAL_OPERATION, remark)
+        if header.node in self._replicator.incomplete:
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"the oldest log files of {header.node} were deleted")
         if header.node in self._replicator.wrong_clocks:
             raise Refused(ResponseCode.ILLEGAL_OPERATION, f"the clock of {header.node} is wrong: see trimq doctor")
         try:

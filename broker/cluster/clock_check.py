@@ -4,6 +4,8 @@ A clock that is ahead would make messages look old to its own store. So a store 
 seen a leap (`broker.store.age_clock`). A clock that is behind would give messages early store times, which are wrong in
 every store, and one that is ahead would end delays and times to live. So every replica compares regularly, and
 neither kind leads. The verdict outlasts a failure of the leader, after which two clocks could not outvote each other.
+
+The same responses show which replicas lack the start of their logs. Those do not lead either.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class ClockCheck(Component):
         self._log = ThrottledLog(log)
         self._judged_after_ms: int | None = None
         """The store's `moved_ms` at the last comparison."""
-        replicator.check_when_elected(self._has_wrong_clock)
+        replicator.check_when_elected(self._is_unfit)
 
     @background_task
     async def confirm_leaps(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -58,11 +60,11 @@ class ClockCheck(Component):
                 ages.compare(list((await self._readings()).values()))
             await trio.sleep(pause_s := POLL_S if ages.awaits_comparison else min(2 * pause_s, PAUSE_S))
 
-    async def _has_wrong_clock(self) -> bool:
-        """Return the verdict on this clock. Compare first, unless that was done since it last moved."""
-        if self._judged_after_ms != self._store.ages.moved_ms():
+    async def _is_unfit(self) -> bool:
+        """Return whether another replica should lead. Compare first, unless that was done since this clock moved."""
+        if self._judged_after_ms != self._store.ages.moved_ms() or self._store.log.lacks_start:
             self._judge(await self._ask(ELECTED_S))
-        return self._replicator.node_id in self._replicator.wrong_clocks
+        return self._replicator.node_id in self._replicator.wrong_clocks or self._store.log.lacks_start
 
     def _judge(self, others: Mapping[str, Reading | None]) -> None:
         replicator, own, moved_ms = self._replicator, self._store.ages.read(), self._store.ages.moved_ms()
@@ -96,9 +98,13 @@ class ClockCheck(Component):
 
     async def _ask(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, Reading | None]:
         """Return each other member's reading, or None for a silent one. An earlier version counts as agreeing."""
+        responses = await self._peers.hellos(timeout_s)
+        own = [self._replicator.node_id] if self._store.log.lacks_start else []
+        others = [node for node, response in responses.items() if response and "incomplete" in response.ext]
+        self._replicator.incomplete = frozenset((*own, *others))
         return {
             node: None if response is None else Reading.from_ext(response.ext) or self._store.ages.read()
-            for node, response in (await self._peers.hellos(timeout_s)).items()
+            for node, response in responses.items()
         }
 
     async def _readings(self) -> dict[str, Reading | None]:

@@ -329,6 +329,8 @@ class ClientProcessor(Component):
         if self._store.log.formed:  # for a replica of the same group that has no account to log in with
             ext["state"] = "led" if self._replicator.leader.leader_id else "formed"
             ext["lineage"] = str(self._store.log.lineage)
+            if self._store.log.lacks_start:
+                ext["incomplete"] = "true"
             ext["recovered"] = str(self._replicator.identity.recovered)
         return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=own.to_json())
 

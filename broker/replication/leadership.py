@@ -497,6 +497,12 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
         why = f"the store is an old copy: {group.old_copy}" if group.old_copy else "acknowledged entries may be missing"
         command = advice(group.settings.group, group.node_id)
         detail = f"{why}; it will catch up from a leader. If none can be elected without it, run {command}"
+    elif not detail and store.log.lacks_start:
+        detail = (
+            "its oldest log files were deleted, so consumers skip messages if it has to lead. If another replica has "
+            f"them, empty this store and run trimq machine replace {group.node_id}. Otherwise run "
+            f"{advice(group.settings.group, group.node_id)}"
+        )
     return _HEALTH[group.core.health], detail
 
 

@@ -271,14 +271,16 @@ class Balance:
         """A node in maintenance. It ranks after the others, and hands over without delay."""
         self.wrong_clocks: frozenset[NodeId] = frozenset()
         """The nodes whose clocks are wrong, which are avoided likewise."""
+        self.incomplete: frozenset[NodeId] = frozenset()
+        """The same for those whose oldest log files were deleted."""
 
     @property
     def shunned(self) -> frozenset[NodeId]:
-        return self.wrong_clocks | {self.avoided}
+        return self.wrong_clocks | self.incomplete | {self.avoided}
 
     def _rank(self, member: Member) -> float:
-        """A wrong clock counts for more than maintenance: another failover is harmless, and an early expiry is not."""
-        if member.id in self.wrong_clocks:
+        """Maintenance counts least: another failover is harmless, and messages that expire or are skipped are not."""
+        if member.id in self.wrong_clocks or member.id in self.incomplete:
             return math.inf
         return MAINTENANCE_RANK if member.id == self.avoided else member.rank
 

@@ -101,7 +101,7 @@ class GroupTurns:
         self.rules.lone_async_flush = config.lone_async_flush
         self.had_core = False
         """Whether a core has started since the store was opened."""
-        self.has_wrong_clock: Callable[[], Awaitable[bool]] | None = None
+        self.is_unfit: Callable[[], Awaitable[bool]] | None = None
         self.moved = ProgressSignal()
         self.role_state = RoleState(config.group, config.node_id)
         self.proof = HistoryCheck()
@@ -225,7 +225,7 @@ class GroupTurns:
 
     async def elected(self) -> None:
         may_hand_over = self.plain and bool(self._running.members.other_voters)
-        if may_hand_over and self.has_wrong_clock is not None and await self.has_wrong_clock():
+        if may_hand_over and self.is_unfit is not None and await self.is_unfit():
             await self.hand_over.decline(self._running)
 
     def began_admitting(self) -> None:

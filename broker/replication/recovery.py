@@ -136,11 +136,9 @@ class Survivor:
             return "fenced: the group has continued without this store, which lacks its later messages"
         if self.membership.recovered == self.log.last.term > 0:
             return "recovered, and never started since: its term does not mean that it is recent"
-        if self.log.lacks_start:
-            return "incomplete: its oldest log files were deleted"
         if self.log.suspect or self._hard.state.suspect:
             return "suspect: it may lack entries that it had acknowledged"
-        return "intact"
+        return "intact, but its oldest log files were deleted" if self.log.lacks_start else "intact"
 
     async def verify(self) -> None:
         """Read the whole local log, since no peer could repair it afterwards. Raises `StoreRefused` and `OSError`."""
@@ -162,7 +160,6 @@ class Survivor:
         if self.others:
             await write_whole(self._fs, FORMER_PATH, [f"{each.client_address}\n".encode() for each in self.others])
         await write_whole(self._fs, TIME_PATH, [b"%d\n" % self._clock.wall_ms()])
-        await self.log.mark_start()
         self._hard.peers = {}
         await self._hard.save(state)
         entries = self._storage.maker.membership(EntryId(last.index, last.term, last.crc, last.end), term, 0, alone)

@@ -40,6 +40,7 @@ from broker.replication.base import (
     Replicas,
     ReplicatorStatus,
     RoleEvent,
+    StorageHealth,
 )
 from broker.replication.config import GroupConfig, RaftPeer
 from broker.replication.fence import fenced_from, refusal, store_fence
@@ -53,7 +54,6 @@ from broker.replication.promotion import Promotion, StrategyChanges, promote
 from broker.replication.raft_events import GroupTurns
 from broker.replication.repair import LogRepair
 from broker.replication.storage import ReplicatedStore, open_raft_storage
-from broker.store.commit_log import CommitLog
 from broker.store.commit_mark import open_commit_mark
 from broker.store.errors import StoreError, StoreRefused
 from broker.store.fs import FileSystem
@@ -121,7 +121,6 @@ async def open_group(
     try:
         if not own.address:
             _check_alone(storage.membership, own, hard.state.store_uuid)
-        await _check_start(store.log, storage.membership, own)
         await trust.validate(store.log)
         storage.has_diverged = trust.has_diverged
         settings = RaftSettings(
@@ -145,17 +144,6 @@ async def open_group(
         store.log.on_fault = None
         with trio.CancelScope(shield=True):  # waits only for the disk
             await hard.aclose()
-
-
-async def _check_start(commit_log: CommitLog, found: Membership | None, own: Member) -> None:
-    """Have a log whose oldest files were deleted installed again. Otherwise consumers would skip their messages."""
-    if commit_log.fault is not None or not commit_log.lacks_start:
-        return
-    if found is not None and any(member.id != own.id for member in (*found.voters, *found.learners)):
-        commit_log.declare_lost("its oldest log files were deleted: if no replica has them, run trimq broker recover")
-    else:
-        log.error("the oldest log files were deleted, and their messages are lost: no other replica exists")
-        await commit_log.mark_start()
 
 
 def _check_alone(found: Membership | None, own: Member, uuid: str) -> None:
@@ -317,9 +305,18 @@ class RaftReplicator:
     def wrong_clocks(self, nodes: frozenset[str]) -> None:
         self._turns.hand_over.balance.wrong_clocks = nodes
 
-    def check_when_elected(self, has_wrong_clock: Callable[[], Awaitable[bool]]) -> None:
+    @property
+    def incomplete(self) -> frozenset[str]:
+        """Likewise, because their oldest log files were deleted."""
+        return self._turns.hand_over.balance.incomplete
+
+    @incomplete.setter
+    def incomplete(self, nodes: frozenset[str]) -> None:
+        self._turns.hand_over.balance.incomplete = nodes
+
+    def check_when_elected(self, is_unfit: Callable[[], Awaitable[bool]]) -> None:
         """Let each term begin with this check. If it is true, the replica hands over before it accepts anything."""
-        self._turns.has_wrong_clock = has_wrong_clock
+        self._turns.is_unfit = is_unfit
 
     @property
     def unlinked_voters(self) -> Sequence[str]:
@@ -536,10 +533,20 @@ class RaftReplicator:
         Returns a description of what may be lost. Raises TrustRefused.
         """
         turns = self._turns
+        if self._store.log.lacks_start and self.status().health is StorageHealth.OK:
+            return await self._accept_start(accept_loss=accept_loss)
         unsaved = accept_loss and turns.trust.has_diverged and not await self._save_diverged()
         lost = await trust_log(self._check_alive(), turns.trust, turns.replace_log, accept_loss=accept_loss)
         if unsaved:
             lost += ". They were not saved: the leader runs an earlier version"
+        log.warning("an operator accepted data loss", extra={"group": self.config.group, "may_lose": lost})
+        return lost
+
+    async def _accept_start(self, *, accept_loss: bool) -> str:
+        lost = f"consumers skip the messages in the deleted log files whenever {self.node_id} leads"
+        if not accept_loss:
+            raise TrustRefused(f"{lost}. To accept the loss, pass --accept-loss")
+        await self._store.log.accept_start()
         log.warning("an operator accepted data loss", extra={"group": self.config.group, "may_lose": lost})
         return lost
 

@@ -174,7 +174,7 @@ class CommitLog(CommitLogReader):
                 await self._write_group(entries[at:end], sync)
                 at = end
             if not self._lineage_marked:
-                await self.mark_start()
+                await self._mark_start()
         except NoSpace:
             raise
         except OSError as error:
@@ -402,7 +402,8 @@ class CommitLog(CommitLogReader):
             raise ValueError(f"cannot drop {count} of {len(self._segments)} segments")
         with trio.CancelScope(shield=True):
             async with self._files.layout:
-                await self.marks.put(first_segment=self._segments[count].base_position // self.segment_bytes)
+                with suppress(OSError):  # a full copy-on-write file system has room for it only afterwards
+                    await self.marks.put(first_segment=self._segments[count].base_position // self.segment_bytes)
                 for _ in range(count):
                     gone = self._segments[0]
                     self.terms.drop_to(gone.last_index)
@@ -412,6 +413,7 @@ class CommitLog(CommitLogReader):
                     await self._fs.unlink(gone.path)
                     await self._fs.sync_dir(LOG_DIR)
                     await self._files.drop_side(gone)
+                await self._mark_start()
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
@@ -449,8 +451,12 @@ class CommitLog(CommitLogReader):
         first = self.marks.values.first_segment
         return first is not None and self.first_position > first * self.segment_bytes
 
-    async def mark_start(self) -> None:
-        """Record the log's identity and its present start. That accepts the loss of any earlier segments."""
+    async def accept_start(self) -> None:
+        """Accept the loss of those segments."""
+        async with self._files.layout:
+            await self._mark_start()
+
+    async def _mark_start(self) -> None:
         first = self.first_position // self.segment_bytes
         await self.marks.put(lineage=self.lineage, segment_bytes=self.segment_bytes, first_segment=first)
         self._lineage_marked = True
@@ -570,7 +576,7 @@ class CommitLog(CommitLogReader):
                 await self._adopt(again)
                 return
         if self.formed and (not self._lineage_marked or self.marks.values.first_segment is None):
-            await self.mark_start()
+            await self._mark_start()
         self.durable = self.last
 
 

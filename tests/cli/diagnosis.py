@@ -359,13 +359,22 @@ async def _(p):
     await p.follow("machine replace n1")
 
 
-@fault("the oldest log files are deleted", "", set(), minutes=1, segment_bytes=KEYS["segment_bytes"])
+@fault(
+    "the oldest log files are deleted",
+    "n0 .* oldest log files were deleted",
+    {"TrimqReplicaUnhealthy"},
+    segment_bytes=KEYS["segment_bytes"],
+)
 async def _(p):
     await _send_segments(p)
     await trio.sleep(130)  # for snapshots, without which it could not start at all
     await p.disk(0).unlink(min(path for path in p.disk(0).paths() if path.startswith("commitlog/")))
     yield
-    assert [node.replica().store.log.first_index for node in p.nodes] == [1, 1, 1]
+    assert "first message" in await p.site.succeed("consume T --no-follow")
+    await p.nodes[0].stop()
+    p.nodes[0].wipe()
+    await p.nodes[0].start()
+    await p.follow("machine replace n0")
 
 
 @fault("a record is corrupt", "", set())

@@ -1,13 +1,11 @@
 """Someone frees disk space by deleting the oldest log file."""
 
-import random
 import re
 from contextlib import asynccontextmanager
 
 import pytest
 import trio
 
-from broker.stopped_stores import open_stopped
 from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.helpers.tiering import BODIES
 from tests.broker.machines import open_cluster
@@ -41,32 +39,49 @@ async def after_deletion(monkeypatch, clock, *, on: int, **shape):
         yield site
 
 
+async def doctor(site: Site) -> str:
+    return " ".join((await site.run("doctor")).stdout.split())
+
+
+async def stored(site: Site) -> set[str]:
+    return set(re.findall("oldest|newest|more", await site.succeed("consume jobs --no-follow")))
+
+
 @pytest.mark.parametrize("replicas", [1, 2])
-async def test_a_peer_supplies_it(monkeypatch, autojump_clock, replicas):
+async def test_a_replica_that_has_it_leads_until_the_others_are_replaced(monkeypatch, autojump_clock, replicas):
     async with after_deletion(monkeypatch, autojump_clock, on=replicas) as site:
-        assert [node.replica().store.log.first_index for node in site.a.nodes] == [1, 1, 1]
-        if replicas == 2:  # neither can know that the third had all their entries
-            assert "trust-log -g broker-a -r n0" in " ".join((await site.run("doctor")).stdout.split())
-            await site.succeed("broker trust-log broker-a n0 --accept-loss")
-            await trio.sleep(20)
-        assert re.search("(?s)oldest.*newest|newest.*oldest", await site.succeed("consume jobs --no-follow"))
-
-
-async def test_if_no_replica_has_it_a_recovery_accepts_the_loss(monkeypatch, autojump_clock):
-    async with after_deletion(monkeypatch, autojump_clock, on=3) as site:
-        assert "if no replica has them, run trimq broker recover" in " ".join((await site.run("doctor")).stdout.split())
-        for node in site.a.nodes:
+        term = site.a.leader().replica().replicator.status().term
+        await trio.sleep(120)
+        assert site.a.leader().replica().replicator.status().term == term
+        assert await stored(site) == {"oldest", "newest"}
+        assert "were deleted" in (await site.run("broker transfer broker-a --to n0")).stderr
+        for node in site.a.nodes[:replicas]:
+            assert f"run trimq machine replace {node.name}" in await doctor(site)
             await node.stop()
-        async with open_stopped(site.a.config(0, 0), site.world.env("10.0.0.1", "1")) as survivor:
-            assert "oldest log files were deleted" in survivor.condition
-            await survivor.recover(random.Random(1))
-        await site.a.nodes[0].start()
-        await trio.sleep(20)
-        assert "newest" in await site.succeed("consume jobs --no-follow")
+            node.wipe()
+            await node.start()
+            await site.succeed(f"machine replace {node.name}")
+        assert [node.replica().store.log.first_index for node in site.a.nodes] == [1, 1, 1]
+        assert "were deleted" not in await doctor(site)
 
 
-async def test_a_broker_without_peers_continues(monkeypatch, autojump_clock, caplog):
-    async with after_deletion(monkeypatch, autojump_clock, on=1, nodes=1) as site:
+async def test_the_only_replica_that_has_it_catches_up_first(monkeypatch, autojump_clock):
+    async with after_deletion(monkeypatch, autojump_clock, on=2) as site:
+        await site.a.nodes[2].stop()
+        await trio.sleep(10)
         await site.succeed("send jobs more")
-        assert "newest" in await site.succeed("consume jobs --no-follow")
-        assert "the oldest log files were deleted, and their messages are lost" in caplog.text
+        await site.a.nodes[2].start()
+        await trio.sleep(30)
+        assert await stored(site) == {"oldest", "newest", "more"}
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_if_no_replica_has_it_the_loss_is_reported_until_it_is_accepted(monkeypatch, autojump_clock, nodes):
+    async with after_deletion(monkeypatch, autojump_clock, on=nodes, nodes=nodes) as site:
+        await site.succeed("send jobs more")
+        for node in site.a.nodes:
+            assert f"trust-log -g broker-a -r {node.name} --accept-loss" in await doctor(site)
+            assert "pass --accept-loss" in (await site.run(f"broker trust-log broker-a {node.name}")).output
+            await site.succeed(f"broker trust-log broker-a {node.name} --accept-loss")
+        assert "were deleted" not in await doctor(site)
+        assert await stored(site) == {"newest", "more"}

@@ -176,7 +176,10 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
             "put the same values into the files of all replicas, and of the directory from trimq init; restart those"
         )
         if keeps_less(replica, leader):
-            advice += f". If {node} has deleted messages by now, empty its store and run trimq machine replace {node}"
+            advice = (
+                "put the same values into the files of all replicas, and of the directory from trimq init; restart "
+                f"those. If {node} has deleted messages by now, empty its store and run trimq machine replace {node}"
+            )
         yield Finding(f"{node} of {group.name} has other settings than the leader", "; ".join(differing), advice)
     if (lacks := leader.lastPosition - replica.lastPosition) > LAG_BYTES and not replica.is_empty:
         yield Finding(
