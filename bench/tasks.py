@@ -56,7 +56,7 @@ async def _measure(library: Library, worker: psutil.Process, senders: int, secon
     def finished() -> int:
         return done.stat().st_size
 
-    async def run(duration_s: float) -> int:
+    async def run(duration_s: float, senders: int) -> int:
         before, end = finished(), time.monotonic() + duration_s
         count = sum(await asyncio.gather(*(send_until(send, end) for _ in range(senders))))
         while finished() < before + count:
@@ -68,9 +68,10 @@ async def _measure(library: Library, worker: psutil.Process, senders: int, secon
     senders = senders if library.sending else min(senders, THREADS)
     with ThreadPoolExecutor(senders) as threads:
         async with (library.sending or nullcontext)() as send:
-            await run(0)  # opens the connections, and waits for the worker
+            await run(0, 1)  # Celery cannot be imported by several threads at once
+            await run(0, senders)  # opens the connections, and waits for the worker
             began, cpu_s = time.monotonic(), _cpu_s(worker)
-            count = await run(seconds / 2)
+            count = await run(seconds / 2, senders)
             elapsed, cpu_s = time.monotonic() - began, _cpu_s(worker) - cpu_s
     return {"per_second": count / elapsed, "messages": count, "client_cpu_ms": cpu_s * 1e3 / count}
 
