@@ -17,6 +17,7 @@ from trimq.message.record import (
     MIN_RECORD_BYTES,
     body_crc,
     iter_records,
+    iter_records_in_python,
     pack_record,
     record_size,
     unpack_record,
@@ -190,7 +191,7 @@ def test_a_record_is_read_in_the_middle_of_a_buffer() -> None:
 def test_compiled_unpacking_equals_the_plain_one(records: list[dict[str, Any]], at: int, flip: int) -> None:
     def outcome(unpack: Any, data: bytes) -> object:
         try:
-            return unpack(data)
+            return list(unpack(data))
         except RecordError as error:
             return str(error)
 
@@ -199,3 +200,5 @@ def test_compiled_unpacking_equals_the_plain_one(records: list[dict[str, Any]], 
     at %= len(whole)
     for data in (whole, whole[:at], whole[:at] + bytes([whole[at] ^ flip]) + whole[at + 1 :]):
         assert outcome(unpack_records, data) == outcome(unpack_records_in_python, data)
+        for buffer in data, memoryview(b"x" + data)[1:]:
+            assert outcome(iter_records, buffer) == outcome(iter_records_in_python, buffer)

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 import msgspec
 
 from trimq.client.callbacks import failure_observers, report_recovery
-from trimq.client.model import Filter, Message, MessageOwner, Queue, Received, Tag, to_ms
+from trimq.client.model import Filter, Message, MessageOwner, Queue, Received, Tag, draft_class, to_ms
 from trimq.client.telemetry import carried
 from trimq.errors import BadRequest, RecordError
 from trimq.logs import library_log
@@ -61,6 +61,7 @@ DEFAULT_TOPIC_QUEUES = 4
 """The number of queues per replica group of a topic that a send creates (RocketMQ's defaultTopicQueueNums)."""
 
 _NOT_OWN = RESERVED | {PRIORITY, LITE_TOPIC}
+_ReceivedDraft = draft_class(Received)
 
 
 class Outgoing(msgspec.Struct, gc=False):
@@ -369,28 +370,30 @@ def decode_record(record: Record, queue: Queue, tags: frozenset[str], owner: Mes
     offset_id = offset_message_id(record.store_host, position)
     if failure_observers and record.topic.startswith(DLQ_PREFIX.encode()):
         report_recovery(properties.get("UNIQ_KEY") or offset_id)
-    return Received(
-        topic=_topic(record, queue, properties),
-        body=_body(record, queue),
-        tag=tag,
-        keys=tuple(keys.split(" ")) if keys else (),
-        order_key=properties.get("__SHARDINGKEY"),
-        lite_topic=properties[LITE_TOPIC] if LITE_TOPIC in properties else None,  # noqa: SIM401  (no call)
-        priority=priority_of(properties) if PRIORITY in properties else None,
-        properties={} if _NOT_OWN.issuperset(properties) else _own(properties),
-        id=properties.get("UNIQ_KEY") or offset_id,
-        flag=record.flag,
-        queue=queue,
-        offset=record.queue_offset,
-        attempt=record.reconsume_times + 1,
-        position=position,
-        born_ms=record.born_ms,
-        stored_ms=record.store_ms,
-        born_host_bytes=record.born_host,
-        offset_id=offset_id,
-        all_properties=properties,
-        _home=owner,
-    )
+    message = _ReceivedDraft()
+    message.topic = _topic(record, queue, properties)
+    message.body = _body(record, queue)
+    message.tag = tag
+    message.keys = tuple(keys.split(" ")) if keys else ()
+    message.order_key = properties.get("__SHARDINGKEY")
+    message.lite_topic = properties[LITE_TOPIC] if LITE_TOPIC in properties else None  # noqa: SIM401  (no call)
+    message.priority = priority_of(properties) if PRIORITY in properties else None
+    message.properties = {} if _NOT_OWN.issuperset(properties) else _own(properties)
+    message.id = properties.get("UNIQ_KEY") or offset_id
+    message.flag = record.flag
+    message.queue = queue
+    message.offset = record.queue_offset
+    message.attempt = record.reconsume_times + 1
+    message.position = position
+    message.born_ms = record.born_ms
+    message.stored_ms = record.store_ms
+    message.born_host_bytes = record.born_host
+    message.offset_id = offset_id
+    message.all_properties = properties
+    message._home = owner
+    message.__class__ = Received
+    received: Received = message
+    return received
 
 
 def _topic(record: Record, queue: Queue, properties: Mapping[str, str]) -> str:

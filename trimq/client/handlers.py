@@ -14,7 +14,7 @@ import anyio.abc
 from trimq.client.callbacks import report_recovery
 from trimq.client.model import Received
 from trimq.client.time_limit import TimeLimit
-from trimq.client.timing import EventLoop, cancellation_test
+from trimq.client.timing import EventLoop, Waitable, cancellation_test
 from trimq.client.unawaited import as_handler
 from trimq.errors import BadRequest, TrimqError
 from trimq.message.retry import Failure
@@ -127,7 +127,7 @@ class ReadyQueue:
         self._on_rest = on_rest
         self._low_water = 0
         self.closed = False
-        self._waiters: deque[anyio.Event] = deque()
+        self._waiters: deque[Waitable] = deque()
         self._loop = EventLoop()
 
     @property
@@ -189,13 +189,13 @@ class ReadyQueue:
 
     async def _wait(self) -> None:
         self._loop.require_current()
-        event = anyio.Event()
+        event = self._loop.sleeper()
         self._waiters.append(event)
         self.demand.set()
         try:
             await event.wait()
         except BaseException:
-            if not event.is_set():
+            if event in self._waiters:
                 self._waiters.remove(event)
                 self._note_rest()
             elif self.ready and self._waiters:

@@ -63,12 +63,25 @@ __all__ = [
     "Suspend",
     "Tag",
     "Timed",
+    "draft_class",
     "quick_init",
 ]
 
 log = library_log(__name__)
 
 T = TypeVar("T")
+
+
+def draft_class(made: type) -> Callable[[], Any]:
+    """Return a mutable subclass of a dataclass with `frozen` and `slots`. Its objects start with the plain defaults.
+
+    Assign the other fields, and then `__class__`. With many fields, that is several times as fast as passing keywords.
+    """
+    defaults = {each.name: each.default for each in fields(made) if each.default is not MISSING}
+    lines = ["def __init__(self):", *(f" self.{name} = {name}" for name in defaults)]
+    exec("\n".join(lines), known := dict(defaults))  # noqa: S102  names of fields only
+    mutable = {"__slots__": (), "__setattr__": object.__setattr__, "__delattr__": object.__delattr__}
+    return type(made.__name__, (made,), {**mutable, "__init__": known["__init__"]})
 
 
 def quick_init(made: type[T]) -> type[T]:
@@ -79,9 +92,7 @@ def quick_init(made: type[T]) -> type[T]:
     plain assignment. The constructor is generated for each class, as in `dataclasses`, because a generic one that
     forwards its arguments would double the cost. Subclasses keep the constructor that they have.
     """
-    lock_free = {"__slots__": (), "__setattr__": object.__setattr__, "__delattr__": object.__delattr__}
-    opened = type(made.__name__, (made,), lock_free)
-    known: dict[str, Any] = {"MADE": made, "OPENED": opened, "SET": object.__setattr__, "ABSENT": MISSING}
+    known: dict[str, Any] = {"MADE": made, "OPENED": draft_class(made), "SET": object.__setattr__, "ABSENT": MISSING}
     given: list[str] = []
     values: dict[str, str] = {}
     for each in fields(made):  # type: ignore[arg-type]

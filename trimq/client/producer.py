@@ -28,7 +28,6 @@ from functools import partial
 
 import anyio
 import anyio.abc
-import sniffio
 
 from trimq.client.atomic import place_atomic, refresh_routes
 from trimq.client.batcher import GivenUp, Slot, StoredBatch
@@ -585,14 +584,6 @@ BYTES_MAX = 64 * 1024 * 1024
 """The limit on the total size of unacknowledged messages. At this size `send` blocks, whatever their number."""
 
 
-def _event_loop() -> EventLoop:
-    if sniffio.current_async_library() != "asyncio":
-        return EventLoop()
-    from trimq.client.asyncio_loop import AsyncioLoop  # programs under Trio need not import asyncio
-
-    return AsyncioLoop()
-
-
 class InFlight:
     """A producer's messages, from submission until their outcome is known. `run` is its background task."""
 
@@ -623,7 +614,7 @@ class InFlight:
             put=self._put,
         )
         self._numbered = 0
-        self.loop = _event_loop()
+        self.loop = EventLoop()
         self._closed = False
         self.stored = self.duplicates = self.not_stored = self.unknown = 0
 

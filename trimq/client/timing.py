@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import anyio
 import anyio.abc
@@ -22,6 +22,9 @@ import sniffio
 import trio
 
 from trimq.errors import first_cause
+
+if TYPE_CHECKING:
+    import asyncio  # noqa: TID251
 
 __all__ = [
     "Backoff",
@@ -166,6 +169,22 @@ class _Sleeper:
         return trio.lowlevel.Abort.SUCCEEDED
 
 
+class _FutureSleeper:
+    """The same for asyncio."""
+
+    __slots__ = ("_future",)
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._future = loop.create_future()
+
+    def set(self) -> None:
+        if not self._future.done():  # the future may be cancelled while its task has not run yet
+            self._future.set_result(None)
+
+    def wait(self) -> Awaitable[object]:
+        return self._future
+
+
 class EventLoop:
     """The event loop functions that are called for every message, looked up once.
 
@@ -175,20 +194,24 @@ class EventLoop:
 
     def __init__(self) -> None:
         """Bind to the running event loop."""
-        trios = sniffio.current_async_library() == "trio"
-        self.event: Callable[[], Waitable] = trio.Event if trios else anyio.Event
-        self.sleeper: Callable[[], Waitable] = _Sleeper if trios else anyio.Event
+        self.event: Callable[[], Waitable] = trio.Event
+        """Creates an event. Waiting for one that is set need not be a checkpoint."""
+        self.sleeper: Callable[[], Waitable] = _Sleeper
         """Creates an event for a single task, which must wait on it immediately."""
         self.now: Callable[[], float] = trio.current_time
         self.checkpoint: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._running: Callable[[], object] = trio.lowlevel.current_trio_token
-        if not trios:
+        self._effective: Callable[[], float] = trio.current_effective_deadline
+        if sniffio.current_async_library() != "trio":
             import asyncio  # noqa: TID251  (the calls that AnyIO would make)
 
-            self.now, self.checkpoint = asyncio.get_running_loop().time, partial(asyncio.sleep, 0)
+            loop = asyncio.get_running_loop()
+            self.event, self.sleeper = asyncio.Event, partial(_FutureSleeper, loop)
+            self.now, self.checkpoint = loop.time, partial(asyncio.sleep, 0)
             self._running = asyncio.get_running_loop
+            backend = getattr(anyio.lowlevel.current_token(), "backend_class", anyio)  # since AnyIO 4.11
+            self._effective = backend.current_effective_deadline
         self._identity = self._running()
-        self._effective = trio.current_effective_deadline if trios else anyio.current_effective_deadline
 
     def require_current(self) -> None:
         """Raise `RuntimeError` in any other event loop, where a call would hang or corrupt the client's state."""

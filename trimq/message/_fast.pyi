@@ -4,7 +4,7 @@ from array import array
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from trimq.message.record import Buffer, Record
+from trimq.message.record import Buffer, Record, RecordHead
 
 def walk(
     records: Buffer,
@@ -27,6 +27,7 @@ def updated_properties(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
 def parse_properties(raw: str | bytes | memoryview) -> dict[str, str]:
     """See `trimq.message.properties.parse_in_python`."""
 
+def ordinary_heads(data: Buffer, head_class: type[RecordHead]) -> list[RecordHead] | None: ...
 def unpack_ordinary(data: bytes, record: type[Record], crc32: Callable[[Buffer], int]) -> list[Record] | None:
     """See `trimq.message.record.unpack_records_in_python`. Returns None for a corrupt record or another layout."""
 

@@ -437,6 +437,40 @@ def unpack_ordinary(bytes data, record, crc32):
     return records
 
 
+def ordinary_heads(const uint8_t[::1] data, head_class):
+    """See `trimq.message.record.iter_records_in_python`. Returns None for an invalid record or another layout."""
+    cdef const uint8_t* head
+    cdef Py_ssize_t at = 0, left, size, topic_at, props_at
+    cdef list heads = []
+    while at < data.shape[0]:
+        head, left = &data[at], data.shape[0] - at
+        if left < LEAST or _u4(head + 4) != MAGIC or _u4(head + 36) & HOSTS_V6:
+            return None
+        size = <Py_ssize_t>_u4(head)
+        topic_at = FIXED + 1 + <Py_ssize_t>_u4(head + 84)
+        if size > left or topic_at + 2 > size:
+            return None
+        props_at = topic_at + head[topic_at - 1] + 2
+        if props_at > size or props_at + (<Py_ssize_t>head[props_at - 2] << 8 | head[props_at - 1]) != size:
+            return None
+        heads.append(
+            head_class(
+                at,
+                size,
+                <int32_t>_u4(head + 12),
+                <int64_t>_u8(head + 20),
+                <int64_t>_u8(head + 28),
+                <int32_t>_u4(head + 36),
+                <int64_t>_u8(head + 56),
+                <int32_t>_u4(head + 72),
+                PyBytes_FromStringAndSize(<const char*>head + topic_at, props_at - 2 - topic_at),
+                PyBytes_FromStringAndSize(<const char*>head + props_at, size - props_at),
+            )
+        )
+        at += size
+    return heads
+
+
 # -- sorting the key index -------------------------------------------------------------------------------------------
 
 cdef enum:

@@ -36,11 +36,11 @@ from trimq.message.properties import get
 from trimq.message.sysflag import BORN_HOST_V6, HOST_MASK, STORE_HOST_V6
 
 try:
-    from trimq.message._fast import unpack_ordinary
+    from trimq.message._fast import ordinary_heads, unpack_ordinary
 except ImportError:  # installed without a compiler
-    _unpack = None
+    _unpack = _heads = None
 else:
-    _unpack = unpack_ordinary
+    _unpack, _heads = unpack_ordinary, ordinary_heads
 
 __all__ = [
     "MAGIC_V1",
@@ -53,6 +53,7 @@ __all__ = [
     "age_basis",
     "body_crc",
     "iter_records",
+    "iter_records_in_python",
     "pack_record",
     "properties_of",
     "record_size",
@@ -361,6 +362,13 @@ def iter_records(buf: Buffer) -> Iterator[RecordHead]:
 
     Raises `RecordError` at the first invalid record, after yielding those before it.
     """
+    if _heads is not None and (found := _heads(buf, RecordHead)) is not None:
+        return iter(found)
+    return iter_records_in_python(buf)
+
+
+def iter_records_in_python(buf: Buffer) -> Iterator[RecordHead]:
+    """The pure Python version of `iter_records`. It supports every layout, and raises all errors."""
     data = buf if type(buf) is bytes else memoryview(buf)
     head = _HEAD.unpack_from
     total = len(buf)
