@@ -263,6 +263,8 @@ class App:
         The best is that of the caller's own `sending` block. Then come the latest that handles messages, and the oldest
         that only sends, because a later block is likely to end sooner.
         """
+        if len(runs := [*self._runs]) == 1:
+            return runs[0]
         runs = [*self._lasting_runs(), *self._runs]
         if not runs:
             raise RuntimeError(
@@ -631,7 +633,8 @@ class App:
         has_outputs = any(handler.task or handler.to for handler in group.handlers.values())
         under_trio = sniffio.current_async_library() == "trio"
         is_task = any(handler.task for handler in group.handlers.values())
-        has_threads = not all(inspect.iscoroutinefunction(handler.function) for handler in group.handlers.values())
+        is_async = {topic: inspect.iscoroutinefunction(handler.function) for topic, handler in group.handlers.items()}
+        has_threads = not all(is_async.values())
         limit_s = group.options["process_s"] if is_task else None
         in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
         if limit_s:
@@ -641,10 +644,10 @@ class App:
             topic = _declared_topic(group, message)
             function = group.handlers[topic].function
             arguments, named = readers[topic].read(message, supply)
-            if not inspect.iscoroutinefunction(function):
+            if not is_async[topic]:
                 call = partial(_call_plain, partial(function, *arguments, **named), in_thread)
                 return await call_checked(partial(_let_finish, call), message)
-            result = await function(*arguments, **named)
+            result = await cast("Awaitable[object]", function(*arguments, **named))
             return await result if inspect.iscoroutine(result) else result
 
         chain: CallNext = call_handler

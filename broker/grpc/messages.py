@@ -42,7 +42,7 @@ from trimq.grpc.calls import ENTRIES_MAX, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.decisions import transaction_id
 from trimq.grpc.lite import checked_name
 from trimq.grpc.route import QUEUES_OF_NEW, route_request
-from trimq.grpc.status import Code, Refusal, common, status_of, validate_name
+from trimq.grpc.status import OK, Code, Refusal, common, status_of, validate_name
 from trimq.logs import ThrottledLog
 from trimq.message import properties
 from trimq.message.compression import decompress
@@ -87,6 +87,12 @@ _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 _HIDDEN: Final = properties.RESERVED | {PRIORITY, LITE}
 """The properties that are not exposed as user properties."""
+_TYPE_FIELDS: Final = {
+    pb.FIFO: "message_group",
+    pb.DELAY: "delivery_timestamp",
+    pb.PRIORITY: "priority",
+    pb.LITE: "lite_topic",
+}
 
 
 def timestamp(ms: int) -> Timestamp:
@@ -107,17 +113,11 @@ def milliseconds(time: Duration | Timestamp) -> int:
 def type_of(message: pb.Message) -> int:
     """Return the type of a message. Raises `Refusal` if its fields conflict with the type."""
     system = message.system_properties
-    kinds = {
-        pb.FIFO: system.HasField("message_group"),
-        pb.DELAY: system.HasField("delivery_timestamp"),
-        pb.PRIORITY: system.HasField("priority"),
-        pb.LITE: system.HasField("lite_topic"),
-    }
-    requested = [kind for kind, present in kinds.items() if present]
+    requested = [kind for kind, name in _TYPE_FIELDS.items() if system.HasField(name)]
     kind = system.message_type or pb.NORMAL
     if kind == pb.NORMAL and requested:
         kind = requested[0]
-    if requested not in ([], [kind]) or (kind in kinds and not requested):
+    if requested not in ([], [kind]) or (kind in _TYPE_FIELDS and not requested):
         raise Refusal(
             Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
             "conflicting message types: a message can have only one of a message group (FIFO), a delivery time, "
@@ -130,23 +130,24 @@ def type_of(message: pb.Message) -> int:
 def properties_of(message: pb.Message, kind: int) -> str:
     """Return the property string for the message's record. Raises `Refusal` or `BadRequest`."""
     system = message.system_properties
-    if len(message.user_properties) > USER_PROPERTIES_MAX:
+    own, tag = message.user_properties, system.tag  # each access creates an object
+    if len(own) > USER_PROPERTIES_MAX:
         raise Refusal(
             Code.MESSAGE_PROPERTIES_TOO_LARGE,
-            f"the message has {len(message.user_properties)} properties, over the limit of {USER_PROPERTIES_MAX}",
+            f"the message has {len(own)} properties, over the limit of {USER_PROPERTIES_MAX}",
         )
-    for name in message.user_properties:
+    found = dict(sorted(own.items())) if own else {}  # sorted, so that a retry produces the same string
+    for name in found:
         if name in _HIDDEN:
             raise Refusal(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, f"property name {name!r} is reserved: choose another name")
-    if "|" in system.tag or system.tag != system.tag.strip():
+    if "|" in tag or tag != tag.strip():
         raise Refusal(
             Code.ILLEGAL_MESSAGE_TAG,
-            f"invalid tag {system.tag!r}: it must not contain | or start or end with whitespace",
+            f"invalid tag {tag!r}: it must not contain | or start or end with whitespace",
         )
-    found = dict(sorted(message.user_properties.items()))  # sorted, so that a retry produces the same string
     found[properties.UNIQ_KEY] = system.message_id
-    if system.tag:
-        found[properties.TAGS] = system.tag
+    if tag:
+        found[properties.TAGS] = tag
     if system.keys:
         found[properties.KEYS] = " ".join(system.keys)
     if system.trace_context:
@@ -384,7 +385,10 @@ class Sending:
         response = pb.SendMessageResponse()
         for message, reply in zip(request.messages, responses, strict=True):
             self._enter(response.entries.add(), message, reply)
-        response.status.MergeFrom(common([entry.status for entry in response.entries]))
+        if all(reply.code == ResponseCode.SUCCESS for reply in responses):
+            response.status.MergeFrom(OK)
+        else:
+            response.status.MergeFrom(common([entry.status for entry in response.entries]))
         return response
 
     def _request(self, message: pb.Message, owner: str, queue: int, raw: str, body: bytes, flags: int) -> Command:
@@ -465,13 +469,15 @@ class Sending:
     def _enter(self, entry: pb.SendResultEntry, message: pb.Message, response: Command) -> None:
         """Fill in the result entry for one message."""
         entry.status.MergeFrom(status_of(response))
-        entry.message_id = message.system_properties.message_id
+        system = message.system_properties
+        entry.message_id = system.message_id
         if response.code == ResponseCode.MESSAGE_ILLEGAL and len(message.body) > self._config.max_message_bytes:
             entry.status.code = Code.MESSAGE_BODY_TOO_LARGE
         if response.code in _STORED:
             stored = SendResponse.from_ext(response.ext)
             entry.offset = stored.queue_offset
-            entry.recall_handle = stored.recall_handle
-            if message.system_properties.message_type == pb.TRANSACTION:
+            if stored.recall_handle:
+                entry.recall_handle = stored.recall_handle
+            if system.message_type == pb.TRANSACTION:
                 _, position = parse_offset_message_id(stored.msg_id)
                 entry.transaction_id = transaction_id(self._config.broker_name, stored.queue_offset, position)

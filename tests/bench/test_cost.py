@@ -6,9 +6,11 @@ only for a change that is worth the cost.
 
 from __future__ import annotations
 
+import asyncio  # noqa: TID251  (the cost under asyncio is what is counted)
 import gc
 import sys
 from collections import Counter
+from functools import partial
 
 import pytest
 from trio.testing import MockClock
@@ -26,14 +28,28 @@ from tests.log.helpers.plain_runs import Server, frame
 from tests.support.admission_bench import Client, Replica, message
 from tests.support.calls import calls, counted_calls
 from tests.support.network import MemoryStream, PromptStream
+from trimq.client.encoding import decode_record
+from trimq.client.handlers import ReadyQueue
+from trimq.client.model import Message, Queue
+from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.message.batch import BatchElement
 from trimq.message.properties import get
+from trimq.message.record import iter_records, pack_record, unpack_record
+from trimq.tasks.apart import run_apart
+from trimq.tasks.arguments import Arguments
+from trimq.tasks.resources import Resources
 from trimq.wire.command import Command, encode
 from trimq.wire.signature import Credentials
 
 COUNT = 256
 ALONE = 128
 IDENTIFIED = b"UNIQ_KEY\x01C0A80101000000000000%012d\x02WAIT\x01true\x02TAGS\x01a\x02"
+
+
+def packed() -> bytes:
+    names = "queue_id queue_offset position flag sys_flag born_ms store_ms reconsume_times prepared_offset"
+    fields = dict.fromkeys(names.split(), 0)
+    return pack_record(topic=b"T", body=bytes(100), properties=b"", born_host=bytes(8), store_host=bytes(8), **fields)
 
 
 class Deaf(Client):
@@ -155,6 +171,43 @@ def test_a_message_of_the_library_among_many(monkeypatch: pytest.MonkeyPatch) ->
             assert found["calls"] / (TASKS * EACH) < 243
 
     run("trio", body)
+
+
+def test_the_heads_of_stored_records() -> None:
+    pytest.importorskip("trimq.message._fast", reason="no C compiler where trimq was installed")
+    records = packed() * COUNT
+    assert calls(lambda: list(iter_records(records))) / COUNT < 0.1
+
+
+def test_a_wait_for_a_message_under_asyncio() -> None:
+    async def body() -> None:
+        queue, loop = ReadyQueue(), asyncio.get_running_loop()
+        received = decode_record(unpack_record(packed()), Queue("T", "a", 0), frozenset(), UNACKNOWLEDGED)
+        with counted_calls() as found:
+            for _ in range(COUNT):
+                loop.call_soon(queue.offer, [received])
+                await queue.take()
+        assert found["calls"] / COUNT < 89
+
+    asyncio.run(body())
+
+
+def test_the_call_of_a_job_under_asyncio() -> None:
+    """Counts decoding its arguments, and its own task."""
+
+    async def charge(order: int, *, again: bool = False) -> None:
+        assert order == 7
+
+    async def body() -> None:
+        arguments, job = Arguments("charge", charge, Resources()), Message.of("charge", {"order": 7})
+        arguments.decode(job, str)
+        with counted_calls() as found:
+            for _ in range(COUNT):
+                positional, named = arguments.decode(job, str)
+                await run_apart(partial(charge, *positional, **named), 1)
+        assert found["calls"] / COUNT < 177
+
+    asyncio.run(body())
 
 
 def test_memory_of_a_message_in_flight(replica: Replica) -> None:

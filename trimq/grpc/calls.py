@@ -174,6 +174,7 @@ class GrpcClient:
         self.leading: Exchange | None = None
         """The call in progress that later ones wait for (`CallKind.leads`)."""
         self._clients = clients
+        self._language_code = _LANGUAGES.get(self.language) or language_of(self.language)
         self._opaque = 0
         self._waiting: dict[int, tuple[Exchange, int]] = {}
         self._frames: list[bytes] = []
@@ -194,7 +195,8 @@ class GrpcClient:
         """Queue the requests, to be served together with the others of this pass."""
         exchange.responses, exchange.missing = [None] * len(requests), len(requests)
         exchange.requested = [self._put(request) for request in requests]
-        self._waiting.update((opaque, (exchange, number)) for number, opaque in enumerate(exchange.requested))
+        for number, opaque in enumerate(exchange.requested):
+            self._waiting[opaque] = exchange, number
 
     def notify(self, requests: Sequence[Command]) -> None:
         """Queue one-way requests, which get no response."""
@@ -204,7 +206,7 @@ class GrpcClient:
 
     def _put(self, request: Command) -> int:
         self._opaque = request.opaque = self._opaque + 1
-        request.language = _LANGUAGES.get(self.language) or language_of(self.language)
+        request.language = self._language_code
         if self.credentials is not None:
             self.credentials.sign(request.ext, request.body)
         self._frames.append(encode(request)[4:])

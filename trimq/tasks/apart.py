@@ -88,8 +88,10 @@ async def _run_in_asyncio(attempt: _Attempt, cleanup_s: float) -> None:
             await attempt.run()
 
     task = asyncio.create_task(run())
+    ended = task.get_loop().create_future()  # `asyncio.wait` would be a tenth of the cost of a short job
+    task.add_done_callback(lambda _: None if ended.cancelled() else ended.set_result(None))
     try:
-        await asyncio.wait([task])
+        await ended
     except asyncio.CancelledError:
         task.cancel()
         with anyio.CancelScope(shield=True):

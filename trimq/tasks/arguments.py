@@ -26,7 +26,8 @@ __all__ = ["Arguments", "Codec"]
 
 _BYTES = bytes | bytearray | memoryview
 _COLLECTIONS = (list, tuple, Set, Mapping)
-_decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_OBJECT = dict[str, msgspec.Raw]
+_decode_object = msgspec.json.Decoder(_OBJECT).decode
 
 
 def _refuse_lossy(value: object, encoded: bytes) -> None:
@@ -240,13 +241,16 @@ class Arguments:
 
     def __init__(self, name: str, function: Callable[..., object], resources: Resources) -> None:
         self._name = name
-        self._signature = inspect.signature(function)
+        signature = inspect.signature(function)
+        parameters = signature.parameters.values()
+        self._defaults: dict[str, object] = {each.name: each.default for each in parameters}
+        self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
         hints = annotations_of(function)
         self.returns: Any = hints.get("return", type(None))
         self.supplied: dict[str, Any] = {}
         """The types of the parameters that the worker supplies: resources, and the message."""
         self._codecs: dict[str, Codec] = {}
-        for parameter in self._signature.parameters.values():
+        for parameter in parameters:
             kind = hints.get(parameter.name, Any)
             if type(parameter.default).__name__ == "FieldInfo":
                 advice = "write `name: Annotated[int, Field(...)] = default`"
@@ -255,8 +259,8 @@ class Arguments:
                 self.supplied[parameter.name] = kind
             else:
                 self._codecs[parameter.name] = self._codec(parameter.name, kind)
-        sent = [each for each in self._signature.parameters.values() if each.name in self._codecs]
-        self._sent = self._signature.replace(parameters=sent)
+        sent = [each for each in parameters if each.name in self._codecs]
+        self._sent = signature.replace(parameters=sent)
         self.required = [each.name for each in sent if each.default is each.empty]
 
     def _codec(self, name: str, kind: Any) -> Codec:
@@ -280,26 +284,20 @@ class Arguments:
             raise BadRequest(f"cannot send task {self._name}: {error}", advice="") from None
         return body
 
-    def decode(self, message: Received, supply: Callable[[Any], object]) -> inspect.BoundArguments:
+    def decode(self, message: Received, supply: Callable[[Any], object]) -> tuple[list[object], dict[str, object]]:
         """Return the arguments for a job. `supply` returns the resource of a type. Raises `InvalidBody` or `Retry`."""
-        given = message.json(dict[str, msgspec.Raw])
+        given = message.json(_OBJECT)
         if unknown := sorted(given.keys() - self._codecs.keys()):
             raise Retry(f"this worker's version of {self._name} has no parameter {unknown[0][:80]}")
         if missing := [name for name in self.required if name not in given]:
             raise InvalidBody(f"argument {missing[0]} is missing")
-        bound = self._signature.bind_partial()
-        bound.arguments.update(self._validated(given))
-        for name, kind in self.supplied.items():
-            bound.arguments[name] = message if kind is Received else supply(kind)
-        bound.apply_defaults()
-        return bound
-
-    def _validated(self, given: Mapping[str, msgspec.Raw]) -> dict[str, object]:
-        values = {}
+        values = self._defaults.copy()
         for name, raw in given.items():
             with _naming(name):
                 values[name] = self._codecs[name].decode(bytes(raw))
-        return values
+        for name, kind in self.supplied.items():
+            values[name] = message if kind is Received else supply(kind)
+        return [values.pop(name) for name in self._positional], values
 
 
 @contextmanager

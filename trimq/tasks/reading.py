@@ -61,8 +61,7 @@ class ArgumentReader:
 
     def read(self, message: Received, supply: _Supply) -> tuple[Sequence[object], Mapping[str, object]]:
         if self._task is not None:
-            bound = self._task.arguments.decode(message, supply)
-            return bound.args, bound.kwargs
+            return self._task.arguments.decode(message, supply)
         named = {name: read(message, supply) for name, read in self._named.items()}
         return [read(message, supply) for read in self._positional], named
 

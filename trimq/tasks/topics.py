@@ -115,7 +115,7 @@ class DeclaredTopic:
 
     async def protect(self, group: str, offset: int | None) -> None:
         """Make sure that a stored job is kept. Its replica group may have been down, or have recreated the topic."""
-        now = anyio.current_time()
+        now = self._client.instance.loop.now()
         if self._spec.kept_for is None or (offset and now < self._checked.get(group, -TRUSTED_S) + TRUSTED_S):
             return
         self._checked[group] = now  # for the concurrent sends
