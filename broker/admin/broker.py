@@ -411,6 +411,7 @@ def group_status(parts: Parts) -> dict[str, object]:
         "durable": status.durable,
         "lastPosition": log.last.end,
         "lastTerm": log.last.term,
+        "incomplete": log.lacks_start,
         "onReserve": parts.store.on_reserve,
         "visible": status.visible,
         "inSync": list(parts.replicator.replicas.in_sync),

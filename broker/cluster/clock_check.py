@@ -24,6 +24,7 @@ from broker.store.age_clock import LEAP_MS, Reading
 from broker.store.message_store import MessageStore
 from trimq.logs import ThrottledLog
 from trimq.message.record import AHEAD_MS
+from trimq.wire.command import Command
 
 __all__ = ["ClockCheck"]
 
@@ -97,15 +98,23 @@ class ClockCheck(Component):
                     await trio.sleep(POLL_S)
 
     async def _ask(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, Reading | None]:
-        """Return each other member's reading, or None for a silent one. An earlier version counts as agreeing."""
+        """Return each other member's reading, or None for a silent one. An earlier version counts as agreeing.
+
+        This also updates which replicas are incomplete.
+        """
         responses = await self._peers.hellos(timeout_s)
-        own = [self._replicator.node_id] if self._store.log.lacks_start else []
-        others = [node for node, response in responses.items() if response and "incomplete" in response.ext]
-        self._replicator.incomplete = frozenset((*own, *others))
+        self._note_incomplete(responses)
         return {
             node: None if response is None else Reading.from_ext(response.ext) or self._store.ages.read()
             for node, response in responses.items()
         }
+
+    def _note_incomplete(self, responses: Mapping[str, Command | None]) -> None:
+        replicator = self._replicator
+        found = {node: "incomplete" in response.ext for node, response in responses.items() if response is not None}
+        found[replicator.node_id] = self._store.log.lacks_start
+        silent = replicator.incomplete - found.keys()
+        replicator.incomplete = silent.union(node for node, is_incomplete in found.items() if is_incomplete)
 
     async def _readings(self) -> dict[str, Reading | None]:
         """Like `_ask`, but repeat it while the group has a leader and nobody responds."""

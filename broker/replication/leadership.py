@@ -498,11 +498,7 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
         command = advice(group.settings.group, group.node_id)
         detail = f"{why}; it will catch up from a leader. If none can be elected without it, run {command}"
     elif not detail and store.log.lacks_start:
-        detail = (
-            "its oldest log files were deleted, so consumers skip messages if it has to lead. If another replica has "
-            f"them, empty this store and run trimq machine replace {group.node_id}. Otherwise run "
-            f"{advice(group.settings.group, group.node_id)}"
-        )
+        detail = "its oldest log files were deleted"
     return _HEALTH[group.core.health], detail
 
 

@@ -88,11 +88,13 @@ class LogRepair:
                     await self._take_offer()
 
     def _may_export(self) -> bool:
-        """Return whether files may be exported. A Raft leader always may: its first commit can need the requester."""
+        """Return whether files may be exported. A Raft leader may at once: its first commit can need the requester."""
         core = self._group.core
-        if core is not None and core.role is CoreRole.LEADER:
-            return self._serves() or core.rules.keeps_committed(core)
-        return self._serves() and not self._store.log.lacks_start
+        if self._store.log.lacks_start:  # the copy would count as complete, and might replace the only one that is
+            return False
+        return self._serves() or (
+            core is not None and core.role is CoreRole.LEADER and core.rules.keeps_committed(core)
+        )
 
     def replace_log(self) -> None:
         """Replace this log with a peer's, although it is not corrupt."""

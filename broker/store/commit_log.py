@@ -402,8 +402,9 @@ class CommitLog(CommitLogReader):
             raise ValueError(f"cannot drop {count} of {len(self._segments)} segments")
         with trio.CancelScope(shield=True):
             async with self._files.layout:
-                with suppress(OSError):  # a full copy-on-write file system has room for it only afterwards
-                    await self.marks.put(first_segment=self._segments[count].base_position // self.segment_bytes)
+                is_complete = not self.lacks_start  # otherwise the mark stays, until an operator accepts the loss
+                if is_complete:
+                    await self._announce_start(self._segments[count])
                 for _ in range(count):
                     gone = self._segments[0]
                     self.terms.drop_to(gone.last_index)
@@ -413,7 +414,15 @@ class CommitLog(CommitLogReader):
                     await self._fs.unlink(gone.path)
                     await self._fs.sync_dir(LOG_DIR)
                     await self._files.drop_side(gone)
-                await self._mark_start()
+                if is_complete:
+                    await self._mark_start()
+
+    async def _announce_start(self, first: Segment) -> None:
+        try:
+            await self.marks.put(first_segment=first.base_position // self.segment_bytes)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # a copy-on-write file system has room only afterwards
+                raise
 
     # -- faults -------------------------------------------------------------------------------------------------------
 

@@ -63,11 +63,13 @@ class MarkValues:
     def pack(self) -> bytes:
         clean = self.clean or START
         flags = (self.clean is not None) | self.suspect << 1 | self.accounts << 2
-        f, first = self.floor, self.first_segment
+        f, first = self.floor, 0  # for unknown
+        if self.first_segment is not None and self.first_segment <= _FIRST_SEGMENT_MAX:
+            first = self.first_segment + 1
         fixed = _BODY.pack(
             self.lineage, self.segment_bytes, self.dispatched,
             f.index, f.term, f.crc, f.end, clean.index, clean.term, clean.crc, clean.end, flags,
-            (0 if first is None or first > _FIRST_SEGMENT_MAX else first + 1).to_bytes(3),
+            first.to_bytes(3),
         )  # fmt: skip
         return fixed + (self.pending if len(self.pending) <= PENDING_MAX_BYTES else b"")
 

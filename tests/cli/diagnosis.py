@@ -361,7 +361,7 @@ async def _(p):
 
 @fault(
     "the oldest log files are deleted",
-    "n0 .* oldest log files were deleted",
+    "oldest log files of n0 .* were deleted",
     {"TrimqReplicaUnhealthy"},
     segment_bytes=KEYS["segment_bytes"],
 )

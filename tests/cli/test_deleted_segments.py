@@ -6,13 +6,25 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from broker.config import Strategy
 from tests.broker.helpers.registration import NAMESRV, name_server
 from tests.broker.helpers.tiering import BODIES
-from tests.broker.machines import open_cluster
+from tests.broker.machines import open_cluster, open_master_slave
 from tests.broker.support import SLOW_TIMERS
 from tests.cli.site import OPERATOR, Processes, Site, run_commands_in
 
 pytestmark = pytest.mark.trio
+
+
+async def fill(site: Site) -> None:
+    async with site.connect() as mq:
+        for body in BODIES[:12]:
+            await mq.send("large", body)
+
+
+async def delete_oldest(node) -> None:
+    disk = node.disks["broker-a"]
+    await disk.unlink(min(path for path in disk.paths() if path.startswith("commitlog/")))
 
 
 @asynccontextmanager
@@ -24,15 +36,12 @@ async def after_deletion(monkeypatch, clock, *, on: int, **shape):
         await cluster.ready()
         await trio.sleep(5)
         await site.succeed("send jobs oldest")
-        async with site.connect() as mq:
-            for body in BODIES[:12]:
-                await mq.send("large", body)
+        await fill(site)
         await site.succeed("send jobs newest")
         for number, node in enumerate(cluster.nodes):
             await node.stop()
             if number < on:
-                disk = node.disks["broker-a"]
-                await disk.unlink(min(path for path in disk.paths() if path.startswith("commitlog/")))
+                await delete_oldest(node)
         for node in cluster.nodes:
             await node.start()
         await trio.sleep(60)
@@ -80,8 +89,62 @@ async def test_if_no_replica_has_it_the_loss_is_reported_until_it_is_accepted(mo
     async with after_deletion(monkeypatch, autojump_clock, on=nodes, nodes=nodes) as site:
         await site.succeed("send jobs more")
         for node in site.a.nodes:
-            assert f"trust-log -g broker-a -r {node.name} --accept-loss" in await doctor(site)
+            assert f"broker trust-log broker-a {node.name} --accept-loss" in await doctor(site)
             assert "pass --accept-loss" in (await site.run(f"broker trust-log broker-a {node.name}")).output
             await site.succeed(f"broker trust-log broker-a {node.name} --accept-loss")
         assert "were deleted" not in await doctor(site)
         assert await stored(site) == {"newest", "more"}
+
+
+async def test_neither_retention_nor_maintenance_ends_the_report(monkeypatch, autojump_clock):
+    async with after_deletion(monkeypatch, autojump_clock, on=1) as site:
+        await site.succeed("machine maintenance n0")
+        await site.a.nodes[0].replica().store.log.drop_first_segments(1)
+        assert "were deleted" in (await site.run("machine maintenance n0 --end")).stderr
+        assert "run trimq machine replace n0" in await doctor(site)
+
+
+async def test_a_lagging_replica_keeps_the_only_copy_until_the_loss_is_accepted(monkeypatch, autojump_clock):
+    async with after_deletion(monkeypatch, autojump_clock, on=0) as site:
+        *others, lagging = site.a.nodes
+        await lagging.stop()
+        await fill(site)
+        for node in others:
+            await node.stop()
+            for _ in range(3):
+                await delete_oldest(node)
+            await node.start()
+            await trio.sleep(10)
+        await lagging.start()
+        await trio.sleep(60)
+        assert lagging.replica().store.log.first_index == 1
+        for node in others:
+            assert f"broker trust-log broker-a {node.name} --accept-loss" in await doctor(site)
+            await site.succeed(f"broker trust-log broker-a {node.name} --accept-loss")
+        await trio.sleep(60)
+        assert lagging.replica().store.log.last == site.a.leader().replica().store.log.last
+
+
+async def test_a_slave_takes_over_and_the_master_copies_its_log(monkeypatch, autojump_clock):
+    run_commands_in(world := Processes(), monkeypatch, autojump_clock)
+    monkeypatch.setattr("tests.cli.site.NAMESRV", "10.0.1.1:9876")
+    settings = {"admin_allow": (OPERATOR,), "segment_bytes": 1 << 20}
+    async with open_master_slave(Strategy.SYNC, slaves=1, world=world, **settings) as cluster:
+        site, master = Site(world, cluster, autojump_clock, trio.CancelScope()), cluster.nodes[0]
+        await trio.sleep(2)
+        await site.succeed("send jobs oldest")
+        await fill(site)
+        await master.stop()
+        await delete_oldest(master)
+        await master.start()
+        await trio.sleep(15)
+        assert "make it the master with trimq broker transfer" in await doctor(site)
+        await site.succeed("broker transfer broker-a --to n1")
+        await trio.sleep(15)
+        assert "stop it, empty its store, and start it" in await doctor(site)
+        await master.stop()
+        master.wipe()
+        await master.start()
+        await trio.sleep(30)
+        assert master.replica().store.log.last == cluster.nodes[1].replica().store.log.last
+        assert await stored(site) == {"oldest"}

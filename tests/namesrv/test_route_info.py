@@ -350,6 +350,15 @@ def test_a_single_broker_takes_its_name_back_after_an_outage() -> None:
     assert table.route("T") is not None
 
 
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_new_log_is_reported_unless_the_earlier_one_was_drained(is_drained: bool) -> None:
+    own = {"broker-a": replace(QUEUES, perm=4 if is_drained else 6)}
+    table = reported(RouteTable(), first := replace(reg(topics=own), lineage=1))
+    table.unregister("broker-a", first.addr, now=0)
+    assert table.register(replace(reg(), lineage=2), conn_id=2, now=0).accepted
+    assert table.has_lost_log("broker-a") is not is_drained
+
+
 def test_a_refused_log_does_not_get_the_name_during_an_outage() -> None:
     table, stray = reported(RouteTable(), replace(reg(term=2), lineage=1)), replace(reg("other:1"), lineage=2)
     assert not table.register(stray, conn_id=2, now=0).accepted

@@ -145,6 +145,8 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
             if leader is not None
             else "see the advice for the replica group",
         )
+    elif replica.incomplete and leader is not None and not replica.suspect:
+        yield _incomplete(group, node, leader)
     elif replica.detail:
         advice = f"check its disk and its log, and watch it with {command}"
         if replica.is_empty and not group.has_data:
@@ -187,6 +189,23 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
             f"its log is {lacks >> 20:,} MiB behind the leader's",
             "check again in a minute; if the lag grows, its disk or network is too slow",
         )
+
+
+def _incomplete(group: GroupReport, node: str, leader: ReplicaStatus) -> Finding:
+    what = f"the oldest log files of {node} of {group.name} were deleted"
+    if leader.incomplete:
+        advice = f"to accept the loss, run trimq broker trust-log {group.name} {node} --accept-loss"
+        if group.strategy != "raft":
+            advice = (
+                f"if a slave has them, make it the master with trimq broker transfer. To accept the loss, run trimq "
+                f"broker trust-log {group.name} {node} --accept-loss"
+            )
+        seen = "the leader lacks such files, so consumers skip their messages, and no replica can copy its log"
+        return Finding(what, seen, advice)
+    advice = f"stop it, empty its store, start it, and run trimq machine replace {node}"
+    if group.strategy != "raft":
+        advice = "stop it, empty its store, and start it"
+    return Finding(what, "the leader has them, but consumers would skip their messages if this replica led", advice)
 
 
 def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str]) -> Finding:

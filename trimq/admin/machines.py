@@ -359,6 +359,8 @@ class Machines:
             if (replica := (now.replicas or {}).get(machine.node)) is not None and replica.is_empty:
                 advice = f"first run trimq machine replace {machine.node}"
                 raise BadRequest(f"{machine} has lost its store", advice=advice)
+            if replica is not None and replica.incomplete:
+                raise BadRequest(f"the oldest log files of {machine} were deleted", advice="first follow trimq doctor")
             return _shortcoming(now, machine.node)
 
         if (others := {group.maintenance for group in machine.groups} - {""}) and machine.node not in others:

@@ -114,6 +114,8 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     """The end of the log in bytes, the unit of replication lag."""
     lastTerm: I64 = 0
     """The term of its last entry. Self-reported only, like `onReserve`."""
+    incomplete: bool = False
+    """Whether its oldest log files were deleted. Self-reported only."""
     onReserve: bool = False
     """Whether its disk is so full that it cannot take more messages for long."""
     learner: bool = False
