@@ -53,6 +53,7 @@ from raft.core.types import Health as CoreHealth
 from raft.core.types import Role as CoreRole
 from raft.group import RaftGroup
 from raft.storage import LogStorage, StorageDamaged
+from trimq.wire.body.group import INCOMPLETE
 
 if TYPE_CHECKING:
     from broker.replication.base import EntrySource
@@ -498,7 +499,7 @@ def _health(group: RaftGroup | None, store: ReplicatedStore, failure: str) -> tu
         command = advice(group.settings.group, group.node_id)
         detail = f"{why}; it will catch up from a leader. If none can be elected without it, run {command}"
     elif not detail and store.log.lacks_start:
-        detail = "its oldest log files were deleted"
+        detail = INCOMPLETE
     return _HEALTH[group.core.health], detail
 
 

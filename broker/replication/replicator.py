@@ -543,7 +543,10 @@ class RaftReplicator:
         return lost
 
     async def _accept_start(self, *, accept_loss: bool) -> str:
-        lost = f"consumers skip the messages in the deleted log files whenever {self.node_id} leads"
+        lost = (
+            f"consumers skip the messages in the deleted log files whenever {self.node_id} leads, and its log replaces "
+            "that of a replica that is too far behind"
+        )
         if not accept_loss:
             raise TrustRefused(f"{lost}. To accept the loss, pass --accept-loss")
         await self._store.log.accept_start()

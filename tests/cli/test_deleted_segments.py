@@ -52,6 +52,11 @@ async def doctor(site: Site) -> str:
     return " ".join((await site.run("doctor")).stdout.split())
 
 
+async def accept(site: Site) -> None:
+    await site.succeed(re.search(r"trimq (broker trust-log \S+ \S+ --accept-loss)", await doctor(site))[1])
+    await trio.sleep(15)
+
+
 async def stored(site: Site) -> set[str]:
     return set(re.findall("oldest|newest|more", await site.succeed("consume jobs --no-follow")))
 
@@ -88,10 +93,9 @@ async def test_the_only_replica_that_has_it_catches_up_first(monkeypatch, autoju
 async def test_if_no_replica_has_it_the_loss_is_reported_until_it_is_accepted(monkeypatch, autojump_clock, nodes):
     async with after_deletion(monkeypatch, autojump_clock, on=nodes, nodes=nodes) as site:
         await site.succeed("send jobs more")
-        for node in site.a.nodes:
-            assert f"broker trust-log broker-a {node.name} --accept-loss" in await doctor(site)
-            assert "pass --accept-loss" in (await site.run(f"broker trust-log broker-a {node.name}")).output
-            await site.succeed(f"broker trust-log broker-a {node.name} --accept-loss")
+        assert "pass --accept-loss" in (await site.run("broker trust-log broker-a n0")).output
+        for _ in site.a.nodes:
+            await accept(site)
         assert "were deleted" not in await doctor(site)
         assert await stored(site) == {"newest", "more"}
 
@@ -100,7 +104,8 @@ async def test_neither_retention_nor_maintenance_ends_the_report(monkeypatch, au
     async with after_deletion(monkeypatch, autojump_clock, on=1) as site:
         await site.succeed("machine maintenance n0")
         await site.a.nodes[0].replica().store.log.drop_first_segments(1)
-        assert "were deleted" in (await site.run("machine maintenance n0 --end")).stderr
+        for command in "maintenance n0 --end", "replace n0":
+            assert "were deleted" in (await site.run(f"machine {command}")).stderr
         assert "run trimq machine replace n0" in await doctor(site)
 
 
@@ -118,9 +123,9 @@ async def test_a_lagging_replica_keeps_the_only_copy_until_the_loss_is_accepted(
         await lagging.start()
         await trio.sleep(60)
         assert lagging.replica().store.log.first_index == 1
-        for node in others:
-            assert f"broker trust-log broker-a {node.name} --accept-loss" in await doctor(site)
-            await site.succeed(f"broker trust-log broker-a {node.name} --accept-loss")
+        assert "n2 has more of them. If it does not catch up and lead, stop it and save" in await doctor(site)
+        for _ in others:
+            await accept(site)
         await trio.sleep(60)
         assert lagging.replica().store.log.last == site.a.leader().replica().store.log.last
 
@@ -138,13 +143,36 @@ async def test_a_slave_takes_over_and_the_master_copies_its_log(monkeypatch, aut
         await delete_oldest(master)
         await master.start()
         await trio.sleep(15)
-        assert "make it the master with trimq broker transfer" in await doctor(site)
+        assert "run trimq broker transfer broker-a --to n1" in await doctor(site)
         await site.succeed("broker transfer broker-a --to n1")
         await trio.sleep(15)
-        assert "stop it, empty its store, and start it" in await doctor(site)
+        assert "stop n0, move its store aside, and start it" in await doctor(site)
         await master.stop()
         master.wipe()
         await master.start()
         await trio.sleep(30)
         assert master.replica().store.log.last == cluster.nodes[1].replica().store.log.last
         assert await stored(site) == {"oldest"}
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+async def test_nothing_is_given_up_while_a_replica_is_down(monkeypatch, autojump_clock, replicas):
+    async with after_deletion(monkeypatch, autojump_clock, on=replicas) as site:
+        await site.a.nodes[2].stop()
+        await trio.sleep(20)
+        assert "first repair n2" in await doctor(site)
+        assert "move its store" not in await doctor(site)
+
+
+async def test_the_loss_is_accepted_on_the_longest_log(monkeypatch, autojump_clock):
+    async with after_deletion(monkeypatch, autojump_clock, on=3) as site:
+        await fill(site)
+        await (shortest := site.a.nodes[0]).stop()
+        for _ in range(2):
+            await delete_oldest(shortest)
+        await shortest.start()
+        await trio.sleep(60)
+        for _ in range(2):
+            await accept(site)
+        assert await stored(site) == {"newest"}
+        assert "run trimq machine replace n0" in await doctor(site)

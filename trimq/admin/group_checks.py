@@ -9,7 +9,7 @@ from trimq.admin.machines import VOTERS_MIN
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport
 from trimq.admin.replica_settings import differences, keeps_less
 from trimq.plural import plural
-from trimq.wire.body.group import RECENT_MS, ReplicaStatus
+from trimq.wire.body.group import INCOMPLETE, RECENT_MS, ReplicaStatus
 
 __all__ = ["FAILOVERS_MAX", "of_group"]
 
@@ -57,6 +57,7 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         )
     yield from _of_absent(group, group.replicas, silent)
     yield from _of_elections(group.name, group.replicas)
+    yield from _of_incomplete(group, group.replicas)
     for node, replica in sorted(group.replicas.items()):
         yield from _of_replica(group, node, replica, are_all_up=not silent)
 
@@ -145,9 +146,7 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
             if leader is not None
             else "see the advice for the replica group",
         )
-    elif replica.incomplete and leader is not None and not replica.suspect:
-        yield _incomplete(group, node, leader)
-    elif replica.detail:
+    elif _has_fault(replica):
         advice = f"check its disk and its log, and watch it with {command}"
         if replica.is_empty and not group.has_data:
             advice = "start all nodes: a new replica group forms only when all are up"
@@ -191,21 +190,49 @@ def _of_replica(group: GroupReport, node: str, replica: ReplicaStatus, *, are_al
         )
 
 
-def _incomplete(group: GroupReport, node: str, leader: ReplicaStatus) -> Finding:
-    what = f"the oldest log files of {node} of {group.name} were deleted"
-    if leader.incomplete:
-        advice = f"to accept the loss, run trimq broker trust-log {group.name} {node} --accept-loss"
+def _has_fault(replica: ReplicaStatus) -> bool:
+    return replica.detail not in ("", INCOMPLETE)
+
+
+def _of_incomplete(group: GroupReport, replicas: Mapping[str, ReplicaStatus]) -> Iterator[Finding]:
+    if incomplete := sorted(node for node, replica in replicas.items() if replica.incomplete):
+        starts = ", ".join(f"{node} {replica.first:,}" for node, replica in sorted(replicas.items()) if replica.first)
+        yield Finding(
+            f"the oldest log files of {', '.join(incomplete)} of {group.name} were deleted",
+            f"consumers skip the messages that the leader lacks; the logs start at these entries: {starts}",
+            _for_incomplete(group, replicas, incomplete),
+        )
+
+
+def _for_incomplete(group: GroupReport, replicas: Mapping[str, ReplicaStatus], incomplete: Sequence[str]) -> str:
+    """Return one step, which gives up nothing that another replica has."""
+
+    def accept(node: str) -> str:
+        return f"trimq broker trust-log {group.name} {node} --accept-loss"
+
+    longest = min(incomplete, key=lambda node: (replicas[node].first, node != group.leader))
+    weak = [node for node, each in sorted(replicas.items()) if not each.pid or each.is_empty or _has_fault(each)]
+    if weak or group.leader is None:
+        first = ", ".join(weak) or group.name
+        return f"first repair {first}. If that is impossible or needs a copy of the log, run {accept(longest)}"
+    leader, best = replicas[group.leader], min(sorted(replicas), key=lambda node: replicas[node].first)
+    if leader.incomplete and replicas[best].first < replicas[longest].first:
         if group.strategy != "raft":
-            advice = (
-                f"if a slave has them, make it the master with trimq broker transfer. To accept the loss, run trimq "
-                f"broker trust-log {group.name} {node} --accept-loss"
-            )
-        seen = "the leader lacks such files, so consumers skip their messages, and no replica can copy its log"
-        return Finding(what, seen, advice)
-    advice = f"stop it, empty its store, start it, and run trimq machine replace {node}"
+            return f"{best} has more of them: run trimq broker transfer {group.name} --to {best}"
+        return (
+            f"{best} has more of them. If it does not catch up and lead, stop it and save its messages with trimq "
+            f"backup --store. Its log is replaced once you run {accept(longest)}"
+        )
+    if replicas[longest].first <= leader.first:
+        return f"to accept the loss, run {accept(longest)}"
     if group.strategy != "raft":
-        advice = "stop it, empty its store, and start it"
-    return Finding(what, "the leader has them, but consumers would skip their messages if this replica led", advice)
+        return f"the leader has more of them: stop {longest}, move its store aside, and start it"
+    if len(group.voters) < VOTERS_MIN:
+        return "the leader has more of them, but first add a voter with trimq machine add"
+    return (
+        f"the leader has more of them: stop only {longest}, move its store aside, start it, and run trimq machine "
+        f"replace {longest}"
+    )
 
 
 def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str]) -> Finding:

@@ -232,7 +232,7 @@ class Machines:
                     raise
                 (now,) = await self._admin.replica_groups(group)
                 self._report(f"{group}: {_shortcoming(now, node) or error.remark}")
-        await self._wait(group, lambda now: _shortcoming(now, node))
+        await self._wait(group, lambda now: _awaited(now, node))
         self._report(f"{group}: {node} is a voter")
 
     async def _remove_if_down(self, name: str, machine: Machine) -> None:
@@ -259,6 +259,7 @@ class Machines:
                 )
             _require_majority(group, machine, others, len(others) + replaced, extra=replaced)
             weak = _weak(group, machine, others)
+            # The maintenance of a leaving machine does not mean that there was no spare voter before.
             before = replace(group, maintenance="") if group.maintenance not in others else group
             if weak and not replaced and _spare(group, machine, others) < 1 <= _spare(before, machine, group.voters):
                 raise BadRequest(
@@ -359,9 +360,7 @@ class Machines:
             if (replica := (now.replicas or {}).get(machine.node)) is not None and replica.is_empty:
                 advice = f"first run trimq machine replace {machine.node}"
                 raise BadRequest(f"{machine} has lost its store", advice=advice)
-            if replica is not None and replica.incomplete:
-                raise BadRequest(f"the oldest log files of {machine} were deleted", advice="first follow trimq doctor")
-            return _shortcoming(now, machine.node)
+            return _awaited(now, machine.node)
 
         if (others := {group.maintenance for group in machine.groups} - {""}) and machine.node not in others:
             raise BadRequest(f"{machine} is not in maintenance, but {min(others)} is")
@@ -422,6 +421,13 @@ def _is_learner(group: GroupReport, node: str, host: str) -> bool:
 def _spare(group: GroupReport, machine: Machine, voters: Collection[str]) -> int:
     """Return how many more of these voters could fail."""
     return len(voters) - len(_weak(group, machine, voters)) - len(voters) // 2 - 1
+
+
+def _awaited(group: GroupReport, node: str) -> str:
+    """Like `_shortcoming`, but raise `BadRequest` if waiting cannot help."""
+    if (replica := (group.replicas or {}).get(node)) is not None and replica.incomplete:
+        raise BadRequest(f"the oldest log files of {node} were deleted", advice="first follow trimq doctor")
+    return _shortcoming(group, node)
 
 
 def _shortcoming(group: GroupReport, node: str) -> str:

@@ -256,9 +256,9 @@ command.add_command(recover)
 async def trust_log(admin: Admin, group: str, node: str, address: str, accept_loss: bool, as_json: bool) -> None:
     """Allow a suspect replica to vote and lead with its current log.
 
-    Use this only if no leader can be elected because too many replicas are suspect or permanently lost, or to make a
-    diverged replica adopt the group's log. Without --accept-loss, nothing is changed and the error describes what may
-    be lost.
+    Use this only if no leader can be elected because too many replicas are suspect or permanently lost, to make a
+    diverged replica adopt the group's log, or to accept that a replica's oldest log files were deleted. Without
+    --accept-loss, nothing is changed and the error describes what may be lost.
     """
     await shared.trust_log(admin, group, node, address, accept_loss, as_json)
 
@@ -395,7 +395,9 @@ def forget(group: str, yes: bool, namesrv: str, as_json: bool) -> None:
     is down, or remember stores that it has lost for good. It stops no broker.
     """
     if not yes:
-        confirm_on_cluster(f"Forget the replicas of {group} that are down", "Other brokers may then take its name.")
+        confirm_on_cluster(
+            f"Forget the replicas of {group} that are down or lost", "Other brokers may then take its name."
+        )
     servers = call(namesrv, lambda admin: admin.forget_replica_group(group))
     if as_json:
         print_json({"group": group, "name_servers": servers})

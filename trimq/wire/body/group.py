@@ -11,6 +11,7 @@ __all__ = [
     "CANCEL_POP",
     "FEATURES",
     "FEATURE_OF_LEVEL",
+    "INCOMPLETE",
     "KEY_RULE",
     "PORT_STRIDE",
     "RECENT_MS",
@@ -25,6 +26,8 @@ PORT_STRIDE: Final = 20
 """The distance between the client ports of a machine's replica groups."""
 RECENT_MS: Final = 15 * 60_000
 """For how long a replica's crashes and elections are reported. The alerts use the same period."""
+INCOMPLETE: Final = "its oldest log files were deleted"
+"""The `detail` of a replica that is `incomplete`, unless it has another fault."""
 
 KEY_RULE: Final = "key-rule"
 """The broker chooses the queue of a FIFO message group among all replica groups."""
