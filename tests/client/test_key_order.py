@@ -246,3 +246,25 @@ async def test_other_text_for_ordered_keeps_the_queue_in_order_with_a_warning(si
         async with mq.pop("jobs", group="g", start=Start.FIRST, ordered="true") as jobs:
             assert list(await available(jobs)) == ["a0"]
     assert "ordered='true' counts as True" in caplog.text
+
+
+@pytest.mark.parametrize("ordered", [True, "key"])
+@simulate(seeds=1, settings=ONE)
+async def test_a_cancellation_during_an_acknowledgement_holds_up_no_later_message(sim, ordered):
+    async def cancel_soon():
+        await trio.sleep(0.0005)
+        nursery.cancel_scope.cancel()
+
+    async def handle(job):
+        if job.text == "a1":
+            nursery.start_soon(cancel_soon)
+
+    async with sim.client() as mq:
+        await fill(mq, "aaaa")
+        async with (
+            trio.open_nursery() as nursery,
+            mq.pop("jobs", group="g", ordered=ordered, start=Start.FIRST) as jobs,
+        ):
+            await jobs.run(handle)
+        async with mq.pop("jobs", group="g", ordered=ordered) as jobs:
+            assert [(job.text, job.attempt) for job in await jobs.receive(wait=5)] == [("a2", 1)]

@@ -522,8 +522,14 @@ class PopLease(Lease):
             self.pipeline, self._queued = None, message
             await pipeline.add(self)
             return self.done
-        if not await self._ack():
-            self._warn_late(message)
+        try:
+            if not await self._ack():
+                self._warn_late(message)
+        except anyio.get_cancelled_exc_class():
+            if self.done:  # otherwise an ordered queue would stand still until the rest of its batch times out
+                with anyio.move_on_after(ACK_GRACE_S, shield=True):
+                    await self._after_outcome()
+            raise
         await self._after_outcome()
         return self.done
 
