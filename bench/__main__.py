@@ -15,7 +15,7 @@ import trio
 
 from bench import compare as comparing
 from bench import scale, tenants
-from bench.goals import BROKERS, GOALS, Goal, publish, report
+from bench.goals import BROKERS, GOALS, Goal, estimate, publish, report
 from bench.growth import measure as growing
 from bench.growth.churn import churn
 from bench.growth.kinds import KINDS
@@ -102,6 +102,7 @@ def main(
     click.echo(method + report(goals, results))
     if everything and len(goals) == len(GOALS):
         publish(_PAGE, method + report(goals, results, with_goals=False))
+        publish(_PAGE, estimate(results), "estimate")
         click.echo(text := _measure_scale(facts))
         publish(_PAGE, text, "scale")
 

@@ -16,7 +16,7 @@ from bench.peers import grpc, kafka, nats, rabbitmq, redis, rocketmq, trimq, tri
 from bench.peers.base import Open
 from trimq.wire.signature import Credentials
 
-__all__ = ["BROKERS", "GOALS", "Goal", "Results", "publish", "report", "table"]
+__all__ = ["BROKERS", "GOALS", "Goal", "Results", "estimate", "publish", "report", "table"]
 
 BROKERS: Mapping[str, Open] = {
     "trimq": trimq.opener(),
@@ -140,6 +140,12 @@ GOALS: Sequence[Goal] = (
     Goal(_W256, "trimq", 0.3, 0.5, subject="trimq, gRPC"),
     Goal(_W256, "RocketMQ, gRPC", 1.5, 2, subject="trimq, gRPC"),
 )
+CORES, BUSY_SHARE = 8, 0.5
+"""The estimate's cores in each machine, which is also the number of replica groups, and how busy they may be."""
+_ESTIMATED = {
+    **dict.fromkeys((_SEND, _POP, _SUBSCRIBE), "NATS, synced"),
+    **dict.fromkeys(("Java, 64 threads", "Java, 64 threads, transactions"), "RocketMQ, synced"),
+}
 _TITLES = {
     "per_second": "Throughput in messages per second",
     "p50_ms": "Median latency",
@@ -202,6 +208,19 @@ def report(goals: Sequence[Goal], results: Results, *, with_goals: bool = True) 
     brokers = sorted({each for found in results.values() for each in found.about if each}, key=str.lower)
     sections["Brokers"] = "\n".join(f"- {each}" for each in brokers)
     return "\n\n".join(f"### {title}\n\n{text}" for title, text in sections.items())
+
+
+def estimate(results: Results) -> str:
+    """Format what three machines would carry, from the CPU time per message. docs/performance.md has the method."""
+    lines = ["| load | leader | all nodes | estimate |", "| --- | ---: | ---: | ---: |"]
+    for load, peer in _ESTIMATED.items():
+        found = results.get(("trimq", peer))
+        if own := [figures[0] for figures in (found.rounds.get(load, ()) if found else ())]:
+            leader_ms = median(max(figure.cpu_ms.values()) for figure in own)
+            all_ms = median(figure.nodes_cpu_ms for figure in own)
+            rate = BUSY_SHARE * 1000 * min(CORES / leader_ms, 3 * CORES / all_ms)
+            lines.append(f"| {load} | {_number(leader_ms)} ms | {_number(all_ms)} ms | {float(f'{rate:.2g}'):,.0f}/s |")
+    return "\n".join(lines)
 
 
 def publish(path: Path, text: str, section: str = "figures") -> None:
