@@ -366,8 +366,6 @@ class RouteTable:
         self._remove(group, replica, now)
         if own_topic is not None and not group.permitted(own_topic).perm & PERM_WRITE:  # draining makes it read-only
             self._missing.pop(broker_name, None)
-        if own_topic is not None and not own_topic.perm & PERM_WRITE and not group.replicas:  # not merely wiped
-            self._first_logs.pop(broker_name, None)
         return True
 
     def refresh(

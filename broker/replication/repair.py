@@ -239,7 +239,7 @@ class ExportedFiles:
 async def open_exported_files(store: ExportSource, serves: Callable[[], bool]) -> AsyncIterator[ExportedFiles]:
     """Pin this replica's files. Raises ExportFailed if there is nothing to export, or if `serves` returns False."""
     if not serves():
-        raise ExportFailed("this log has not been verified against a leader's yet")
+        raise ExportFailed("this log is incomplete, or has not been verified against a leader's yet")
     try:
         async with open_export(store) as export:
             yield ExportedFiles(export, await read_whole(store.fs, MEMBERS_PATH))

@@ -123,7 +123,7 @@ async def test_a_lagging_replica_keeps_the_only_copy_until_the_loss_is_accepted(
         await lagging.start()
         await trio.sleep(60)
         assert lagging.replica().store.log.first_index == 1
-        assert "n2 has more of them. If it does not catch up and lead, stop it and save" in await doctor(site)
+        assert "n2 has more of them. If trimq broker transfer cannot make it the leader, stop" in await doctor(site)
         for _ in others:
             await accept(site)
         await trio.sleep(60)
@@ -143,7 +143,7 @@ async def test_a_slave_takes_over_and_the_master_copies_its_log(monkeypatch, aut
         await delete_oldest(master)
         await master.start()
         await trio.sleep(15)
-        assert "run trimq broker transfer broker-a --to n1" in await doctor(site)
+        assert "n1 has more of them. If trimq broker transfer" in await doctor(site)
         await site.succeed("broker transfer broker-a --to n1")
         await trio.sleep(15)
         assert "stop n0, move its store aside, and start it" in await doctor(site)
@@ -155,13 +155,21 @@ async def test_a_slave_takes_over_and_the_master_copies_its_log(monkeypatch, aut
         assert await stored(site) == {"oldest"}
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
-async def test_nothing_is_given_up_while_a_replica_is_down(monkeypatch, autojump_clock, replicas):
+@pytest.mark.parametrize(("replicas", "fault"), [(1, "down"), (2, "down"), (1, "empty"), (1, "cut off")])
+async def test_nothing_is_given_up_while_a_replica_is_weak(monkeypatch, autojump_clock, replicas, fault):
     async with after_deletion(monkeypatch, autojump_clock, on=replicas) as site:
-        await site.a.nodes[2].stop()
+        if fault == "cut off":
+            site.world.network.partition("10.0.0.3", ["10.0.0.1", "10.0.0.2"])
+        else:
+            await site.a.nodes[2].stop()
+        if fault == "empty":
+            site.a.nodes[2].wipe()
+            await site.a.nodes[2].start()
         await trio.sleep(20)
-        assert "first repair n2" in await doctor(site)
-        assert "move its store" not in await doctor(site)
+        found = await doctor(site)
+        assert "first repair n2" in found
+        assert "move its store" not in found
+        assert ("--accept-loss" in found) == (replicas == 2)
 
 
 async def test_the_loss_is_accepted_on_the_longest_log(monkeypatch, autojump_clock):

@@ -350,13 +350,15 @@ def test_a_single_broker_takes_its_name_back_after_an_outage() -> None:
     assert table.route("T") is not None
 
 
-@pytest.mark.parametrize("is_drained", [False, True])
-def test_a_new_log_is_reported_unless_the_earlier_one_was_drained(is_drained: bool) -> None:
-    own = {"broker-a": replace(QUEUES, perm=4 if is_drained else 6)}
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_new_log_is_reported_even_after_a_read_only_one(is_forgotten: bool) -> None:
+    own = {"broker-a": replace(QUEUES, perm=4)}
     table = reported(RouteTable(), first := replace(reg(topics=own), lineage=1))
     table.unregister("broker-a", first.addr, now=0)
+    if is_forgotten:
+        table.forget("broker-a")
     assert table.register(replace(reg(), lineage=2), conn_id=2, now=0).accepted
-    assert table.has_lost_log("broker-a") is not is_drained
+    assert table.has_lost_log("broker-a") is not is_forgotten
 
 
 def test_a_refused_log_does_not_get_the_name_during_an_outage() -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from msgspec import structs
 
 from trimq.admin.findings import Finding, unchecked, untrusted
-from trimq.admin.machines import VOTERS_MIN
+from trimq.admin.machines import VOTERS_MIN, shortcoming
 from trimq.admin.replica_groups import LAG_BYTES, GroupReport
 from trimq.admin.replica_settings import differences, keeps_less
 from trimq.plural import plural
@@ -211,18 +214,20 @@ def _for_incomplete(group: GroupReport, replicas: Mapping[str, ReplicaStatus], i
         return f"trimq broker trust-log {group.name} {node} --accept-loss"
 
     longest = min(incomplete, key=lambda node: (replicas[node].first, node != group.leader))
-    weak = [node for node, each in sorted(replicas.items()) if not each.pid or each.is_empty or _has_fault(each)]
-    if weak or group.leader is None:
-        first = ", ".join(weak) or group.name
-        return f"first repair {first}. If that is impossible or needs a copy of the log, run {accept(longest)}"
-    leader, best = replicas[group.leader], min(sorted(replicas), key=lambda node: replicas[node].first)
-    if leader.incomplete and replicas[best].first < replicas[longest].first:
-        if group.strategy != "raft":
-            return f"{best} has more of them: run trimq broker transfer {group.name} --to {best}"
+    leader = replicas.get(group.leader or "")
+    lacks_source = leader is None or leader.incomplete
+    earlier = [node for node, each in sorted(replicas.items()) if 0 < each.first < replicas[longest].first]
+    if lacks_source and earlier:
         return (
-            f"{best} has more of them. If it does not catch up and lead, stop it and save its messages with trimq "
-            f"backup --store. Its log is replaced once you run {accept(longest)}"
+            f"{earlier[0]} has more of them. If trimq broker transfer cannot make it the leader, stop it and save its "
+            f"messages with trimq backup --store. Its log may be replaced once you run {accept(longest)}"
         )
+    sound = {node: each if _has_fault(each) else structs.replace(each, detail="") for node, each in replicas.items()}
+    weak = ", ".join(node for node in sorted(replicas) if shortcoming(replace(group, replicas=sound), node))
+    if leader is None or (weak and lacks_source):
+        return f"first repair {weak}. If that is impossible or needs a copy of the log, run {accept(longest)}"
+    if weak:
+        return f"first repair {weak}"
     if replicas[longest].first <= leader.first:
         return f"to accept the loss, run {accept(longest)}"
     if group.strategy != "raft":

@@ -20,7 +20,7 @@ from trimq.wire.body.group import ReplicaStatus
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.group import CreateGroupHeader
 
-__all__ = ["VOTERS_MIN", "Machine", "Machines", "can_do_without", "groups_on_all"]
+__all__ = ["VOTERS_MIN", "Machine", "Machines", "can_do_without", "groups_on_all", "shortcoming"]
 
 POLL_S: Final = 0.5
 PROGRESS_S: Final = 5.0
@@ -231,7 +231,7 @@ class Machines:
                 if error.code not in (ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE):
                     raise
                 (now,) = await self._admin.replica_groups(group)
-                self._report(f"{group}: {_shortcoming(now, node) or error.remark}")
+                self._report(f"{group}: {shortcoming(now, node) or error.remark}")
         await self._wait(group, lambda now: _awaited(now, node))
         self._report(f"{group}: {node} is a voter")
 
@@ -278,7 +278,7 @@ class Machines:
             elif counts:
                 if group.leader == machine.node:
                     others = set(group.voters) - {machine.node, group.maintenance}
-                    _, heir = min((_shortcoming(group, node), node) for node in others)
+                    _, heir = min((shortcoming(group, node), node) for node in others)
                     await self._admin.transfer_leader(group.name, heir)
                 await self._set("maintenanceNode", group.maintenance, group.name)  # a write for the others to store
                 await self._wait_for_successor(group.name, machine, len(group.voters) - 1)
@@ -424,13 +424,13 @@ def _spare(group: GroupReport, machine: Machine, voters: Collection[str]) -> int
 
 
 def _awaited(group: GroupReport, node: str) -> str:
-    """Like `_shortcoming`, but raise `BadRequest` if waiting cannot help."""
+    """Like `shortcoming`, but raise `BadRequest` if waiting cannot help."""
     if (replica := (group.replicas or {}).get(node)) is not None and replica.incomplete:
         raise BadRequest(f"the oldest log files of {node} were deleted", advice="first follow trimq doctor")
-    return _shortcoming(group, node)
+    return shortcoming(group, node)
 
 
-def _shortcoming(group: GroupReport, node: str) -> str:
+def shortcoming(group: GroupReport, node: str) -> str:
     """Return why a replica could not take over now, or ""."""
     replicas = group.replicas or {}
     replica, leader = replicas.get(node), replicas.get(group.leader or "")
@@ -474,7 +474,7 @@ def _weak(group: GroupReport, machine: Machine, nodes: Collection[str], stored: 
             return f"{node} is in maintenance"
         if has_room and node in replicas and replicas[node].onReserve:
             return f"the disk of {node} is nearly full"
-        if problem := _shortcoming(group, node):
+        if problem := shortcoming(group, node):
             return problem
         return f"the disk of {node} has not stored the latest writes" if replicas[node].durable < stored else ""
 

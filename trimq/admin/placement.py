@@ -452,8 +452,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     with anyio.move_on_after(UNREGISTER_S):
         while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (polls another process)
             await anyio.sleep(POLL_S)
-        if _reports(await _tables(session, of_all=False), group):
-            await forget_group(session, group, of_all=False)
+        await forget_group(session, group, of_all=False)
         for leader in filter(None, map(leader_of, (await session.cluster()).brokerAddrTable.values())):
             with suppress(TrimqError):  # it would notice within seconds
                 await session.request(leader, RequestCode.FORGET_GROUP, {"brokerName": group})

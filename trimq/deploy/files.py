@@ -83,7 +83,7 @@ def write_cluster(directory: Path, hosts: Sequence[str], groups: int = 1, proces
     if not 1 <= groups <= GROUPS_MAX:
         raise BadRequest(f"a new cluster has 1 to {GROUPS_MAX} replica groups, not {groups}")
     if processes is not None and not 1 <= processes <= groups:
-        raise BadRequest(f"a node has 1 to {groups} processes, since each needs a replica group: see --groups")
+        raise BadRequest(f"--processes must be at least 1, and at most --groups, which is {groups}")
     cluster = _Cluster(checked_hosts(hosts), groups, processes or groups)
     if directory.exists() and any(directory.iterdir()):
         raise FileExistsError(f"{directory} is not empty, so nothing was written: choose another --dir")
