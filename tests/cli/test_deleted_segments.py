@@ -155,7 +155,7 @@ async def test_a_slave_takes_over_and_the_master_copies_its_log(monkeypatch, aut
         assert await stored(site) == {"oldest"}
 
 
-@pytest.mark.parametrize(("replicas", "fault"), [(1, "down"), (2, "down"), (1, "empty"), (1, "cut off")])
+@pytest.mark.parametrize(("replicas", "fault"), [(1, "down"), (2, "down"), (1, "empty"), (2, "empty"), (1, "cut off")])
 async def test_nothing_is_given_up_while_a_replica_is_weak(monkeypatch, autojump_clock, replicas, fault):
     async with after_deletion(monkeypatch, autojump_clock, on=replicas) as site:
         if fault == "cut off":

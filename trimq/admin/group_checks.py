@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-
-from msgspec import structs
 
 from trimq.admin.findings import Finding, unchecked, untrusted
 from trimq.admin.machines import VOTERS_MIN, shortcoming
@@ -197,9 +194,14 @@ def _has_fault(replica: ReplicaStatus) -> bool:
     return replica.detail not in ("", INCOMPLETE)
 
 
+def _starts(replicas: Mapping[str, ReplicaStatus]) -> dict[str, int]:
+    """Return the first entry of each responding replica that has a log."""
+    return {node: each.first for node, each in sorted(replicas.items()) if each.first and not each.is_empty}
+
+
 def _of_incomplete(group: GroupReport, replicas: Mapping[str, ReplicaStatus]) -> Iterator[Finding]:
-    if incomplete := sorted(node for node, replica in replicas.items() if replica.incomplete):
-        starts = ", ".join(f"{node} {replica.first:,}" for node, replica in sorted(replicas.items()) if replica.first)
+    if incomplete := [node for node in _starts(replicas) if replicas[node].incomplete]:
+        starts = ", ".join(f"{node} {first:,}" for node, first in _starts(replicas).items())
         yield Finding(
             f"the oldest log files of {', '.join(incomplete)} of {group.name} were deleted",
             f"consumers skip the messages that the leader lacks; the logs start at these entries: {starts}",
@@ -213,22 +215,22 @@ def _for_incomplete(group: GroupReport, replicas: Mapping[str, ReplicaStatus], i
     def accept(node: str) -> str:
         return f"trimq broker trust-log {group.name} {node} --accept-loss"
 
-    longest = min(incomplete, key=lambda node: (replicas[node].first, node != group.leader))
-    leader = replicas.get(group.leader or "")
+    starts, leader = _starts(replicas), replicas.get(group.leader or "")
+    longest = min(incomplete, key=lambda node: (starts[node], node != group.leader))
     lacks_source = leader is None or leader.incomplete
-    earlier = [node for node, each in sorted(replicas.items()) if 0 < each.first < replicas[longest].first]
-    if lacks_source and earlier:
+    if lacks_source and starts[earliest := min(starts, key=starts.__getitem__)] < starts[longest]:
         return (
-            f"{earlier[0]} has more of them. If trimq broker transfer cannot make it the leader, stop it and save its "
+            f"{earliest} has more of them. If trimq broker transfer cannot make it the leader, stop it and save its "
             f"messages with trimq backup --store. Its log may be replaced once you run {accept(longest)}"
         )
-    sound = {node: each if _has_fault(each) else structs.replace(each, detail="") for node, each in replicas.items()}
-    weak = ", ".join(node for node in sorted(replicas) if shortcoming(replace(group, replicas=sound), node))
+    weak = ", ".join(node for node in sorted(replicas) if shortcoming(group, node, ignoring=INCOMPLETE))
+    if leader is None:
+        weak = ", ".join(sorted(replicas.keys() - starts.keys())) or group.name
     if leader is None or (weak and lacks_source):
         return f"first repair {weak}. If that is impossible or needs a copy of the log, run {accept(longest)}"
     if weak:
         return f"first repair {weak}"
-    if replicas[longest].first <= leader.first:
+    if starts[longest] <= leader.first:
         return f"to accept the loss, run {accept(longest)}"
     if group.strategy != "raft":
         return f"the leader has more of them: stop {longest}, move its store aside, and start it"

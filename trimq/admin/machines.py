@@ -430,8 +430,8 @@ def _awaited(group: GroupReport, node: str) -> str:
     return shortcoming(group, node)
 
 
-def shortcoming(group: GroupReport, node: str) -> str:
-    """Return why a replica could not take over now, or ""."""
+def shortcoming(group: GroupReport, node: str, *, ignoring: str = "") -> str:
+    """Return why a replica could not take over now, or "". `ignoring` is a `detail` that does not count."""
     replicas = group.replicas or {}
     replica, leader = replicas.get(node), replicas.get(group.leader or "")
     if replica is None or replica.role == "unknown":
@@ -441,7 +441,7 @@ def shortcoming(group: GroupReport, node: str) -> str:
     if (lag := leader.lastPosition - replica.lastPosition) > LAG_BYTES:
         behind = f"{node} is {lag >> 20:,} MiB behind"
         return f"{behind}: {replica.detail}" if replica.detail and not replica.suspect else behind
-    if replica.detail:
+    if replica.detail not in ("", ignoring):
         return f"{node}: {replica.detail}"
     if not replica.connected or replica.term != leader.term:
         return f"{node} has no contact with the leader (see trimq doctor)"
