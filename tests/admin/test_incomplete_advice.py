@@ -50,3 +50,9 @@ def test_no_step_gives_up_another_copy_or_the_majority(strategy, leader):
                 assert WEAK.isdisjoint(chosen), (states, advice)
                 assert not replicas[leader].incomplete, (states, advice)
                 assert starts[leader] < starts[stopped[1]], (states, advice)
+
+
+def test_of_two_equal_survivors_the_complete_one_is_recovered():
+    replicas = {"n0": STATES["short"], "n1": WHOLE} | dict.fromkeys(("n2", "n3", "n4"), STATES["down"])
+    leaderless, *_ = of_group(GroupReport("g", "c", ("a:1",), "raft", None, replicas))
+    assert leaderless.next.endswith("--broker g on n1")

@@ -218,7 +218,8 @@ def _for_incomplete(group: GroupReport, replicas: Mapping[str, ReplicaStatus], i
     starts, leader = _starts(replicas), replicas.get(group.leader or "")
     longest = min(incomplete, key=lambda node: (starts[node], node != group.leader))
     lacks_source = leader is None or leader.incomplete
-    if lacks_source and starts[earliest := min(starts, key=starts.__getitem__)] < starts[longest]:
+    earliest = min(starts, key=starts.__getitem__)
+    if lacks_source and starts[earliest] < starts[longest]:
         return (
             f"{earliest} has more of them. If trimq broker transfer cannot make it the leader, stop it and save its "
             f"messages with trimq backup --store. Its log may be replaced once you run {accept(longest)}"
@@ -253,7 +254,11 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
     surviving = [node for node in group.replicas or () if node not in (*silent, *empty)]
     intact = [node for node in group.voters if node in surviving] or sorted(surviving)  # a learner can be recovered too
     if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
-        ends = {node: (each.lastTerm, each.last) for node, each in (group.replicas or {}).items() if node in intact}
+        ends = {
+            node: (each.lastTerm, each.last, not each.incomplete)
+            for node, each in (group.replicas or {}).items()
+            if node in intact
+        }
         best = [node for node in intact if ends[node] == max(ends.values())]
         command = (
             f"start the others with their stores; if those are lost, stop all nodes and run trimq broker recover "
