@@ -52,7 +52,8 @@ def test_no_step_gives_up_another_copy_or_the_majority(strategy, leader):
                 assert starts[leader] < starts[stopped[1]], (states, advice)
 
 
-def test_of_two_equal_survivors_the_complete_one_is_recovered():
-    replicas = {"n0": STATES["short"], "n1": WHOLE} | dict.fromkeys(("n2", "n3", "n4"), STATES["down"])
+@pytest.mark.parametrize(("later", "earlier"), [("short", "whole"), ("accepted", "short"), ("shorter", "short")])
+def test_of_two_equally_recent_survivors_the_one_that_starts_earlier_is_recovered(later, earlier):
+    replicas = {"n0": STATES[later], "n1": STATES[earlier]} | dict.fromkeys(("n2", "n3", "n4"), STATES["down"])
     leaderless, *_ = of_group(GroupReport("g", "c", ("a:1",), "raft", None, replicas))
     assert leaderless.next.endswith("--broker g on n1")

@@ -170,8 +170,6 @@ async def test_nothing_is_given_up_while_a_replica_is_weak(monkeypatch, autojump
         assert "first repair n2" in found
         assert "move its store" not in found
         assert ("--accept-loss" in found) == (replicas == 2)
-        if (replicas, fault) == (2, "empty"):
-            assert "first follow trimq doctor" in (await site.run("machine replace n2")).stderr
 
 
 async def test_the_loss_is_accepted_on_the_longest_log(monkeypatch, autojump_clock):

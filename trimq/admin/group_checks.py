@@ -255,7 +255,7 @@ def _leaderless(group: GroupReport, silent: Sequence[str], emptied: Sequence[str
     intact = [node for node in group.voters if node in surviving] or sorted(surviving)  # a learner can be recovered too
     if group.strategy == "raft" and intact and len(intact) <= len(group.voters) // 2:
         ends = {
-            node: (each.lastTerm, each.last, not each.incomplete)
+            node: (each.lastTerm, each.last, -each.first)
             for node, each in (group.replicas or {}).items()
             if node in intact
         }

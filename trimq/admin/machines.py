@@ -231,8 +231,6 @@ class Machines:
                 if error.code not in (ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE):
                     raise
                 (now,) = await self._admin.replica_groups(group)
-                if now.leader is not None:
-                    _require_complete(now, now.leader)  # otherwise it gives no copy of its log
                 self._report(f"{group}: {shortcoming(now, node) or error.remark}")
         await self._wait(group, lambda now: _awaited(now, node))
         self._report(f"{group}: {node} is a voter")
@@ -427,13 +425,9 @@ def _spare(group: GroupReport, machine: Machine, voters: Collection[str]) -> int
 
 def _awaited(group: GroupReport, node: str) -> str:
     """Like `shortcoming`, but raise `BadRequest` if waiting cannot help."""
-    _require_complete(group, node)
-    return shortcoming(group, node)
-
-
-def _require_complete(group: GroupReport, node: str) -> None:
     if (replica := (group.replicas or {}).get(node)) is not None and replica.incomplete:
         raise BadRequest(f"the oldest log files of {node} were deleted", advice="first follow trimq doctor")
+    return shortcoming(group, node)
 
 
 def shortcoming(group: GroupReport, node: str, *, ignoring: str = "") -> str:
