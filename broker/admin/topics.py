@@ -239,7 +239,7 @@ class TopicAdmin(Component):
         """Return whether the topic has had messages in another replica group, or False if the query fails."""
         query = Command(code=RequestCode.GET_TOPIC_STATS_INFO, ext={"topic": name})
         try:
-            response = succeeded(await self._owners.request(name, group, query))
+            response = succeeded(await self._owners.request(name, group, query, for_admin=True))
         except Refused as error:
             log.warning(
                 "cannot check a compacted topic for keys in another replica group, assuming that it has none",

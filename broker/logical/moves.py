@@ -263,7 +263,8 @@ class Moves(Component):
         for queue in queues:
             await self._owners.after_handover(topic, queue)
         command = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": topic, "lo": "true"})
-        detail = TopicConfig.from_json(succeeded(await self._owners.request(topic, group, command)).body).mappingDetail
+        response = succeeded(await self._owners.request(topic, group, command, for_admin=True))
+        detail = TopicConfig.from_json(response.body).mappingDetail
         for queue in queues:
             if not isinstance(detail, MappingDetail) or queue not in detail.hostedQueues:
                 raise _bad(f"queue {queue} of topic {topic} was moved in the meantime: run the command again")
@@ -366,8 +367,8 @@ class Moves(Component):
     async def _check_target(self, topic: str, group: str, highest: int) -> None:
         """Check that the target responds, authorizes this broker and has capacity, because a seal cannot be undone."""
         nothing = HandOver(topic=topic, chains={}, readers={}, settings={}).to_json()
-        response = await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=nothing))
-        ext = succeeded(response).ext
+        command = Command(code=RequestCode.HAND_OVER_QUEUES, body=nothing)
+        ext = succeeded(await self._owners.request(topic, group, command, for_admin=True)).ext
         if int(ext["logical"]) <= highest or int(ext["physical"]) + LOGICAL_QUEUES_MAX > QUEUE_MAX:
             raise _bad(
                 f"{group} has no queue {highest} in its mapping of topic {topic}, or has run out of physical queues"

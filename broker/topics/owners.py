@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from broker.log.requests import Refused
 from broker.metadata.topics import LogicalTopic
 from broker.topics.queue import QueueContext
 from trimq.errors import ConnectFailed, TrimqError
+from trimq.remoting.transfers import outlast_transfer
 from trimq.wire.body.route import ClusterInfo, TopicRouteData
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
@@ -154,17 +156,19 @@ class Owners:
             ResponseCode.SERVICE_NOT_AVAILABLE, f"no running replica group owns queue {queue} of topic {info.name}"
         )
 
-    async def request(self, topic: str, group: str, command: Command) -> Command:
+    async def request(self, topic: str, group: str, command: Command, *, for_admin: bool = False) -> Command:
         """Send a request to another replica group, or to this one's leader. Raises `Refused` without a response.
 
         A broker that has no account of its own keeps the client's signature, which is valid if nothing was changed.
+        A request `for_admin` outlasts a transfer of that group's leadership, since no client library retries it.
         """
         ext = command.ext if self._lacks_account() else unsigned(command.ext)
         code, why = ResponseCode.SERVICE_NOT_AVAILABLE, "it is not registered or has no leader"
         for address in await self._addresses(topic, group):
+            invoke, sent = partial(self._invoke, address), replace(command, flag=0, ext=ext)
             try:
                 with trio.fail_after(REQUEST_TIMEOUT_S):
-                    response = await self._invoke(address, replace(command, flag=0, ext=ext))
+                    response = await (outlast_transfer(invoke, sent) if for_admin else invoke(sent))
             except ConnectFailed as error:
                 why = error.message
             except (TrimqError, trio.TooSlowError):

@@ -40,6 +40,7 @@ from tests.spec.steps import (
     Send,
     SendBatch,
     SendByGrpc,
+    SendByOutbox,
     SendDelayed,
     SendInTransaction,
     SendTombstone,
@@ -287,3 +288,24 @@ def test_a_paused_group_stores_the_dead_letter_of_a_message_from_before_a_move()
 def test_a_retry_and_its_original_both_exceed_the_time_limit_after_a_reset():
     hanging = StartWorker(), Deploy(time_limit=True), SendHanging(), SetRetryDelays(delays=(2, 4))
     check(CreateTopic(), *hanging, Pause(restart=True), Reset())
+
+
+def test_a_queue_moves_to_a_replica_group_that_is_balancing_its_leader():
+    check(
+        CreateParent(queues=2),
+        JoinLite(mode="grpc-lite"),
+        Send(key="k1"),
+        CreateParent(topic="eu_refunds"),
+        Send(key="k2"),
+        SendBatch(topic="eu_refunds", key="k2"),
+        JoinLite(group="billing_orders", mode="grpc-lite"),
+        Send(topic="eu_refunds"),
+        SendByOutbox(key="k1"),
+        Wait(),
+        Send(key="k2"),
+        SendBatch(topic="eu_refunds"),
+        Send(),
+        CreateTopic(topic="eu_orders", kind="logical", queues=2),
+        nodes=3,
+        seed=911063,
+    )

@@ -23,6 +23,7 @@ from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError,
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import TrioNetwork
+from trimq.remoting.transfers import TRANSFER_S, outlast_transfer
 from trimq.typed_values import name_servers
 from trimq.wire.body.route import BrokerData, ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -55,8 +56,6 @@ __all__ = [
 RESPONSE_TIMEOUT_S = 5.0
 ELECTION_S = 2.0
 """The time that a request waits for a replica group to elect a leader."""
-TRANSFER_S = 0.3
-"""Longer than a replica group has no leader when it balances its leaders."""
 POLL_S = 0.2
 IN_PARALLEL_MAX = 64
 
@@ -189,23 +188,10 @@ class Session:
             raise
 
     async def _at_address(self, addr: str, command: Command, ok: Iterable[int]) -> Command:
-        send = partial(self._outlast_transfer, addr)
+        send = partial(outlast_transfer, partial(self._invoke, addr))
         response = await (all_pages(send, command) if starts_paging(command) else send(command))
         if response.code not in ok:
             raise broker_error(response, addr)
-        return response
-
-    async def _outlast_transfer(self, addr: str, command: Command) -> Command:
-        """Repeat a request that a replica refuses because it has just stepped down. It then forwards the request."""
-        deadline = anyio.current_time() + TRANSFER_S
-        response = await self._invoke(addr, command)
-        if response.ext.get("leaderAddr"):  # it may have stepped down at the end of a slow request
-            deadline = anyio.current_time() + TRANSFER_S
-        while response.code == ResponseCode.SERVICE_NOT_AVAILABLE and "leaderTerm" in response.ext:
-            if anyio.current_time() >= deadline:
-                break
-            await anyio.sleep(POLL_S)
-            response = await self._invoke(addr, command)
         return response
 
     async def _invoke(self, addr: str, command: Command) -> Command:
