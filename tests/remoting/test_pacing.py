@@ -44,3 +44,23 @@ async def test_under_sustained_load_every_connection_gets_its_share():
         for number in range(len(served)):
             nursery.start_soon(connection, number)
     assert min(served) >= 10  # half of an even share
+
+
+@pytest.mark.trio
+async def test_cheap_requests_of_many_connections_are_served_in_large_batches(autojump_clock):
+    turns, served, most = Turns(), 0, 0
+
+    async def connection():
+        nonlocal served
+        await turns.wait()
+        turns.spent_s += PASS_S / 1000
+        served += 1
+
+    turns.spent_s = PASS_S
+    async with trio.open_nursery() as nursery:
+        for _ in range(1000):
+            nursery.start_soon(connection)
+        while (before := served) < 1000:
+            await trio.lowlevel.checkpoint()
+            most = max(most, served - before)
+    assert most > 100

@@ -20,8 +20,8 @@ TURN_S: Final = 0.005
 """How long one connection's requests should take at a time."""
 PASS_S: Final = 0.010
 """After serving requests for this long, a server lets the event loop finish its pass."""
-WOKEN_MAX: Final = 16
-"""The number of waiting connections that get a chance in each pass."""
+WOKEN_MIN, WOKEN_MAX = 16, 256
+"""The number of waiting connections that get a chance in each pass. It doubles while they leave half of the time."""
 DISMISS_S: Final = 1.0
 
 
@@ -91,7 +91,7 @@ class Turns:
     Every task that is ready runs in each pass, so a burst on many connections would delay heartbeats and timers.
     """
 
-    __slots__ = ("_is_waking", "_tickets", "_waiting", "spent_s")
+    __slots__ = ("_is_waking", "_tickets", "_waiting", "_woken_count", "spent_s")
 
     def __init__(self) -> None:
         self.spent_s = 0.0
@@ -99,6 +99,7 @@ class Turns:
         self._waiting: list[tuple[int, trio.Event]] = []
         """A heap, oldest first. A connection that wakes too late in a pass keeps its place."""
         self._is_waking = False
+        self._woken_count = WOKEN_MIN
 
     async def wait(self) -> None:
         """Return when there is time left, and the connections that have waited longer have had their chance."""
@@ -118,8 +119,12 @@ class Turns:
             trio.lowlevel.current_trio_token().run_sync_soon(self._wake)
 
     def _wake(self) -> None:
+        if self.spent_s < PASS_S / 2:
+            self._woken_count = min(2 * self._woken_count, WOKEN_MAX)
+        elif self.spent_s >= PASS_S:
+            self._woken_count = max(self._woken_count // 2, WOKEN_MIN)
         self.spent_s = 0.0
-        for _ in range(min(len(self._waiting), WOKEN_MAX)):
+        for _ in range(min(len(self._waiting), self._woken_count)):
             heappop(self._waiting)[1].set()
         trio.lowlevel.current_trio_token().run_sync_soon(self._woken)
 
