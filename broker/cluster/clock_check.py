@@ -5,7 +5,7 @@ seen a leap (`broker.store.age_clock`). A clock that is behind would give messag
 every store, and one that is ahead would end delays and times to live. So every replica compares regularly, and
 neither kind leads. The verdict outlasts a failure of the leader, after which two clocks could not outvote each other.
 
-The same responses show which replicas lack the start of their logs. Those do not lead either.
+The same responses show which replicas lack the start of their logs. Those lead only if no other can.
 """
 
 from __future__ import annotations

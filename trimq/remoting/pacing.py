@@ -20,8 +20,12 @@ TURN_S: Final = 0.005
 """How long one connection's requests should take at a time."""
 PASS_S: Final = 0.010
 """After serving requests for this long, a server lets the event loop finish its pass."""
-WOKEN_MIN, WOKEN_MAX = 16, 256
-"""The number of waiting connections that get a chance in each pass. It doubles while they leave half of the time."""
+WOKEN_MIN: Final = 16
+WOKEN_MAX: Final = 256
+"""The bounds on the number of waiting connections that get a chance in each pass.
+
+It doubles after a pass that used less than half of `PASS_S`, and halves after one that used all of it.
+"""
 DISMISS_S: Final = 1.0
 
 
