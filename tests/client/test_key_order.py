@@ -2,10 +2,12 @@
 
 from dataclasses import replace
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from broker.consuming.lite.backlog import LiteBacklog
 from broker.consuming.pop import selector
 from broker.logical.handover import MovedInFlight
 from broker.logical.moves import IN_FLIGHT_BYTES_MAX
@@ -13,7 +15,7 @@ from broker.metadata.leases import Lease, LeaseState, LeaseTable
 from tests.client.helpers.jobs import ADMIN, ONE
 from tests.spec.key_order import check
 from tests.support.seeds import tiered
-from trimq import Start
+from trimq import Message, Start
 from trimq.errors import BadRequest
 from trimq.sim import SimSettings, run_simulation, simulate
 
@@ -237,6 +239,32 @@ async def test_a_backlog_of_many_keys_takes_few_entries(sim):
 
                 await jobs.run(handle, concurrency=64)
             assert log()[0].store.log.last.index - before < 60
+
+
+@simulate(seeds=1, settings=ONE)
+async def test_the_scan_of_a_lite_backlog_stays_ahead_of_its_consumer(sim):
+    """A consumer whose pops run out of messages stands still until the next scan is committed."""
+    count, handled, waiting, scan = 6_000, [], [], LiteBacklog.scan
+
+    async def noting(backlog, on_read):
+        if len(handled) < count // 2:
+            waiting.append(sum(len(each.offsets) for each in backlog.subqueues()) - backlog.in_flight)
+        return await scan(backlog, on_read)
+
+    async def handle(message):
+        handled.append(message.offset)
+        if len(handled) == count // 2:
+            jobs.stop()
+
+    async with sim.client() as mq:
+        await mq.admin.create_topic("lite", queues=4, lite=True)
+        async with mq.producer("lite") as producer, producer.stream() as stream:
+            for number in range(count):
+                await stream.send(Message(topic="lite", body=b"x", lite_topic=f"k{number % 1_000}"))
+        with patch.object(LiteBacklog, "scan", noting):
+            async with mq.lite("lite", group="g", lite_topics="*") as jobs:
+                await jobs.run(handle, concurrency=64)
+    assert min(waiting[1:]) > 0, "only the first scan is waited for"
 
 
 @simulate(seeds=1, settings=ONE)

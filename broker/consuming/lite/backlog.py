@@ -56,6 +56,8 @@ log = logging.getLogger(__name__)
 
 SCAN_COUNT: Final = 256
 SCAN_BYTES: Final = 1 << 20
+RESERVE: Final = 2 * SCAN_COUNT
+"""With fewer messages scanned and waiting in a queue, pops would run out before the next scan has finished."""
 OPS_MAX: Final = 1_024
 """The maximum number of messages or rows that one write changes."""
 WAITING_MAX: Final = 1_000_000
@@ -192,6 +194,15 @@ class LiteBacklog:
     @property
     def in_flight(self) -> int:
         return sum(len(scan.in_flight) for scan in self._scans.values())
+
+    @property
+    def runs_low(self) -> bool:
+        """Whether a queue has messages to scan, and fewer than `RESERVE` that wait for a pop."""
+        return any(
+            self._cursors.at(self.gid, key).ready < RESERVE
+            for key, scan in self._scans.items()
+            if (queue := self._queues.find(key)) is not None and scan.position < queue.bounds()[1]
+        )
 
     def _lease(self, key: int, offset: int) -> Lease | None:
         """Return a message's lease, or None if it is finished or `sweep` will finish it."""

@@ -60,7 +60,7 @@ log = logging.getLogger(__name__)
 AGAIN_S: Final = 0.2
 """The pause after a failed read or write."""
 AHEAD_S: Final = 0.25
-"""The pause between the scans of a backlog while pops find messages. Scanning further ahead would only slow them."""
+"""The pause between the scans of a backlog while enough messages wait. Scanning further ahead would only slow them."""
 SLICE: Final = 512
 """The number of lite topics that a change handles in one pass of the loop."""
 FEW: Final = 16
@@ -98,7 +98,7 @@ class _ScanDemand:
     """The pop for which a scan is requested or running. Its account pays for that."""
     wake: trio.Event = field(default_factory=trio.Event)
     paused_until: float = 0.0
-    """Until then, only a pop that finds nothing continues the scan of a backlog."""
+    """Until then, the scan of a backlog continues only if pops are running out of messages."""
 
     def request(self, wait: PopWait, is_served: bool) -> bool:
         is_paused = is_served and trio.current_time() < self.paused_until
