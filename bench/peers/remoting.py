@@ -23,6 +23,7 @@ _FIRST = 1_000_000_000
 """The first opaque. All have ten digits, so the header has a fixed size and a request is built with one join."""
 _WORD = Struct(">I")
 _WORDS = Struct(">II")
+_CODE = b'{"code":'
 _OK = b'{"code":0,'
 _IDLE = tuple(b'{"code":%d,' % code for code in (ResponseCode.PULL_NOT_FOUND, ResponseCode.PULL_RETRY_IMMEDIATELY))
 _TAIL = b',"serializeTypeCurrentRPC":"JSON","version":453}'
@@ -78,15 +79,22 @@ class Sends(_Frames):
     def requests(self, count: int) -> bytes:
         first = self._next
         self._next += count
-        before, after = self._before, self._after
-        return b"".join([part for n in range(first, first + count) for part in (before, b"%d" % n, after)])
+        opaques = (b"%d " * count % tuple(range(first, first + count))).split()
+        opaques[0] = self._before + opaques[0]
+        opaques[-1] += self._after
+        return (self._after + self._before).join(opaques)
 
     def settled(self, data: bytes) -> tuple[int, int]:
-        frames = self.split(data)
-        for buffer, begin, end in frames:
-            if not buffer.startswith(_OK, begin + 4):
-                raise Refused(buffer[begin + 4 : min(end, begin + 400)].decode(errors="replace"))
-        return len(frames), len(frames) * self._batch
+        """Count the responses with one search, as for NATS. They have no body that could look like a header."""
+        buffer = self._rest + data
+        end = max(0, buffer.rfind(_CODE) - _WORDS.size)
+        if len(buffer) - end >= 4 and end + 4 + _WORD.unpack_from(buffer, end)[0] <= len(buffer):
+            end += 4 + _WORD.unpack_from(buffer, end)[0]
+        self._rest, count = buffer[end:], buffer.count(_OK, 0, end)
+        if count != buffer.count(_CODE, 0, end) or (end and not count):
+            error = next((each for each in buffer[:end].split(_CODE)[1:] if not each.startswith(b"0,")), buffer)
+            raise Refused(error[:400].decode(errors="replace"))
+        return count, count * self._batch
 
 
 class SendsWithIds(Sends):

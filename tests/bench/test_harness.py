@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -59,11 +60,20 @@ def test_a_batch_counts_its_messages() -> None:
     assert sends.settled(response_to(request, 0)) == (1, 4)
 
 
-def test_an_error_is_no_acknowledgement() -> None:
+def test_a_response_counts_once_it_is_complete() -> None:
+    responses = [response_to(decode(frame), 0) for frame in frames(Sends("t", 10).requests(3))]
+    data, ends = b"".join(responses), list(accumulate(map(len, responses)))
+    for cut in range(len(data) + 1):
+        sends, complete = Sends("t", 10), sum(end <= cut for end in ends)
+        assert [sends.settled(part)[0] for part in (data[:cut], data[cut:])] == [complete, 3 - complete]
+
+
+@pytest.mark.parametrize("codes", [(2,), (0, 2), (2, 0), (0, 2, 0)])
+def test_an_error_is_no_acknowledgement(codes) -> None:
     sends = Sends("t", 10)
     (frame,) = frames(sends.requests(1))
     with pytest.raises(Refused, match="too busy"):
-        sends.settled(response_to(decode(frame), 2, remark="too busy"))
+        sends.settled(b"".join(response_to(decode(frame), code, remark="too busy" * code) for code in codes))
 
 
 def test_pulls_read_through_the_queue_and_wrap_around() -> None:
