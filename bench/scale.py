@@ -22,6 +22,7 @@ import psutil
 import trio
 
 import trimq
+import trimq.blocking
 from bench.loads import ROOT
 from bench.peers.base import QUEUES, Processes, free_ports, until
 from bench.peers.remoting import Pulls, SendsWithIds
@@ -190,11 +191,13 @@ def _delete_backlog(peer: Trimq) -> str:
         return int(subprocess.run(line, capture_output=True).stdout.split()[0])
 
     before, end = stored(), time.monotonic() + _DELETED_WITHIN_S
-    purge = ["admin", "purgeTopic", "-n", peer.cluster.namesrv_address, "-t", "backlog", "--yes"]
-    subprocess.run([sys.executable, "-m", "trimq.cli", *purge], check=True, capture_output=True)
+    with trimq.blocking.connect(peer.cluster.namesrv_address) as mq:
+        for number in range(_LEASE_GROUPS):
+            mq.admin.delete_group(f"g{number}")  # the log keeps their messages for a retry
+        mq.admin.purge_topic("backlog")
     while stored() > before * 0.9:
         if time.monotonic() > end:
-            return " (no segment was deleted)"
+            raise Refused(f"no segment was deleted within {_DELETED_WITHIN_S:g} s of a purge")
         time.sleep(1)
     time.sleep(_LIVE_S / 2)
     return f" ({(before - stored()) / 1e9:.1f} GB freed)"

@@ -196,3 +196,29 @@ async def test_a_limit_cannot_be_combined_with_it(sim):
         with pytest.raises(TrimqError, match="cannot be kept until done and have an age"):
             await mq.admin.set_retention("jobs", age="1s")
         assert (await mq.admin.topic_info("jobs")).retention.until_done
+
+
+@pytest.mark.parametrize("end", ["ack", "reset", "delete"])
+@in_cluster(retention_s=86_400)
+async def test_a_purge_frees_the_log_once_no_message_is_in_flight(sim, end):
+    async def first_index():
+        await trio.sleep(1)
+        store = sim.nodes[0].replicas()[0].store
+        await store.retain(removable=store.dispatched, any_hour=True)
+        return store.log.first_index
+
+    async with sim.client() as mq:
+        for _ in range(8):
+            await mq.send("jobs", sim.rng.randbytes(SEGMENT // 2))
+        async with mq.pop("jobs", group="g", start=Start.FIRST, invisible=3600) as jobs:
+            held = [await anext(jobs) for _ in range(8)]
+            await mq.admin.purge_topic("jobs")
+            assert await first_index() == 1
+            if end == "ack":
+                for message in held:
+                    await message.ack()
+            elif end == "reset":
+                await mq.admin.reset("g", "jobs", to=Start.LAST)
+            else:
+                await mq.admin.delete_group("g")
+            assert await first_index() > 1
