@@ -31,11 +31,8 @@ from contextlib import (
     suppress,
 )
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from datetime import datetime
-from fnmatch import fnmatchcase
-from functools import cached_property, partial
-from math import inf
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -61,29 +58,27 @@ from trimq.blocking.portal import Portal
 from trimq.client.callbacks import call_in_thread, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
 from trimq.client.handlers import CLOSE_GRACE_S, check_concurrency
-from trimq.client.mistakes import needs_asyncio
-from trimq.client.model import EVERYTHING, Filter, Received, Start
+from trimq.client.model import EVERYTHING, Filter, Start
 from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
-from trimq.client.request_reply import refuse_late_retry
 from trimq.client.signals import stopping_at_signals
 from trimq.client.time_limit import until_given_up
-from trimq.client.timing import deadline_for, open_background
-from trimq.client.unawaited import Calls, call_checked, is_in_handler, noted, noting, recording, require_awaited
+from trimq.client.timing import open_background
+from trimq.client.unawaited import is_in_handler
 from trimq.errors import BadRequest, TrimqError
 from trimq.escape import escape
 from trimq.logs import library_log
 from trimq.message.allocation import AllocationStrategy
 from trimq.message.names import DLQ_PREFIX, check_topic
-from trimq.message.properties import DLQ_REASON
 from trimq.message.retry import RetryPolicy
 from trimq.outbox.relay import Relay, running_relay
 from trimq.tasks import Job, JobFailed, Task, injected
-from trimq.tasks.apart import run_apart
 from trimq.tasks.declaring import TaskDecorator, TaskOptions, TaskWorker, settings_of
+from trimq.tasks.dispatch import CallNext, Group, Handler, Host, Middleware, dispatcher
 from trimq.tasks.reading import ArgumentReader
 from trimq.tasks.resources import Resources
+from trimq.tasks.running import FromOtherThread, Run, in_loop_of, open_portal, thread_calls
 from trimq.tasks.schedule import TaskSchedule
 from trimq.tasks.task import Definition, RelayedJobs
 
@@ -94,28 +89,17 @@ __all__ = ["App", "CallNext", "HandlerOptions", "Job", "JobFailed", "Middleware"
 
 log = library_log(__name__)
 
-CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
-"""A function that runs the remaining middleware and the handler, and returns the handler's result."""
-Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
 _SetupStep: TypeAlias = Callable[[], Awaitable[bool]]
 """Returns False if it must be repeated, because a replica group is unavailable."""
-_InThread: TypeAlias = Callable[[Callable[[], object]], Awaitable[object]]
 
 F = TypeVar("F", bound=Callable[..., object])
 M = TypeVar("M", bound=Middleware)
-
-_message_scope: ContextVar[anyio.CancelScope | None] = ContextVar("message_scope", default=None)
-"""The scope around the current message's middleware, if its handler may run in a thread."""
 R = TypeVar("R", bound=Callable[..., AsyncIterator[object]])
 P = ParamSpec("P")
 T = TypeVar("T")
 
 STOP_POLL_S = 0.1
 SETUP_RETRY_S = 5.0
-NOT_AWAITED = "the handler did not await a send: write `await` before it, or in a plain `def` use .blocking"
-
-_thread_calls: ContextVar[Calls | None] = ContextVar("thread_calls", default=None)
-"""In the thread of a plain handler, the coroutines that it has created through `app.mq`."""
 
 
 class HandlerOptions(TypedDict, total=False):
@@ -162,43 +146,7 @@ class _Monitor(Protocol):
         """Keep checking that the topics can be read."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Handler:
-    function: Callable[..., object]
-    filter: Filter
-    to: str | None
-    task: Definition | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class _Group:
-    """The handlers of one consumer group. They share a consumer, because retries are delivered to the whole group."""
-
-    concurrency: int
-    pop: bool
-    retry: RetryPolicy | None
-    options: dict[str, Any]
-    handlers: dict[str, _Handler] = field(default_factory=dict, compare=False)
-
-
-@dataclass(frozen=True, eq=False)
-class _Run:
-    """The state of an application while it is open."""
-
-    client: Client
-    portal: Portal
-    thread: int
-    """The thread of the event loop."""
-    only_sends: bool
-    consumers: list[PopConsumer | PushConsumer] = field(default_factory=list)
-    resources: dict[object, object] = field(default_factory=dict)
-
-    @cached_property
-    def in_handler(self) -> Client:
-        return cast(Client, _InHandler(self.client))
-
-
-_sending: ContextVar[tuple[_Run, ...]] = ContextVar("sending", default=())
+_sending: ContextVar[tuple[Run, ...]] = ContextVar("sending", default=())
 """The runs of the `sending` blocks that the current task is in."""
 
 
@@ -225,11 +173,11 @@ class App:
         self.namesrv = namesrv
         self._connection = connection
         self._shutdown_timeout = shutdown_timeout
-        self._groups: dict[str, _Group] = {}
+        self._groups: dict[str, Group] = {}
         self._middleware: list[Middleware] = []
         self._resources = Resources()
         self._tasks: list[Definition] = []
-        self._runs: list[_Run] = []
+        self._runs: list[Run] = []
         self._monitor: _Monitor | None = None
         self._on_exit: Callable[[SystemExit], None] | None = None
         """Stops the application, if it has the process to itself."""
@@ -247,7 +195,7 @@ class App:
         run = self._current_run()
         if run.thread == threading.get_ident():
             return run.in_handler if is_in_handler() else run.client
-        return cast(Client, _FromOtherThread(run.client, run, _thread_calls.get()))
+        return cast(Client, FromOtherThread(run.client, run, thread_calls.get()))
 
     @property
     def blocking(self) -> blocking.Client:
@@ -257,7 +205,7 @@ class App:
         run = self._current_run()
         return BlockingClient(run.client, run.portal)
 
-    def _current_run(self) -> _Run:
+    def _current_run(self) -> Run:
         """Return the best run in this thread, or else of all.
 
         The best is that of the caller's own `sending` block. Then come the latest that handles messages, and the oldest
@@ -272,7 +220,7 @@ class App:
             )
         return next((run for run in runs if run.thread == threading.get_ident()), runs[0])
 
-    def _lasting_runs(self) -> list[_Run]:
+    def _lasting_runs(self) -> list[Run]:
         """Return the runs that do not end under the caller, as another task's `sending` block may."""
         own = [run for run in reversed(_sending.get()) if run in self._runs]
         return own + [run for run in reversed(self._runs) if not run.only_sends]
@@ -284,7 +232,7 @@ class App:
                 " or without an event loop task.blocking"
             )
         run = self._current_run()
-        return await _in_loop_of(run, partial(work, run.client))
+        return await in_loop_of(run, partial(work, run.client))
 
     def _with_client_blocking(self, work: Callable[[Client], Awaitable[T]], timeout: float | None) -> T:
         from trimq import blocking
@@ -324,9 +272,9 @@ class App:
         shared: dict[str, Any] = {"start": Start.FIRST, "process_s": options.get("timeout")}
         shared |= {"invisible": options["invisible"]} if "invisible" in options else {}
         shared |= {"ordered": "key"} if settings.ordered else {}
-        group = _Group(options.get("concurrency", 20), True, options.get("retry"), shared)
+        group = Group(options.get("concurrency", 20), True, options.get("retry"), shared)
         _check_group(settings.topic, settings.group, group)
-        group.handlers[settings.topic] = _Handler(function, EVERYTHING, None, task._task)
+        group.handlers[settings.topic] = Handler(function, EVERYTHING, None, task._task)
         self._groups[settings.group] = group
         self._tasks.append(task._task)
         return task
@@ -361,14 +309,14 @@ class App:
         """
         shared: dict[str, Any] = {**options}
         _check_options("on", shared, HandlerOptions)
-        _check_group(topic, group, _Group(concurrency, pop, retry, shared))
+        _check_group(topic, group, Group(concurrency, pop, retry, shared))
         if to is not None:
             check_topic(to)
         wanted = shared.pop("filter", EVERYTHING)
 
         def decorate(function: F) -> F:
             refuse_generator(function)
-            requested = _Group(concurrency, pop, retry, shared)
+            requested = Group(concurrency, pop, retry, shared)
             known = self._groups.setdefault(group, requested)
             if topic in known.handlers or known != requested:
                 clash = f"for {topic!r}" if topic in known.handlers else "with different options"
@@ -376,7 +324,7 @@ class App:
                     f"consumer group {group!r} already has a handler {clash}",
                     advice="use a separate group for each handler",
                 )
-            known.handlers[topic] = _Handler(function, wanted, to)
+            known.handlers[topic] = Handler(function, wanted, to)
             if len(known.handlers) > 1 and any(name.startswith(DLQ_PREFIX) for name in known.handlers):
                 log.warning(
                     "a retried or redriven dead letter names only its original topic, and may reach another handler:"
@@ -456,8 +404,9 @@ class App:
             steps += [TaskSchedule(task.settings, client).set_up for task in self._tasks]
             steps += [partial(client.admin._declare_retry_policy, *each) for each in policies.items()]
             await stack.enter_async_context(_set_up(steps))
+            host = Host(self._resources, self._middleware, workers, self._call_timed_job, self._on_exit)
             handlers = {
-                name: (self._dispatcher(group, readers[name], run, workers), group.concurrency)
+                name: (dispatcher(group, readers[name], run, host), group.concurrency)
                 for name, group in self._groups.items()
             }
             for name, group in self._groups.items():
@@ -476,9 +425,9 @@ class App:
             yield self
 
     @asynccontextmanager
-    async def _connected(self, namesrv: str | Sequence[str] | None, *, only_sends: bool = False) -> AsyncIterator[_Run]:
-        async with connect(namesrv or self.namesrv, **self._connection) as client, _open_portal() as portal:
-            self._runs.append(run := _Run(client, Portal(portal), threading.get_ident(), only_sends))
+    async def _connected(self, namesrv: str | Sequence[str] | None, *, only_sends: bool = False) -> AsyncIterator[Run]:
+        async with connect(namesrv or self.namesrv, **self._connection) as client, open_portal() as portal:
+            self._runs.append(run := Run(client, Portal(portal), threading.get_ident(), only_sends))
             if only_sends:
                 _sending.set((*_sending.get(), run))
             try:
@@ -619,78 +568,11 @@ class App:
             if self._monitor is not None:
                 self._monitor.stopping()
 
-    def _readers_of(self, group: _Group) -> dict[str, ArgumentReader]:
+    def _readers_of(self, group: Group) -> dict[str, ArgumentReader]:
         return {
             topic: ArgumentReader(handler.function, handler.task, self._resources)
             for topic, handler in group.handlers.items()
         }
-
-    def _dispatcher(
-        self, group: _Group, readers: Mapping[str, ArgumentReader], run: _Run, workers: Mapping[Definition, TaskWorker]
-    ) -> CallNext:
-        """Return the consumer group's handler, which dispatches each message to the function for its topic."""
-        supply = partial(self._resources.get, opened=run.resources)
-        has_outputs = any(handler.task or handler.to for handler in group.handlers.values())
-        under_trio = sniffio.current_async_library() == "trio"
-        is_task = any(handler.task for handler in group.handlers.values())
-        is_async = {topic: inspect.iscoroutinefunction(handler.function) for topic, handler in group.handlers.items()}
-        has_threads = not all(is_async.values())
-        limit_s = group.options["process_s"] if is_task else None
-        in_thread: _InThread = partial(call_in_thread, threads=anyio.CapacityLimiter(group.concurrency))
-        if limit_s:
-            in_thread = self._call_timed_job
-
-        async def call_handler(message: Received) -> object:
-            topic = _declared_topic(group, message)
-            function = group.handlers[topic].function
-            arguments, named = readers[topic].read(message, supply)
-            if not is_async[topic]:
-                call = partial(_call_plain, partial(function, *arguments, **named), in_thread)
-                return await call_checked(partial(_let_finish, call), message)
-            result = await cast("Awaitable[object]", function(*arguments, **named))
-            return await result if inspect.iscoroutine(result) else result
-
-        chain: CallNext = call_handler
-        for middleware in reversed(self._middleware):
-            chain = partial(_call_middleware, middleware, chain)
-        if is_task and not has_threads:
-            chain = partial(_call_apart, chain, min(limit_s or inf, CLOSE_GRACE_S))
-
-        async def handle(message: Received) -> None:
-            try:
-                result = await noting(partial(chain, message), NOT_AWAITED)
-            except SystemExit as exiting:
-                if self._on_exit is None:
-                    raise
-                self._on_exit(exiting)  # if it left this task, asyncio would stop without ending its threads
-                raise RuntimeError("the handler called sys.exit()") from exiting
-            except Exception as error:
-                if under_trio and needs_asyncio(error):
-                    raise RuntimeError(
-                        "the handler uses asyncio, but the application runs on Trio:"
-                        ' start it with `trimq run`, or call app.run(backend="asyncio")'
-                    ) from error
-                if message.wants_reply:
-                    await refuse_late_retry(run.client.instance, message, error, group.retry)
-                raise
-            if not has_outputs:
-                return
-            handler = group.handlers[_declared_topic(group, message)]
-            if handler.task is not None:
-                await workers[handler.task].store_result(message, result)
-            elif result is not None and handler.to is not None:
-                await self.mq.send(handler.to, result)
-
-        async def handle_in_scope(message: Received) -> None:
-            with anyio.CancelScope() as scope:  # no generator's context manager: that would alter a frozen exception
-                _message_scope.set(scope)
-                await handle(message)
-            if scope.cancelled_caught:
-                raise TimeoutError
-
-        if not has_threads:
-            return handle
-        return partial(_call_apart, handle_in_scope, None) if is_task else handle_in_scope
 
     async def _call_timed_job(self, job: Callable[[], object]) -> object:
         """Call a plain task. Once its message has been given up, its thread no longer counts for the concurrency."""
@@ -712,22 +594,6 @@ class App:
         raise TimeoutError("its thread is still running")
 
 
-async def _let_finish(call: Callable[[], Awaitable[object]]) -> object:
-    """If a thread ends after its cancellation, its work is done. So its middleware and its result get some time."""
-    scope = _message_scope.get() or anyio.CancelScope()
-    scope.shield = False  # but not for calling the handler again
-    was_cancelled = anyio.current_effective_deadline() == -inf
-    try:
-        return await call()
-    finally:
-        if not was_cancelled and anyio.current_effective_deadline() == -inf:
-            scope.shield = True
-            if anyio.current_effective_deadline() == -inf:  # a middleware has cancelled it
-                scope.shield = False
-            else:
-                scope.deadline = anyio.current_time() + CLOSE_GRACE_S
-
-
 async def _leave_together(consumers: Sequence[PopConsumer | PushConsumer]) -> None:
     """If the brokers do not respond, each pop consumer waits for seconds. Those must not add up."""
     with anyio.CancelScope(shield=True):  # each has its own time limits
@@ -737,118 +603,12 @@ async def _leave_together(consumers: Sequence[PopConsumer | PushConsumer]) -> No
                     tasks.start_soon(consumer._leave)
 
 
-@asynccontextmanager
-async def _open_portal() -> AsyncIterator[anyio.from_thread.BlockingPortal]:
-    """Run a portal in a separate task, because its block would wrap the application's errors in an exception group."""
-
-    async def serve(task_status: anyio.abc.TaskStatus[anyio.from_thread.BlockingPortal]) -> None:
-        async with anyio.from_thread.BlockingPortal() as portal:
-            task_status.started(portal)
-            await portal.sleep_until_stopped()
-
-    async with open_background() as tasks:
-        yield await tasks.start(serve)
-
-
-async def _call_middleware(middleware: Middleware, call_next: CallNext, message: Received) -> object:
-    calls: Calls = []
-    result = await middleware(message, recording(call_next, calls))
-    await require_awaited(calls, "a middleware did not await call_next: write `return await call_next(message)`")
-    return result
-
-
-async def _call_apart(call: CallNext, cleanup_s: float | None, message: Received) -> object:
-    return await run_apart(partial(call, message), cleanup_s)
-
-
-async def _call_plain(handler: Callable[[], object], in_thread: _InThread) -> object:
-    def call() -> object:
-        _thread_calls.set(calls)  # in the thread's copy of the context
-        return handler()
-
-    calls: Calls = []
-    result = await in_thread(call)
-    if inspect.isawaitable(result):
-        result = await result
-    await require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
-    return result
-
-
-class _FromOtherThread:
-    """A proxy for the client or its `admin` outside the application's thread. Its coroutines run in that thread."""
-
-    def __init__(self, target: object, run: _Run, calls: Calls | None) -> None:
-        self._target = target
-        self._run = run
-        self._calls = calls
-
-    @property  # type: ignore[misc]  # read-only, and only for `isinstance`
-    def __class__(self) -> type:
-        return type(self._target)
-
-    def __getattr__(self, name: str) -> object:
-        found = getattr(self._target, name)
-        if name == "admin":
-            return _FromOtherThread(found, self._run, self._calls)
-        if not inspect.iscoroutinefunction(found):
-            return found
-        forwarded = partial(self._forward, found)
-        return forwarded if self._calls is None else recording(forwarded, self._calls)
-
-    async def _forward(
-        self, method: Callable[..., Awaitable[object]], /, *arguments: object, **named: object
-    ) -> object:
-        return await _in_loop_of(self._run, partial(method, *arguments, **named))
-
-
-async def _in_loop_of(run: _Run, work: Callable[[], Awaitable[T]]) -> T:
-    """Await a call in the application's event loop, from that or any other."""
-    if run.thread == threading.get_ident() and run.portal.has_thread:
-        return await work()
-    deadline = anyio.current_effective_deadline()
-    timeout = None if deadline == inf else deadline_for(inf) - anyio.current_time()
-    return await anyio.to_thread.run_sync(run.portal.call, work, timeout, abandon_on_cancel=True)
-
-
-class _InHandler:
-    """A proxy for the client in a handler, which then fails if it does not await a send."""
-
-    __slots__ = ("__weakref__", "_client")
-
-    _client: Client
-
-    def __init__(self, client: Client) -> None:
-        object.__setattr__(self, "_client", client)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        setattr(self._client, name, value)
-
-    def __delattr__(self, name: str) -> None:
-        delattr(self._client, name)
-
-    def __eq__(self, other: object) -> bool:
-        return self._client is (other._client if type(other) is _InHandler else other)
-
-    def __hash__(self) -> int:
-        return hash(self._client)
-
-    @property  # type: ignore[misc]  # read-only, and only for `isinstance`
-    def __class__(self) -> type:
-        return type(self._client)
-
-    def __getattr__(self, name: str) -> object:
-        found = getattr(self._client, name)
-        if name in ("send", "request", "repeat"):
-            return lambda *arguments, **named: noted(found(*arguments, **named))
-        return found
-
-
 def _check_options(decorator: str, given: Mapping[str, object], known: type) -> None:
     if unknown := sorted(given.keys() - known.__annotations__.keys()):
         raise TypeError(f"@app.{decorator} has no option {unknown[0]!r}; see help(App.{decorator})")
 
 
-def _check_group(topic: str, name: str, group: _Group) -> None:
+def _check_group(topic: str, name: str, group: Group) -> None:
     """Validate the options of a consumer now, to fail at the declaration."""
     kind = PopOptions if group.pop else PushOptions
     if misplaced := sorted(group.options.keys() - inspect.signature(kind).parameters.keys()):
@@ -857,29 +617,6 @@ def _check_group(topic: str, name: str, group: _Group) -> None:
     check_concurrency(group.concurrency)
     if not isinstance(cast(object, group.retry), RetryPolicy | None):
         raise BadRequest(f"retry={group.retry!r}", advice="pass trimq.RetryPolicy(max_attempts=..., delays=[...])")
-
-
-def _declared_topic(group: _Group, message: Received) -> str:
-    """Return the topic name or pattern with which the message's handler was registered."""
-    if DLQ_REASON in message.all_properties or message.queue.topic.startswith(DLQ_PREFIX):
-        # A pushed dead letter and its retries have the name of the original topic.
-        sources = [topic for topic in group.handlers if topic.startswith(DLQ_PREFIX)]
-        for source in (message.queue.topic, message.topic):
-            if source in sources:
-                return source
-        if len(sources) > 1:
-            raise LookupError("cannot tell which dead-letter topic a retry is from: give each its own consumer group")
-        if sources:
-            return sources[0]
-    if message.topic in group.handlers:
-        return message.topic
-    for pattern in group.handlers:
-        if fnmatchcase(message.topic, pattern):
-            return pattern
-    if len(group.handlers) == 1 and (only := next(iter(group.handlers))).startswith(DLQ_PREFIX):
-        return only  # its own dead letter was redriven
-    # A retry left by an earlier version of the application.
-    raise LookupError(f"the consumer group has no handler for topic {message.topic!r}")
 
 
 @asynccontextmanager

@@ -408,7 +408,7 @@ def test_a_thread_that_outlasts_the_shutdown_timeout_finishes_its_middleware_and
 
 
 def test_a_middleware_that_times_out_a_thread_gets_no_deadline(mq: BrokerThread, monkeypatch) -> None:
-    monkeypatch.setattr("trimq.app.CLOSE_GRACE_S", 0)
+    monkeypatch.setattr("trimq.tasks.dispatch.CLOSE_GRACE_S", 0)
     app, done = App(mq.namesrv), threading.Event()
 
     @app.middleware
