@@ -279,7 +279,9 @@ class TimerService(DeliveryLoop):
         self._ahead.clear()
         self._reads.clear()
         self._roll_ms = 0
-        self._active = set(range(TIMER_QUEUES))
+        self._active = {
+            queue for queue in range(TIMER_QUEUES) if self._store.queues.next_offset(key_of(topic.tid, queue))
+        }
 
     def _now(self) -> Now:
         shift_ms = self._admission.clock_shift_ms()

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 import trio
 
-from broker.hooks import Component, background_task, leader_task, on_role_change, on_term_begin, on_term_end
+from broker.hooks import Component, Hook, background_task, leader_task, on_role_change, on_term_begin, on_term_end
 from broker.log.requests import Refused
 from broker.replication.base import GroupFailed, NotLeading, Overloaded, Replicator, RoleEvent
 from broker.server.metrics import Counters
@@ -35,15 +36,19 @@ class LeaderTasks(Component):
         self._replicator = replicator
         self._counters = counters
         self._components = components
+        self._hooks: dict[Hook, list[Any]] = {}  # Any: see each hook
+        """Looked up before the first event, so that a failover does not wait for it."""
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow role events until cancelled."""
+        for hook in on_role_change, on_term_begin, leader_task, on_term_end:
+            self._hooks[hook] = hook.methods(self._components)
         task_status.started()
         events = self._replicator.subscribe()
         event = await anext(events)
         while True:
-            for observe in on_role_change.methods(self._components):
+            for observe in self._hooks[on_role_change]:
                 observe(event)
             if not event.ready:
                 event = await anext(events)
@@ -52,18 +57,18 @@ class LeaderTasks(Component):
 
     async def _lead(self, event: RoleEvent, following: Callable[[], Awaitable[RoleEvent]]) -> RoleEvent:
         """Run the tasks for one term as ready leader, and return the event that ended it."""
-        for begin in on_term_begin.methods(self._components):
+        for begin in self._hooks[on_term_begin]:
             begin()
         newer = event
         try:
             async with trio.open_nursery() as nursery:
-                for task in leader_task.methods(self._components):
+                for task in self._hooks[leader_task]:
                     nursery.start_soon(self._keep, task)
                 while newer.ready and newer.term == event.term:
                     newer = await following()
                 nursery.cancel_scope.cancel()
         finally:
-            for end in on_term_end.methods(self._components):
+            for end in self._hooks[on_term_end]:
                 end()
         return newer
 

@@ -13,6 +13,7 @@ from collections import Counter
 from functools import partial
 
 import pytest
+import trio
 from trio.testing import MockClock
 
 from broker.accounts import Account, Policy, Secret
@@ -35,6 +36,7 @@ from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.message.batch import BatchElement
 from trimq.message.properties import get
 from trimq.message.record import iter_records, pack_record, unpack_record
+from trimq.sim import simulate
 from trimq.tasks.apart import run_apart
 from trimq.tasks.arguments import Arguments
 from trimq.tasks.resources import Resources
@@ -256,3 +258,15 @@ async def test_a_message_alone_on_all_three_nodes(autojump_clock: MockClock, mon
     for name, bound in {"send_all": 6.6, "receive_some": 6.6, "write": 3.5}.items():
         assert 0 < requested.pop(name) / ALONE < bound, name
     assert sum(requested.values()) / ALONE < 0.5, requested
+
+
+@simulate(seeds=1)
+async def test_a_failover(sim) -> None:
+    """Counts the calls in the client and both survivors, from the leader's death until a send is acknowledged."""
+    async with sim.client() as mq:
+        await mq.send("t", b"before")
+        await trio.sleep(5)
+        await sim.leader("broker-a").kill()
+        with counted_calls() as found:
+            await mq.send("t", b"after")
+    assert found["calls"] < 29_000
