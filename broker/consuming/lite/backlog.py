@@ -195,14 +195,13 @@ class LiteBacklog:
     def in_flight(self) -> int:
         return sum(len(scan.in_flight) for scan in self._scans.values())
 
-    @property
-    def runs_low(self) -> bool:
-        """Whether a queue has messages to scan, and fewer than `RESERVE` that wait for a pop."""
-        return any(
-            self._cursors.at(self.gid, key).ready < RESERVE
-            for key, scan in self._scans.items()
-            if (queue := self._queues.find(key)) is not None and scan.position < queue.bounds()[1]
-        )
+    def behind(self) -> list[Queue]:
+        """Return the queues that need more than one further scan."""
+        return [queue for queue in self.queues() if not self.has_scanned(queue, queue.bounds()[1] - SCAN_COUNT)]
+
+    def has_reserve(self) -> bool:
+        """Return whether each of those has `RESERVE` scanned messages that are not in flight."""
+        return all(self._cursors.at(self.gid, queue.key).ready >= RESERVE for queue in self.behind())
 
     def _lease(self, key: int, offset: int) -> Lease | None:
         """Return a message's lease, or None if it is finished or `sweep` will finish it."""

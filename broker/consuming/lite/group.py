@@ -22,7 +22,6 @@ from broker.consuming.cursor import Cursors
 from broker.consuming.lite.backlog import (
     OPS_MAX,
     READ_ERRORS,
-    SCAN_COUNT,
     WAITING_MAX,
     LiteBacklog,
     NamedMessage,
@@ -100,9 +99,9 @@ class _ScanDemand:
     paused_until: float = 0.0
     """Until then, the scan of a backlog continues only if pops are running out of messages."""
 
-    def request(self, wait: PopWait, is_served: bool) -> bool:
-        is_paused = is_served and trio.current_time() < self.paused_until
-        if self.is_outdated and self.wanted_by is None and not is_paused:
+    def request(self, wait: PopWait, backlog: LiteBacklog, is_served: bool) -> bool:
+        may_pause = is_served and trio.current_time() < self.paused_until
+        if self.is_outdated and self.wanted_by is None and not (may_pause and backlog.has_reserve()):
             self.wanted_by = wait
             self.wake.set()
         return self.wanted_by is not None
@@ -251,7 +250,7 @@ class LiteGroup:
             self._term.up_to_date.add(topic, self)
         if await backlog.scan(self._charge_pop):
             self._demand.is_outdated = True
-            if not all(backlog.has_scanned(queue, queue.bounds()[1] - SCAN_COUNT) for queue in backlog.queues()):
+            if backlog.behind():
                 self._demand.paused_until = trio.current_time() + AHEAD_S
         if backlog.failure is not None:
             self._warn_of(backlog.failure)

@@ -84,11 +84,11 @@ class LiteSelector:
         cursors: Cursors,
         backlog: LiteBacklog,
         members: LiteMembers,
-        request_scan: Callable[[PopWait, bool], bool],
+        request_scan: Callable[[PopWait, LiteBacklog, bool], bool],
     ) -> None:
         """`request_scan` has new messages sorted into subqueues, and returns whether there may be any.
 
-        It is told whether this pop and the next few have something to deliver without that.
+        It is told whether the pop has something to deliver without that.
         """
         self._config = config
         self._clock = clock
@@ -103,7 +103,7 @@ class LiteSelector:
     def gather(self, wait: PopWait) -> Gathered:
         """Select the messages that are available now, without leasing them. Raises `Refused`."""
         ready, reading = self._ready(wait), wait.subscription.reading
-        is_scanning = self._request_scan(wait, bool(ready) and not self._backlog.runs_low)
+        is_scanning = self._request_scan(wait, self._backlog, bool(ready))
         self._report_evictions(wait)
         subqueues = list(islice((subqueue for subqueue in ready if subqueue not in reading), wait.count))
         response, runs = _Response(wait, self._config.hot_bytes), self._runs(subqueues)
