@@ -85,14 +85,17 @@ class Sends(_Frames):
         return (self._after + self._before).join(opaques)
 
     def settled(self, data: bytes) -> tuple[int, int]:
-        """Count the responses with one search, as for NATS. They have no body that could look like a header."""
+        """Count the responses per buffer, as for NATS. They have no body that could look like a header."""
         buffer = self._rest + data
-        end = max(0, buffer.rfind(_CODE) - _WORDS.size)
-        if len(buffer) - end >= 4 and end + 4 + _WORD.unpack_from(buffer, end)[0] <= len(buffer):
-            end += 4 + _WORD.unpack_from(buffer, end)[0]
+        if (header := buffer.rfind(_CODE)) < 0:
+            self._rest = buffer
+            return 0, 0
+        last = header - _WORDS.size
+        last_end = last + 4 + _WORD.unpack_from(buffer, last)[0]
+        end = last_end if last_end <= len(buffer) else last
         self._rest, count = buffer[end:], buffer.count(_OK, 0, end)
-        if count != buffer.count(_CODE, 0, end) or (end and not count):
-            error = next((each for each in buffer[:end].split(_CODE)[1:] if not each.startswith(b"0,")), buffer)
+        if count != buffer.count(_CODE, 0, end):
+            error = next(each for each in buffer.split(_CODE)[1:] if not each.startswith(b"0,"))
             raise Refused(error[:400].decode(errors="replace"))
         return count, count * self._batch
 
