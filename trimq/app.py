@@ -49,9 +49,6 @@ from typing import (
 )
 
 import anyio
-import anyio.abc
-import anyio.from_thread
-import anyio.to_thread
 import sniffio
 
 from trimq.blocking.portal import Portal

@@ -455,3 +455,18 @@ def test_a_handler_of_a_dead_letter_topic_also_gets_its_retries(mq: BrokerThread
 
     anyio.run(main)
     assert counted == ["job"]
+
+
+@pytest.mark.trio
+async def test_a_result_goes_to_the_cluster_that_its_message_came_from() -> None:
+    app = App()
+
+    @app.on("orders", group="billing", to="bills", start=trimq.Start.FIRST)
+    async def bill(order: str) -> str:
+        return f"bill for {order}"
+
+    with BrokerThread() as first, BrokerThread() as second:
+        async with app.open(first.namesrv), app.open(second.namesrv), trimq.connect(first.namesrv) as mq:
+            await mq.send("orders", "tea")
+            async with mq.pop("bills", group="reader", start=trimq.Start.FIRST) as bills:
+                assert [each.text for each in await bills.receive(wait=20)] == ["bill for tea"]

@@ -9,16 +9,9 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
 from math import inf
-from typing import (
-    Any,
-    TypeAlias,
-    cast,
-)
+from typing import Any, TypeAlias, cast
 
 import anyio
-import anyio.abc
-import anyio.from_thread
-import anyio.to_thread
 import sniffio
 
 from trimq.client.callbacks import call_in_thread

@@ -5,17 +5,12 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import (
-    asynccontextmanager,
-)
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from math import inf
-from typing import (
-    TypeVar,
-    cast,
-)
+from typing import TypeVar, cast
 
 import anyio
 import anyio.abc
