@@ -14,7 +14,8 @@ import pytest
 
 import trimq
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "client.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = "".join((DOCS / f"{name}.md").read_text(encoding="utf-8") for name in ("client", "sending", "consuming"))
 IN_WORDS = {"limits", "allocation", "filter", "client_id", "namesrv", "start"}
 """Options whose defaults are objects, or are computed on demand."""
 
@@ -47,6 +48,12 @@ def test_message_fields_are_listed() -> None:
     for field in fields(trimq.Message):
         if not field.name.startswith("_") and field.name not in ("topic", "body"):
             assert re.search(rf"^\| .*`{field.name}`.* \|", PAGE, re.MULTILINE), field.name
+
+
+def test_the_attributes_of_a_received_message_are_listed() -> None:
+    properties = [name for name, member in vars(trimq.Received).items() if isinstance(member, property)]
+    for name in {*properties, *(field.name for field in fields(trimq.Received))} - set(dir(trimq.Message)):
+        assert name.startswith("_") or re.search(rf"^\| [^|]*`{name}`[^|]* \|", PAGE, re.MULTILINE), name
 
 
 def test_every_error_is_listed() -> None:

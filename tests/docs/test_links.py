@@ -55,11 +55,15 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
     todo = [PAGES[0]]
     while todo:
         for _, target, _ in links(todo.pop()):
-            pages = sorted(target.glob("*.md")) if target.is_dir() else [target]
-            new = [page for page in pages if page.suffix == ".md" and page.exists() and page not in reached]
-            reached.update(new)
-            todo += new
+            if target.suffix == ".md" and target.exists() and target not in reached:
+                reached.add(target)
+                todo.append(target)
     assert not [str(page.relative_to(ROOT)) for page in PAGES if page not in reached]
+
+
+def test_the_site_lists_every_page() -> None:
+    listed = re.findall(r"[\w./-]+\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"))
+    assert not [page.name for page in (ROOT / "docs").glob("*.md") if page.name not in listed]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

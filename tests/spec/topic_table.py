@@ -33,7 +33,7 @@ KINDS = {
     "plain": "`mq.admin.create_topic(name)`, or the first send",
     "logical": "`trimq topic spread`: its [queues move](logical-queues.md) between replica groups",
     "compacted": "`create_topic(name, compacted=True)`: it keeps the [newest message of each key](compaction.md)",
-    "priority": "`create_topic(name, priority=True)`: each queue holds one [priority](client.md#priority)",
+    "priority": "`create_topic(name, priority=True)`: each queue holds one [priority](consuming.md#priority)",
     "limited": "`trimq topic retention` on a plain topic: old messages are deleted, even if unconsumed",
     "lite": "`create_topic(name, lite=True)`: it is the parent of [lite topics](lite-topics.md)",
 }

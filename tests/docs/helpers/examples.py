@@ -7,6 +7,8 @@ PAGES = [
     "README.zh.md",
     "docs/getting-started.md",
     "docs/client.md",
+    "docs/sending.md",
+    "docs/consuming.md",
     "docs/idempotency.md",
     "docs/admin.md",
     "docs/compaction.md",
