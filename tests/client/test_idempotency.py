@@ -252,7 +252,7 @@ def test_a_keyed_row_is_stored_once_although_its_relay_returns_after_the_window(
             for key in SOME:
                 outbox.put(db, Message.of("t", key, idempotency_key=key, at=at))
         with monkeypatch.context() as patch:
-            patch.setattr(outbox.batches, "end_keyed", lambda db, ended: None)  # it stops before it has deleted the row
+            patch.setattr(outbox.batches, "end_rows", lambda db, ended: None)  # it stops before it has deleted the row
             async with outbox.open_relay(mq, tmp_path / "db") as relay:
                 assert await cluster.sim.until(lambda: relay.sent >= len(SOME), 30)
         with closing(sqlite3.connect(tmp_path / "db")) as db, db:

@@ -16,11 +16,11 @@ from msgspec import structs
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import Outgoing, atomic_body
 from trimq.client.model import Message, Queue, Receipt, SendStatus, from_ms
-from trimq.client.partitioner import Partitioner, Partitioners
+from trimq.client.partitioner import Partitioner, Partitioners, queue_key
 from trimq.client.routes import Route
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, Denied, NotStored, SendUnknown, TrimqError, group_is_down
-from trimq.message.keys import pick_by_key
+from trimq.message.keys import COMPACTED_FLAG, pick_by_key
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.once import KEY_MAX, Placement, StoredOnce
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
@@ -95,7 +95,8 @@ class OnceSender:
     @asynccontextmanager
     async def _in_order(self, message: Message) -> AsyncIterator[None]:
         """Let the concurrent sends of one order key go one at a time, in call order."""
-        if (key := message.lite_topic or message.order_key) is None:
+        known = self._partitioners.known.get(message.topic)  # a topic that is not known yet may be compacted
+        if (key := queue_key(message, COMPACTED_FLAG if known is None else known.sys_flag)) is None:
             yield
             return
         async with self._turns.setdefault((message.topic, key), anyio.Lock(fast_acquire=True)):
@@ -159,6 +160,7 @@ class OnceSender:
         if given is not None:
             return placement.owners[given.id % len(placement.owners)] if placement.owners else given.group, given
         if not (queues := placement.queues()):
+            self._corrected.pop(message.topic, None)  # only a request can show that the topic is writable again
             raise Denied(f"topic {message.topic!r} has no writable queue", reason=Reason.READ_ONLY)
         group, number = pick_by_key(queues, partitioner.key_of(message) or message.idempotency_key or "")
         return group, Queue(message.topic, LOGICAL_GROUP if placement.owners else group, number)

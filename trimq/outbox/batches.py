@@ -6,14 +6,10 @@ import hashlib
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from trimq.client.model import Message, Queue
 from trimq.message.names import LOGICAL_GROUP
-
-if TYPE_CHECKING:
-    pass
-
 from trimq.outbox.database import Connection, run
 from trimq.outbox.tables import decode_message
 
@@ -22,7 +18,7 @@ __all__ = [
     "Row",
     "assign",
     "begin_keyed",
-    "end_keyed",
+    "end_rows",
     "open_rows",
     "recover",
     "refused",
@@ -132,19 +128,25 @@ def unsettled(db: Connection) -> list[Batch]:
     return found
 
 
-def assign(db: Connection, queue: Queue, rows: Sequence[Row], new_pid: str) -> Batch | None:
-    """Record the next batch. Return None if another relay got there first, or a restore has replaced the rows."""
+def _are_next(db: Connection, rows: Sequence[Row]) -> bool:
+    """Return whether these rows of one topic are still free, and would overtake none that another relay has taken."""
     marks = ",".join("?" * len(rows))
-    numbers = [row.number for row in rows]
     free = run(
         db,
-        f"SELECT fields FROM trimq_outbox WHERE number IN ({marks})"  # noqa: S608
+        f"SELECT fields FROM trimq_outbox WHERE (number IN ({marks}) OR (number < ? AND topic = ?))"  # noqa: S608
         " AND batch IS NULL AND error IS NULL ORDER BY number",
-        *numbers,
+        *(row.number for row in rows),
+        *(rows[0].number, rows[0].message.topic),
     ).fetchall()
     (open_batches,) = run(db, "SELECT count(*) FROM trimq_outbox_batch").fetchone()
-    if open_batches or [json.loads(fields)["id"] for (fields,) in free] != [row.message.id for row in rows]:
+    return not open_batches and [json.loads(fields)["id"] for (fields,) in free] == [row.message.id for row in rows]
+
+
+def assign(db: Connection, queue: Queue, rows: Sequence[Row], new_pid: str) -> Batch | None:
+    """Record the next batch. Return None if another relay got there first, or a restore has replaced the rows."""
+    if not _are_next(db, rows):
         return None
+    marks, numbers = ",".join("?" * len(rows)), [row.number for row in rows]
     state, name = _state(db), f"next:{stream_of(queue)}"
     if "pid" not in state or int(state.get(name, 0)) > SEQUENCE_MAX:
         run(db, "DELETE FROM trimq_outbox_state WHERE name LIKE ?", "next:%")
@@ -174,12 +176,16 @@ def settle(db: Connection, batch: Batch) -> None:
         run(db, "DELETE FROM trimq_outbox WHERE batch = ?", batch.number)
 
 
-def begin_keyed(db: Connection, rows: Sequence[Row]) -> None:
+def begin_keyed(db: Connection, rows: Sequence[Row]) -> bool:
+    """Record that these rows may have been sent. Return False instead where `assign` returns None."""
+    if not _are_next(db, rows):
+        return False
     marks = ",".join("?" * len(rows))
     run(db, f"UPDATE trimq_outbox SET alone = 1 WHERE number IN ({marks})", *(row.number for row in rows))  # noqa: S608
+    return True
 
 
-def end_keyed(db: Connection, ended: Sequence[tuple[Row, str | None]]) -> None:
+def end_rows(db: Connection, ended: Sequence[tuple[Row, str | None]]) -> None:
     """Delete the rows that were stored, and record the errors of the others. A restore may have replaced them."""
     for row, error in ended:
         stored = run(db, "SELECT fields FROM trimq_outbox WHERE number = ?", row.number).fetchone()

@@ -20,15 +20,16 @@ from trimq.client.model import Message, Queue, Receipt
 from trimq.client.partitioner import queue_key
 from trimq.client.routes import Route, pick_by_key
 from trimq.client.timing import open_background
-from trimq.errors import BadRequest, Denied, NoRoute, TrimqError, group_is_down, keys_are_unplaced
+from trimq.errors import BadName, BadRequest, Denied, NoRoute, TrimqError, group_is_down, keys_are_unplaced
 from trimq.logs import library_log
-from trimq.message.names import LOGICAL_GROUP
+from trimq.message.names import LOGICAL_GROUP, check_topic
 from trimq.outbox import batches
 from trimq.outbox.batches import Batch, Row, stream_of
 from trimq.outbox.database import Postgres, Sqlite, database_at
 from trimq.outbox.tables import COMPRESS_OVER, create_for_relay, pending
 from trimq.wire.codes import STORED_CODES, RequestCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.reasons import Reason, reason_of
 
 if TYPE_CHECKING:
     from trimq.client.client import Client
@@ -57,6 +58,8 @@ _REFUSED: Final = frozenset(
         ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
     }
 )
+_TEMPORARY: Final = frozenset({Reason.READ_ONLY, Reason.NO_SUCH_QUEUE})
+"""The refusals that a fresh route would have foreseen. Their rows wait, like those for a missing topic."""
 
 
 class Observer(Protocol):
@@ -74,6 +77,7 @@ class Relay:
     def __init__(self, client: Client, place: Sqlite | Postgres, observer: Observer | None = None) -> None:
         self._instance: Instance = client.instance
         self._producer = client._sender
+        self._partitioners = client._sender._partitioners
         self._place = place
         self._observer = observer
         self._confirmed: dict[str, tuple[str, int]] = {}
@@ -166,7 +170,8 @@ class Relay:
     async def _next(self) -> Batch | None:
         """Choose the rows, queue and sequence of the next batch, and commit that choice."""
         while (routed := await self._routed_rows()) is not None and routed[1][0].message.idempotency_key is not None:
-            await self._send_keyed(routed[1])
+            if not await self._send_rows(*routed):
+                return None
         if routed is None:
             return None
         route, rows = routed
@@ -194,26 +199,28 @@ class Relay:
             chosen.append(row)
         return await self._with_db(batches.assign, queue, chosen, self._new_pid())
 
-    async def _send_keyed(self, rows: Sequence[Row]) -> None:
+    async def _send_rows(self, route: Route, rows: Sequence[Row]) -> bool:
         """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them.
 
         A key is forgotten after its window, so a row that may have been sent before is first looked up by its id.
+        Return False if another relay got there first.
         """
         head, *others = rows
 
         def may_follow(row: Row) -> bool:
             message = row.message
-            is_ordered = message.order_key is not None or message.lite_topic is not None
+            is_ordered = queue_key(message, route.sys_flag) is not None
             return message.idempotency_key is not None and message.topic == head.message.topic and not is_ordered
 
         async def send(row: Row) -> None:
             try:
                 if (receipt := self._repeats.get(row.message.id)) is None:
                     (receipt,) = await self._producer._send_once([row.message], None, again=row.alone)
-            except (BadRequest, Denied) as error:
-                ended.append((row, str(error)))
             except TrimqError as error:
-                failures.append(error)
+                if isinstance(error, BadRequest | Denied) and error.reason not in _TEMPORARY:
+                    ended.append((row, str(error)))
+                else:
+                    failures.append(error)
             else:
                 if (failure := await self._report_keyed(row.message, receipt)) is not None:
                     failures.append(failure)
@@ -223,16 +230,22 @@ class Relay:
                 self.duplicates += receipt.duplicate
 
         chosen = [head, *takewhile(may_follow, others)]
-        await self._with_db(batches.begin_keyed, chosen)
+        if not await self._with_db(batches.begin_keyed, chosen):
+            return False
         started = anyio.current_time()
         ended, failures = list[tuple[Row, str | None]](), list[TrimqError]()
         async with anyio.create_task_group() as tasks:
             for row in chosen:
                 tasks.start_soon(send, row)
-        await self._with_db(batches.end_keyed, ended)
+        await self._with_db(batches.end_rows, ended)
         if failures:  # the other topics get as much time as this attempt may have taken
-            self._unroutable[head.message.topic] = failures[0]
-            self._reroute_at = anyio.current_time() + max(RETRY_S, anyio.current_time() - started)
+            self._postpone(head.message.topic, failures[0], anyio.current_time() - started)
+        return True
+
+    def _postpone(self, topic: str, error: TrimqError, at_least_s: float = 0.0) -> None:
+        """Skip a topic's rows for a while."""
+        self._unroutable[topic] = error
+        self._reroute_at = anyio.current_time() + max(RETRY_S, at_least_s)
 
     async def _report_keyed(self, message: Message, receipt: Receipt) -> TrimqError | None:
         """Tell the observer. Return its error, after which the row must stay."""
@@ -261,29 +274,34 @@ class Relay:
                 if topic in self._unroutable:
                     continue
                 try:
+                    check_topic(topic)
                     route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-                    if route.missing:
+                    if route.missing or not route.write_queues:
                         route = await self._instance.routes.refresh(topic) or route
-                    self._check_routable(route, row)
+                    await self._check_routable(route, row)
                     return route, rows[at:]
+                except BadName as error:  # earlier releases let `put` store such a row
+                    await self._with_db(batches.end_rows, [(row, str(error))])
                 except NoRoute as error:
-                    self._unroutable[topic] = error
-                    self._reroute_at = anyio.current_time() + RETRY_S
+                    self._postpone(topic, error)
         if self._unroutable:
             raise next(iter(self._unroutable.values())).with_traceback(None)
         return None
 
-    def _check_routable(self, route: Route, row: Row) -> None:
+    async def _check_routable(self, route: Route, row: Row) -> None:
         if not route.write_queues:
             raise NoRoute(f"topic {route.topic!r} has no writable queue", advice="check the topic's permission")
         if route.unknown and queue_key(row.message, route.sys_flag):
             raise keys_are_unplaced(route.topic, *route.unknown)
-        if route.missing and (queue := self._target(route, row)) in route.missing:
+        partitioner = await self._partitioners.find(route.topic)
+        queue = self._target(route, row)
+        if queue in route.missing or not (queue in route.write_queues or queue in partitioner.sorted):
             raise group_is_down(queue.group)
 
     def _target(self, route: Route, row: Row) -> Queue:
-        if key := queue_key(row.message, route.sys_flag):
-            return pick_by_key(route.key_queues, key)
+        if key := queue_key(row.message, route.sys_flag):  # as for the rows that the producer sends
+            partitioner = self._partitioners.known.get(route.topic)
+            return pick_by_key(route.key_queues if partitioner is None else partitioner.for_keys(), key)
         queues = route.write_queues
         if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
@@ -333,9 +351,13 @@ class Relay:
             self._refused_by.pop(batch.rows[0].number, None)
         elif response.code in _REFUSED:
             # The batch was definitely not stored, so its sequences can be reused.
-            here = response.code in (ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST)
-            final = len(batch.rows) == 1 and not (here and await self._another_may_take(batch.rows[0], batch.queue))
-            await self._with_db(batches.refused, batch, str(refusal(response, group)) if final else None)
+            error = refusal(response, group)
+            is_temporary = response.code == ResponseCode.TOPIC_NOT_EXIST or reason_of(response) in _TEMPORARY
+            here = is_temporary or response.code == ResponseCode.NO_PERMISSION
+            is_last = len(batch.rows) == 1 and not (here and await self._another_may_take(batch.rows[0], batch.queue))
+            if is_last and is_temporary:
+                self._postpone(batch.queue.topic, error)
+            await self._with_db(batches.refused, batch, str(error) if is_last and not is_temporary else None)
         else:
             raise refusal(response, group)
 

@@ -14,6 +14,7 @@ from trimq.client.model import Message, from_ms, to_ms
 from trimq.client.once import check_key
 from trimq.client.telemetry import carried
 from trimq.errors import BadRequest
+from trimq.message.names import check_topic
 from trimq.message.properties import EXPIRES
 from trimq.remoting.system import SystemClock
 
@@ -113,6 +114,7 @@ async def put_async(db: Any, message: Message) -> str:  # Any: the drivers are o
 def _encode_fields(message: Message) -> str:
     """Validate a message and return all but its topic and body as JSON."""
     prepare(message, COMPRESS_OVER, once=True)  # validate now, while the caller can still handle the error
+    check_topic(message.topic)
     if message.idempotency_key is not None:
         check_key(message.idempotency_key)
     at = None if message.at is None else to_ms(message.at)

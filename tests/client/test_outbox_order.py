@@ -1,0 +1,118 @@
+"""The outbox keeps a key's order, whichever way each row is sent and whatever happens to its topic."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster
+from tests.spec.deployment import Setup
+from trimq import Message, outbox
+from trimq.errors import BadRequest
+from trimq.message.keys import KEYED_S
+
+
+def put(path, numbers, topic, *, every, **fields):
+    """Add a row for each number. Those that are multiples of `every` have an idempotency key."""
+    with closing(sqlite3.connect(path)) as db:
+        outbox.create(db)
+        with db:
+            for number in numbers:
+                key = None if number % every else f"key-{number}"
+                outbox.put(db, Message.of(topic, str(number), idempotency_key=key, **fields))
+
+
+async def by_queue(mq, topic):
+    found = {}
+    async with mq.pull() as reader:
+        async for message in reader.iterate(topic):
+            found.setdefault(message.queue, []).append(int(message.text))
+    return sorted(found.values())
+
+
+@pytest.mark.parametrize("relayed", [True, False])
+def test_the_values_of_a_compacted_key_stay_in_order(tmp_path, relayed):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("table", queues=1, compacted=True)
+        if relayed:
+            put(tmp_path / "db", range(8), "table", every=1, keys=["k"])
+            async with outbox.open_relay(mq, tmp_path / "db") as relay:
+                await relay.drain()
+        else:
+
+            async def send(number):
+                await trio.sleep(number / 1e6)
+                await mq.send("table", str(number), keys=["k"], idempotency_key=str(number))
+
+            async with trio.open_nursery() as nursery:
+                for number in range(8):
+                    nursery.start_soon(send, number)
+        assert await by_queue(mq, "table") == [[*range(8)]]
+
+    scenario()
+
+
+def test_a_row_with_an_idempotency_key_does_not_overtake_the_batch_of_another_relay(tmp_path):
+    @in_cluster(Setup(nodes=3))
+    async def scenario(cluster, mq):
+        put(path := tmp_path / "db", range(60), "t", every=3, order_key="k")
+        async with cluster.connect() as other, outbox.open_relay(other, path), outbox.open_relay(mq, path) as relay:
+            await relay.drain()
+        assert await by_queue(mq, "t") == [[*range(60)]]
+
+    scenario()
+
+
+def test_a_key_moves_once_after_queues_are_added(tmp_path):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        async with outbox.open_relay(mq, tmp_path / "db") as relay:
+            for number in range(0, 16, 2):
+                put(tmp_path / "db", [number, number + 1], "t", every=2, order_key="g")
+                await relay.drain()
+                if not number:
+                    await mq.admin.update_topic("t", queues=8)
+                await trio.sleep(KEYED_S / 4)
+        before, after = await by_queue(mq, "t")
+        assert before + after == [*range(16)]
+
+    scenario()
+
+
+@pytest.mark.parametrize("every", [1, 100])
+@pytest.mark.parametrize("change", ["read-only", "deleted"])
+def test_rows_wait_for_a_topic_that_the_relay_still_has_a_route_to(tmp_path, change, every):
+    @in_cluster(groups=1, auto_create_topic=False)
+    async def scenario(cluster, mq):
+        async with cluster.connect() as operator, outbox.open_relay(mq, path := tmp_path / "db") as relay:
+            put(path, [1], "t", every=every, order_key="k")
+            await relay.drain()
+            admin = operator.admin
+            await (admin.delete_topic("t") if change == "deleted" else admin.update_topic("t", perm=4))
+            put(path, [2, 3, 4], "t", every=every, order_key="k")
+            await trio.sleep(5)
+            await (admin.create_topic("t", queues=1) if change == "deleted" else admin.update_topic("t", perm=6))
+            await relay.drain()
+            assert await by_queue(operator, "t") == [[2, 3, 4] if change == "deleted" else [1, 2, 3, 4]]
+
+    scenario()
+
+
+@pytest.mark.parametrize("every", [1, 100])
+def test_a_row_with_an_invalid_topic_name_holds_up_no_other(tmp_path, every):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        with pytest.raises(BadRequest):
+            put(tmp_path / "db", [1], "a b", every=every)
+        put(tmp_path / "db", [1, 2], "t", every=every, order_key="k")
+        with closing(sqlite3.connect(tmp_path / "db")) as db:
+            with db:
+                db.execute("UPDATE trimq_outbox SET topic = 'a b' WHERE number = 1")  # as an earlier release stored it
+            async with outbox.open_relay(mq, tmp_path / "db") as relay:
+                with trio.fail_after(10):
+                    await relay.drain()
+            assert ([row.topic for row in outbox.failed(db)], await by_queue(mq, "t")) == (["a b"], [[2]])
+
+    scenario()
