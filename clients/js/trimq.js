@@ -39,6 +39,8 @@ const HOLD_MS = 15_000;
 const REFRESH_MS = 30_000;
 const COMMIT_MS = 5_000;
 const PULL_COUNT = 32;
+const COMPACTED = 1 << 16; // bits of a route's topicSysFlag
+const OLD_KEYS = 1 << 17;
 const BODY_MAX_BYTES = 4 * 1024 * 1024;
 
 const utf8 = new TextEncoder();
@@ -283,16 +285,16 @@ class Client {
     const bytes = toBytes(body);
     if (bytes.length > BODY_MAX_BYTES) throw new TrimqError(`the body has ${bytes.length} bytes, more than 4 MiB`);
     const id = this.#nextId();
-    const pairs = { UNIQ_KEY: id, WAIT: "true", ...properties };
+    const pairs = { WAIT: "true", ...properties, UNIQ_KEY: id }; // the properties may be those of a received message
     if (tag) pairs.TAGS = tag;
     if (keys.length) pairs.KEYS = [keys].flat().join(" ");
-    if (orderKey) pairs.__SHARDINGKEY = orderKey;
+    if (String(orderKey ?? "")) pairs.__SHARDINGKEY = orderKey;
     if (delayLevel) pairs.DELAY = String(delayLevel);
     for (const [name, value] of Object.entries(pairs)) {
       if (/[\x01\x02]/.test(name + value)) throw new TrimqError(`property ${name}: the characters U+0001 and U+0002 are reserved as separators`);
     }
     const until = Date.now() + timeout;
-    const queue = await this.#queueFor(topic, orderKey, until);
+    const queue = await this.#queueFor(topic, pairs);
     const ext = {
       a: "BROWSER_PRODUCER", b: topic, c: TEMPLATE_TOPIC, d: "4", e: String(queue.id), f: "0", g: String(Date.now()),
       h: "0", i: Object.entries(pairs).map(([k, v]) => k + NAME_END + v).join(PAIR_END), j: "0", k: "false", m: "false",
@@ -367,25 +369,29 @@ class Client {
       .filter((queues) => brokers.has(queues.brokerName))
       .map((queues) => ({
         name: queues.brokerName, addresses: brokers.get(queues.brokerName), perm: queues.perm,
-        reads: queues.readQueueNums, writes: queues.writeQueueNums,
+        reads: queues.readQueueNums, writes: queues.writeQueueNums, flags: queues.topicSysFlag ?? 0,
       }))
       .sort((a, b) => (a.name < b.name ? -1 : 1));
     this.routes.set(topic, { at: Date.now(), groups });
     return groups;
   }
 
-  async #queueFor(topic, orderKey, until) {
+  /** Choose the queue for a message with these properties. Keys are placed as by every other client. */
+  async #queueFor(topic, pairs) {
     let groups = await this.route(topic);
     if (!groups?.length) {
       groups = (await this.route(TEMPLATE_TOPIC))?.map((group) => ({ ...group, writes: Math.min(4, group.writes) }));
       this.#refreshSoon(topic);
     }
     if (!groups?.length) throw new TrimqError(`topic ${topic} does not exist, and automatic topic creation is off`);
+    const flags = groups.reduce((all, group) => all | group.flags, 0);
+    const key = pairs.__LITE_TOPIC ?? pairs.__SHARDINGKEY ?? (flags & COMPACTED ? pairs.KEYS : undefined);
+    const pinned = key !== undefined && (flags & (COMPACTED | OLD_KEYS)) === COMPACTED; // even to a read-only group
     const queues = groups
-      .filter((group) => group.perm & 2)
+      .filter((group) => pinned || group.perm & 2)
       .flatMap((group) => Array.from({ length: group.writes }, (_, id) => ({ group, id })));
     if (!queues.length) throw new TrimqError(`topic ${topic} has no writable queue`);
-    if (orderKey) return queues[Math.abs(javaHash(orderKey)) % queues.length];
+    if (key !== undefined) return queues[Math.abs(javaHash(String(key))) % queues.length];
     queues.sort((a, b) => a.id - b.id || (a.group.name < b.group.name ? -1 : 1));
     return queues[this.turn++ % queues.length];
   }
@@ -491,7 +497,10 @@ class Subscription {
     if (!group) throw new TrimqError("subscribe needs a consumer group: { group: \"...\" }");
     if (mode !== "cluster" && mode !== "broadcast") throw new TrimqError(`mode must be "cluster" or "broadcast", got ${mode}`);
     Object.assign(this, { client, topic, group, mode, start, handler, closed: false });
-    this.topics = mode === "cluster" ? { [topic]: tags, [`%RETRY%${group}`]: "*" } : { [topic]: tags };
+    const filter = tags.trim() || "*";
+    if (!tagsOf(filter).length) throw new TrimqError(`tags must name a tag or be "*", got "${tags}"`);
+    this.topics = mode === "cluster" ? { [topic]: filter, [`%RETRY%${group}`]: "*" } : { [topic]: filter };
+    this.awaitedRetries = new Set(); // the replica groups whose new retry topic is not in the route yet
     this.version = String(Date.now());
     this.readers = new Map(); // "topic broker queue" → Reader
     this.rebalancing = null;
@@ -504,7 +513,11 @@ class Subscription {
     this.committer = setInterval(() => this.commit(), COMMIT_MS);
   }
 
-  /** Stop consuming, wait for running handlers, commit the offsets, and leave the consumer group. */
+  /**
+   * Stop consuming, wait for running handlers, commit the offsets, and leave the consumer group.
+   *
+   * The handlers get the client's `timeout`. The message of one that takes longer, or awaits this call, is redelivered.
+   */
   async close() {
     if (this.closed) return;
     this.closed = true;
@@ -512,7 +525,7 @@ class Subscription {
     clearInterval(this.committer);
     this.client.subscriptions.delete(this);
     const readers = [...this.readers.values()];
-    await Promise.allSettled(readers.map((reader) => reader.stop()));
+    await atMost(this.client.timeout, Promise.all(readers.map((reader) => reader.stop())));
     await this.commit(readers);
     const leave = { clientID: this.client.id, consumerGroup: this.group };
     await Promise.allSettled([...this.client.links.values()]
@@ -540,6 +553,13 @@ class Subscription {
     return this.rebalancing;
   }
 
+  /** Note that a replica group has a retry. The group's first one creates its retry topic there. */
+  expectRetry(broker) {
+    if (this.client.routes.get(`%RETRY%${this.group}`)?.groups.some((group) => group.name === broker)) return;
+    if (!this.awaitedRetries.size) this.#soon(200);
+    this.awaitedRetries.add(broker);
+  }
+
   #soon(ms) {
     setTimeout(() => { if (!this.closed) this.rebalance(); }, ms);
   }
@@ -548,7 +568,8 @@ class Subscription {
     const queues = [];
     for (const topic of Object.keys(this.topics)) {
       const groups = (await this.client.route(topic, { fresh: true })) ?? [];
-      if (topic === this.topic && !groups.length) this.#soon(1_000);
+      if (topic !== this.topic) for (const { name } of groups) this.awaitedRetries.delete(name);
+      if (topic === this.topic ? !groups.length : this.awaitedRetries.size) this.#soon(1_000);
       for (const group of groups.filter((each) => each.perm & 4)) {
         for (let id = 0; id < group.reads; id++) queues.push({ topic, broker: group.name, id });
         // Brokers track members by heartbeat, so connect to every replica group's leader.
@@ -619,7 +640,7 @@ class Reader {
   constructor(subscription, queue, young) {
     Object.assign(this, { subscription, queue, young, stopped: false, next: 0, handled: -1, committed: -1 });
     const tags = subscription.topics[queue.topic];
-    this.wanted = tags === "*" ? null : new Set(tags.split("||").map((tag) => tag.trim()).filter(Boolean));
+    this.wanted = tags === "*" ? null : new Set(tagsOf(tags));
   }
 
   async begin() {
@@ -644,7 +665,7 @@ class Reader {
   async stop() {
     this.stopped = true;
     // Wait only for the running handler, not for a long poll, which can take 15 s.
-    await this.handling;
+    await this.handling?.catch(() => {});
   }
 
   async #run() {
@@ -660,6 +681,7 @@ class Reader {
         if (!this.stopped) this.handled = this.next;
       } catch (error) {
         if (this.stopped) return;
+        this.next = this.handled; // if a retry could not be stored, its message and those after it are read again
         await sleep(200 + 300 * Math.random());
       }
     }
@@ -692,6 +714,7 @@ class Reader {
         group, offset: String(message.position), delayLevel: "0", originMsgId: message.id, originTopic: message.topic,
         unitMode: "false", maxReconsumeTimes: "16",
       });
+      this.subscription.expectRetry(this.queue.broker);
     }
   }
 }
@@ -699,6 +722,7 @@ class Reader {
 // --- Utilities
 
 const nameOf = (queue) => `${queue.topic} ${queue.broker} ${queue.id}`;
+const tagsOf = (filter) => filter.split("||").map((tag) => tag.trim()).filter(Boolean);
 
 /** RocketMQ's AllocateMessageQueueAveragely: all members compute the same assignment from the same sorted lists. */
 export function averagely(queues, members, index) {
@@ -713,6 +737,13 @@ export function javaHash(string) {
   let hash = 0;
   for (let at = 0; at < string.length; at++) hash = (31 * hash + string.charCodeAt(at)) | 0;
   return hash === -0x80000000 ? 0 : hash;
+}
+
+/** Wait for a promise, but no longer than `ms`. */
+async function atMost(ms, promise) {
+  let timer;
+  await Promise.race([promise, new Promise((resolve) => { timer = setTimeout(resolve, ms); })]);
+  clearTimeout(timer);
 }
 
 function randomHex(bytes) {

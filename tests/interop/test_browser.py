@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.server
 import os
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from tests.interop.bench import Killer, cluster_for_clients, create_topic, send,
 from tests.interop.chromium import Browser, Unavailable, open_browser
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from tests.support.ports import free_port
+from trimq import blocking
 from trimq.testing.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -186,6 +188,118 @@ def test_a_page_shares_a_group_with_a_handler_that_fails_now_and_then(
     assert seen == wanted
     assert all(both), "both members got a share"
     assert all(attempts[body] >= 2 for body in seen if body.endswith("7"))
+
+
+PRELUDE = """
+const { connect, gatewayOf } = await import(`${args[0]}/clients/js/trimq.js`);
+const topic = args[2], group = topic, start = "first", seen = [];
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const until = async (holds, ms = 20_000) => { for (; !holds() && ms > 0; ms -= 50) await sleep(50); };
+let gateway = gatewayOf;
+const mq = await connect(args[1], { timeout: 2_000, gateway: (address) => gateway(address) });
+"""
+
+
+@pytest.fixture
+def page(stage, request):
+    """A function that runs a script with a client and a new topic, and returns its result."""
+    browser, cluster, origin = stage
+    browser.open(f"{origin}/examples/browser/?namesrv={cluster.websocket_address}")
+    topic = re.sub(r"\W", "-", request.node.name)[-60:]
+
+    def run(script, *more, **kind):
+        with blocking.connect(cluster.namesrv_address) as mq:
+            mq.admin.create_topic(topic, **kind)
+        body = f"{PRELUDE} try {{ {script} }} finally {{ await mq.close(); }}"
+        return browser.run(body, origin, cluster.websocket_address, topic, *more)
+
+    run.topic = topic
+    return run
+
+
+def test_a_retry_that_cannot_be_stored_skips_no_message(page):
+    script = """
+    for (const body of "01234") await mq.send(topic, body, { orderKey: "one queue" });
+    await mq.subscribe(topic, { group, start }, (message) => {
+      if (seen.push(message.text) !== 2) return;
+      gateway = () => `ws://127.0.0.1:${args[3]}`;
+      setTimeout(() => { gateway = gatewayOf; }, 3_000);
+      throw new Error("not now");
+    });
+    await until(() => seen.includes("4"));
+    return seen.join("");
+    """
+    assert page(script, free_port()) == "011234"
+
+
+def test_the_first_retry_of_a_group_does_not_wait_for_the_next_refresh(page):
+    script = """
+    await mq.subscribe(topic, { group, start }, (message) => {
+      if (seen.push(message.attempt) === 1) throw new Error("not now");
+    });
+    await mq.send(topic, "job");
+    await until(() => seen.length === 2);
+    return seen;
+    """
+    assert page(script) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "fields"),
+    [
+        ({"compacted": True}, {"keys": ["k"]}, {"keys": ["k"]}),
+        ({"lite": True}, {"properties": {"__LITE_TOPIC": "k"}}, {"lite_topic": "k"}),
+        ({}, {"orderKey": 43}, {"order_key": "43"}),
+        ({}, {"orderKey": 0}, {"order_key": "0"}),
+    ],
+)
+def test_keys_select_the_same_queue_as_in_python(page, stage, kind, options, fields):
+    script = """
+    for (const body of "abcd") seen.push(await mq.send(topic, body, args[3]));
+    return seen.map((receipt) => [receipt.broker, receipt.queue]);
+    """
+    queues = page(script, options, queues=8, **kind)
+    with blocking.connect(stage[1].namesrv_address) as mq:
+        queue = mq.send(page.topic, "e", **fields).queue
+    assert queues == [[queue.group, queue.id]] * 4
+
+
+@pytest.mark.parametrize("tags", ["", " * "])
+def test_a_blank_filter_receives_everything(page, tags):
+    script = """
+    await mq.send(topic, "job", { tag: "paid" });
+    await mq.subscribe(topic, { group, start, tags: args[3] }, (message) => seen.push(message.text));
+    await until(() => seen.length);
+    return seen;
+    """
+    assert page(script, tags) == ["job"]
+
+
+def test_properties_that_are_passed_on_do_not_carry_the_id(page):
+    script = """
+    await mq.subscribe(topic, { group, start }, (message) => seen.push(message));
+    const first = await mq.send(topic, "first");
+    await until(() => seen.length);
+    const second = await mq.send(topic, "second", { properties: seen[0].properties });
+    await until(() => seen.length === 2);
+    return [seen.map((message) => message.id), [first.id, second.id]];
+    """
+    received, sent = page(script)
+    assert received == sent
+
+
+def test_a_handler_can_close_its_subscription(page):
+    script = """
+    const subscription = await mq.subscribe(topic, { group, start }, async () => {
+      await sleep(10);
+      await subscription.close();
+      seen.push("closed");
+    });
+    await mq.send(topic, "job");
+    await until(() => seen.length);
+    return seen;
+    """
+    assert page(script) == ["closed"]
 
 
 def test_the_demo_page_works_interactively(stage: tuple[Browser, LocalCluster, str], tmp_path: Path) -> None:
