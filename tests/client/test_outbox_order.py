@@ -116,3 +116,20 @@ def test_a_row_with_an_invalid_topic_name_holds_up_no_other(tmp_path, every):
             assert ([row.topic for row in outbox.failed(db)], await by_queue(mq, "t")) == (["a b"], [[2]])
 
     scenario()
+
+
+def test_the_relay_follows_the_route_of_a_topic_that_its_first_row_has_created(tmp_path):
+    @in_cluster(auto_create_topic=True)
+    async def scenario(cluster, mq):
+        async with cluster.connect() as other, outbox.open_relay(mq, path := tmp_path / "db") as relay:
+            put(path, [1], "new", every=100)
+            await relay.drain()
+            await trio.sleep(2 * KEYED_S + 10)
+            for number, key in zip(range(2, 18, 2), "abcdefgh", strict=True):
+                await other.send("new", str(number), order_key=key)
+                put(path, [number + 1], "new", every=100, order_key=key)
+                await relay.drain()
+            for numbers in await by_queue(other, "new"):
+                assert all(number + 1 in numbers for number in numbers if number % 2 == 0)
+
+    scenario()

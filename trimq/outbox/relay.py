@@ -293,15 +293,21 @@ class Relay:
             raise NoRoute(f"topic {route.topic!r} has no writable queue", advice="check the topic's permission")
         if route.unknown and queue_key(row.message, route.sys_flag):
             raise keys_are_unplaced(route.topic, *route.unknown)
-        partitioner = await self._partitioners.find(route.topic)
-        queue = self._target(route, row)
-        if queue in route.missing or not (queue in route.write_queues or queue in partitioner.sorted):
+        await self._partitioners.find(route.topic)
+        if (queue := self._target(route, row)) not in route.write_queues:
             raise group_is_down(queue.group)
 
+    def _key_queues(self, route: Route) -> Sequence[Queue]:
+        """Return the queues onto which the producer maps keys, since it sends the rows that have an idempotency key.
+
+        For a topic that did not exist at first, it has only guessed them.
+        """
+        partitioner = self._partitioners.known.get(route.topic)
+        return route.key_queues if partitioner is None or partitioner.provisional_until else partitioner.for_keys()
+
     def _target(self, route: Route, row: Row) -> Queue:
-        if key := queue_key(row.message, route.sys_flag):  # as for the rows that the producer sends
-            partitioner = self._partitioners.known.get(route.topic)
-            return pick_by_key(route.key_queues if partitioner is None else partitioner.for_keys(), key)
+        if key := queue_key(row.message, route.sys_flag):
+            return pick_by_key(self._key_queues(route), key)
         queues = route.write_queues
         if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
@@ -351,15 +357,22 @@ class Relay:
             self._refused_by.pop(batch.rows[0].number, None)
         elif response.code in _REFUSED:
             # The batch was definitely not stored, so its sequences can be reused.
-            error = refusal(response, group)
-            is_temporary = response.code == ResponseCode.TOPIC_NOT_EXIST or reason_of(response) in _TEMPORARY
-            here = is_temporary or response.code == ResponseCode.NO_PERMISSION
-            is_last = len(batch.rows) == 1 and not (here and await self._another_may_take(batch.rows[0], batch.queue))
-            if is_last and is_temporary:
-                self._postpone(batch.queue.topic, error)
-            await self._with_db(batches.refused, batch, str(error) if is_last and not is_temporary else None)
+            await self._with_db(batches.refused, batch, await self._final_error(batch, response, group))
         else:
             raise refusal(response, group)
+
+    async def _final_error(self, batch: Batch, response: Command, group: str) -> str | None:
+        """Return the error to record for a refused batch, or None if its rows are to be sent again, singly."""
+        if len(batch.rows) > 1:
+            return None
+        is_temporary = response.code == ResponseCode.TOPIC_NOT_EXIST or reason_of(response) in _TEMPORARY
+        is_local = is_temporary or response.code == ResponseCode.NO_PERMISSION
+        if is_local and await self._another_may_take(batch.rows[0], batch.queue):
+            return None
+        if is_temporary:
+            self._postpone(batch.queue.topic, refusal(response, group))
+            return None
+        return str(refusal(response, group))
 
     async def _follow_queue(self, batch: Batch, *, again: bool) -> tuple[str, Command]:
         """Send a batch to the open mapping item of its logical queue. Return the replica group and its response."""
