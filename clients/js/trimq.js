@@ -144,6 +144,7 @@ export async function decodeMessages(bytes, broker = "") {
     at += nameBytes;
     const properties = parseProperties(text.decode(bytes.subarray(at + 2, at + 2 + view.getInt16(at))));
     delete properties.DELAY; // so that passing the properties on does not delay the new message
+    Object.defineProperty(properties, "UNIQ_KEY", { enumerable: false }); // nor give it this one's id
     if (sysFlag & 1) {
       if ((sysFlag & 0x700) === 0 || (sysFlag & 0x700) === 0x300) body = await inflate(body);
       else properties.COMPRESSION = (sysFlag & 0x700) === 0x100 ? "lz4" : "zstd"; // unsupported in browsers: left compressed
@@ -284,8 +285,8 @@ class Client {
   async send(topic, body, { tag, keys = [], orderKey, delayLevel, properties = {}, timeout = this.timeout } = {}) {
     const bytes = toBytes(body);
     if (bytes.length > BODY_MAX_BYTES) throw new TrimqError(`the body has ${bytes.length} bytes, more than 4 MiB`);
-    const id = this.#nextId();
-    const pairs = { WAIT: "true", ...properties, UNIQ_KEY: id }; // the properties may be those of a received message
+    const pairs = { UNIQ_KEY: this.#nextId(), WAIT: "true", ...properties };
+    const id = pairs.UNIQ_KEY;
     if (tag) pairs.TAGS = tag;
     if (keys.length) pairs.KEYS = [keys].flat().join(" ");
     if (String(orderKey ?? "")) pairs.__SHARDINGKEY = orderKey;
@@ -376,7 +377,7 @@ class Client {
     return groups;
   }
 
-  /** Choose the queue for a message with these properties. Keys are placed as by every other client. */
+  /** Choose the queue for a message with these properties. Keys follow the same rule in every client. */
   async #queueFor(topic, pairs) {
     let groups = await this.route(topic);
     if (!groups?.length) {
@@ -516,7 +517,7 @@ class Subscription {
   /**
    * Stop consuming, wait for running handlers, commit the offsets, and leave the consumer group.
    *
-   * The handlers get the client's `timeout`. The message of one that takes longer, or awaits this call, is redelivered.
+   * A handler may call this, but must not await it: it would be waiting for itself.
    */
   async close() {
     if (this.closed) return;
@@ -525,7 +526,7 @@ class Subscription {
     clearInterval(this.committer);
     this.client.subscriptions.delete(this);
     const readers = [...this.readers.values()];
-    await atMost(this.client.timeout, Promise.all(readers.map((reader) => reader.stop())));
+    await Promise.all(readers.map((reader) => reader.stop()));
     await this.commit(readers);
     const leave = { clientID: this.client.id, consumerGroup: this.group };
     await Promise.allSettled([...this.client.links.values()]
@@ -568,8 +569,12 @@ class Subscription {
     const queues = [];
     for (const topic of Object.keys(this.topics)) {
       const groups = (await this.client.route(topic, { fresh: true })) ?? [];
-      if (topic !== this.topic) for (const { name } of groups) this.awaitedRetries.delete(name);
-      if (topic === this.topic ? !groups.length : this.awaitedRetries.size) this.#soon(1_000);
+      if (topic === this.topic) {
+        if (!groups.length) this.#soon(1_000);
+      } else {
+        for (const { name } of groups) this.awaitedRetries.delete(name);
+        if (this.awaitedRetries.size) this.#soon(1_000);
+      }
       for (const group of groups.filter((each) => each.perm & 4)) {
         for (let id = 0; id < group.reads; id++) queues.push({ topic, broker: group.name, id });
         // Brokers track members by heartbeat, so connect to every replica group's leader.
@@ -704,18 +709,29 @@ class Reader {
   }
 
   async #handle(message) {
-    const { client, group, mode, handler } = this.subscription;
+    const { mode, handler } = this.subscription;
     try {
       await handler(message);
     } catch (error) {
       console.warn(`trimq: the handler failed for ${message.topic} ${message.id}:`, error);
       if (mode !== "cluster") return; // broadcast messages are not retried
+      await this.#sendBack(message);
+    }
+  }
+
+  async #sendBack(message) {
+    const { client, group } = this.subscription;
+    try {
       await client.call(this.queue.broker, Code.SEND_BACK, {
         group, offset: String(message.position), delayLevel: "0", originMsgId: message.id, originTopic: message.topic,
         unitMode: "false", maxReconsumeTimes: "16",
       });
-      this.subscription.expectRetry(this.queue.broker);
+    } catch (error) {
+      console.warn(`trimq: cannot store the retry of ${message.id}, so it is handled here again:`, error.message);
+      if (error.final) await sleep(REQUEST_MS); // other errors have already taken until the timeout
+      throw error;
     }
+    this.subscription.expectRetry(this.queue.broker);
   }
 }
 
@@ -737,13 +753,6 @@ export function javaHash(string) {
   let hash = 0;
   for (let at = 0; at < string.length; at++) hash = (31 * hash + string.charCodeAt(at)) | 0;
   return hash === -0x80000000 ? 0 : hash;
-}
-
-/** Wait for a promise, but no longer than `ms`. */
-async function atMost(ms, promise) {
-  let timer;
-  await Promise.race([promise, new Promise((resolve) => { timer = setTimeout(resolve, ms); })]);
-  clearTimeout(timer);
 }
 
 function randomHex(bytes) {

@@ -280,7 +280,7 @@ def test_properties_that_are_passed_on_do_not_carry_the_id(page):
     await mq.subscribe(topic, { group, start }, (message) => seen.push(message));
     const first = await mq.send(topic, "first");
     await until(() => seen.length);
-    const second = await mq.send(topic, "second", { properties: seen[0].properties });
+    const second = await mq.send(topic, "second", { properties: { ...seen[0].properties } });
     await until(() => seen.length === 2);
     return [seen.map((message) => message.id), [first.id, second.id]];
     """
@@ -292,8 +292,7 @@ def test_a_handler_can_close_its_subscription(page):
     script = """
     const subscription = await mq.subscribe(topic, { group, start }, async () => {
       await sleep(10);
-      await subscription.close();
-      seen.push("closed");
+      subscription.close().then(() => seen.push("closed"));
     });
     await mq.send(topic, "job");
     await until(() => seen.length);
