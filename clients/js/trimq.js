@@ -289,7 +289,7 @@ class Client {
     const id = pairs.UNIQ_KEY;
     if (tag) pairs.TAGS = tag;
     if (keys.length) pairs.KEYS = [keys].flat().join(" ");
-    if (String(orderKey ?? "")) pairs.__SHARDINGKEY = orderKey;
+    if (orderKey || orderKey === 0) pairs.__SHARDINGKEY = orderKey;
     if (delayLevel) pairs.DELAY = String(delayLevel);
     for (const [name, value] of Object.entries(pairs)) {
       if (/[\x01\x02]/.test(name + value)) throw new TrimqError(`property ${name}: the characters U+0001 and U+0002 are reserved as separators`);

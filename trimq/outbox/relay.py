@@ -170,7 +170,7 @@ class Relay:
     async def _next(self) -> Batch | None:
         """Choose the rows, queue and sequence of the next batch, and commit that choice."""
         while (routed := await self._routed_rows()) is not None and routed[1][0].message.idempotency_key is not None:
-            if not await self._send_rows(*routed):
+            if not await self._send_keyed(*routed):
                 return None
         if routed is None:
             return None
@@ -199,7 +199,7 @@ class Relay:
             chosen.append(row)
         return await self._with_db(batches.assign, queue, chosen, self._new_pid())
 
-    async def _send_rows(self, route: Route, rows: Sequence[Row]) -> bool:
+    async def _send_keyed(self, route: Route, rows: Sequence[Row]) -> bool:
         """Send the first rows that have an idempotency key. They need no batch, because the key deduplicates them.
 
         A key is forgotten after its window, so a row that may have been sent before is first looked up by its id.
