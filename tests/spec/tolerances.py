@@ -37,7 +37,7 @@ COMMITTED_OFFSET = Tolerance(
 )
 TIMED_OUT = Tolerance(
     "attempt of a lost delivery",
-    "a popped message is not acknowledged in its invisible time | yes",
+    "does not acknowledge a popped message in its invisible time | yes",
     page="retries.md",
 )
 """Not another delivery, but a higher attempt number of the next one."""
@@ -53,6 +53,7 @@ REMOVED = Tolerance(
 AT_THE_START = Tolerance(
     "near the start",
     "A message that becomes available while the group starts may be on either side",
+    page="subscriptions.md",
     ends_when_idle=False,
 )
 """The model cannot tell on which side of a group's start a message lies."""
