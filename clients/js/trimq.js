@@ -285,11 +285,11 @@ class Client {
   async send(topic, body, { tag, keys = [], orderKey, delayLevel, properties = {}, timeout = this.timeout } = {}) {
     const bytes = toBytes(body);
     if (bytes.length > BODY_MAX_BYTES) throw new TrimqError(`the body has ${bytes.length} bytes, more than 4 MiB`);
-    const pairs = { UNIQ_KEY: this.#nextId(), WAIT: "true", ...properties };
-    const id = pairs.UNIQ_KEY;
+    const pairs = { WAIT: "true", ...properties };
+    const id = pairs.UNIQ_KEY ||= this.#nextId();
     if (tag) pairs.TAGS = tag;
     if (keys.length) pairs.KEYS = [keys].flat().join(" ");
-    if (orderKey || orderKey === 0) pairs.__SHARDINGKEY = orderKey;
+    if (orderKey || orderKey === 0 || orderKey === 0n) pairs.__SHARDINGKEY = orderKey;
     if (delayLevel) pairs.DELAY = String(delayLevel);
     for (const [name, value] of Object.entries(pairs)) {
       if (/[\x01\x02]/.test(name + value)) throw new TrimqError(`property ${name}: the characters U+0001 and U+0002 are reserved as separators`);
@@ -325,7 +325,7 @@ class Client {
     return subscription;
   }
 
-  /** Close all subscriptions and connections. */
+  /** Close all subscriptions and connections. A handler must not await this, because it waits for the handlers. */
   async close() {
     this.closed = true;
     clearInterval(this.heartbeatTimer);
