@@ -8,7 +8,7 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import NamedTuple
@@ -79,8 +79,10 @@ async def _respond(replica: Replica, stalls: _Stalls, stream: trio.SocketStream)
 
 
 @asynccontextmanager
-async def _open_probed(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterator[Broker]:
-    async with open_broker(configs, env) as opened, trio.open_nursery() as nursery:
+async def _open_probed(
+    configs: Sequence[BrokerConfig], env: Env, beside: Mapping[str, int] | None
+) -> AsyncIterator[Broker]:
+    async with open_broker(configs, env, beside) as opened, trio.open_nursery() as nursery:
         trio.lowlevel.add_instrument(stalls := _Stalls())
         await trio.Path(sys.argv[1]).unlink(missing_ok=True)
         socket = trio.socket.socket(trio.socket.AF_UNIX)
