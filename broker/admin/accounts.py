@@ -20,7 +20,7 @@ import trio
 from broker.accounts import ACTIONS, Account, Policy, Secret, merged
 from broker.admin.audit_words import in_words
 from broker.auth.plain_acl import read_plain_files, updated_policies
-from broker.auth.rights import ACCOUNT_CODES, LOGIN, is_administrative
+from broker.auth.rights import ACCOUNT_CODES, LOGIN, creates_like_send, is_administrative
 from broker.cluster.catalog.shared_accounts import require_admin_remains, rule_fields, version_op
 from broker.config import BrokerConfig
 from broker.hooks import Component, leader_task
@@ -308,10 +308,10 @@ class AccountAdmin(Component):
         async def serve(request: Request) -> bytes | None:
             response = await handler(request)
             who = self._access.account_of(request.command)
-            if who is not None and self._replicator.admitting:
+            if who is not None and self._replicator.admitting and not creates_like_send(request.command):
                 named = [f" {request.ext[key]}" for key in _NAMED if request.ext.get(key)]
                 for need in audited.right[:1]:
-                    if callable(need.names):  # the subjects are in the body
+                    if callable(need.names) and request.command.body:  # the subjects are in the body
                         named.append(f" {' '.join(need.names(request.command))[:SETTINGS_MAX]}")
                 # none of the changeable settings is a secret
                 if request.command.code == RequestCode.UPDATE_BROKER_CONFIG:

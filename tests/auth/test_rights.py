@@ -112,7 +112,8 @@ async def test_every_request_is_authorized_as_the_permission_table_specifies(aut
             needs = RIGHTS.get(code, ADMIN)
             for user in (nobody, thief):
                 assert await admits(user, code) is (needs is OPEN), code
-            named = [need for need in needs if code in BODIES or not (callable(need.names) and need.optional)]
+            is_named = code in BODIES or code == Code.UPDATE_AND_CREATE_TOPIC
+            named = [need for need in needs if is_named or not (callable(need.names) and need.optional)]
             wanted = {
                 name: needs is OPEN or (needs is not ADMIN and all(meets(need, held) for need in named))
                 for name, held in HOLDERS.items()

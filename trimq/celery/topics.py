@@ -48,9 +48,8 @@ class Topics:
     async def ensure(self, topic: str) -> Route:
         """Return the topic's route, creating the topic if necessary.
 
-        A new topic has one queue in each replica group, which keeps its tasks in order. Creating it needs admin rights.
-        Other accounts get a provisional route, and their first send creates the topic. Raises `Denied` if automatic
-        topic creation is off.
+        A new topic has one queue in each replica group, which keeps its tasks in order. An account that may not send to
+        it gets a provisional route. Raises `Denied` if automatic topic creation is off.
         """
         if (route := await self.find(topic)) is not None:
             return route

@@ -8,6 +8,7 @@ while under load whole batches form for one queue at a time.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 
 import anyio
 
@@ -15,6 +16,7 @@ from trimq.client.batcher import BATCH_COUNT_MAX
 from trimq.client.connection import Instance
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES
 from trimq.client.model import Message, Queue
+from trimq.client.requests import BrokerApi
 from trimq.client.routes import LEADER_ID, Route, interleave
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, NoRoute, keys_are_unplaced
@@ -41,6 +43,14 @@ def queue_key(message: Message, sys_flag: int) -> str | None:
     if message.order_key is None and sys_flag & COMPACTED_FLAG and message.keys:
         return " ".join(message.keys)
     return message.lite_topic or message.order_key
+
+
+def _writable(route: Route) -> tuple[Queue, ...]:
+    if not (queues := route.write_queues):
+        raise NoRoute(
+            f"topic {route.topic!r} has no writable queue", advice="check the permissions of the topic and the broker"
+        )
+    return queues
 
 
 class Partitioner:
@@ -129,10 +139,12 @@ class Partitioner:
 
     def choose(self, message: Message) -> Queue:
         """Return the queue for the message's key, or the current queue if it has none. Raises `NoRoute`."""
-        if (key := self.key_of(message)) is None:
-            return self.current
+        return self.current if (key := self.key_of(message)) is None else self.queue_of(key)
+
+    def queue_of(self, key: str) -> Queue:
+        """Raises `NoRoute`."""
         if self.unknown:
-            raise keys_are_unplaced(message.topic, *self.unknown)
+            raise keys_are_unplaced(self.current.topic, *self.unknown)
         return pick_by_key(self.for_keys(), key)
 
     def atomic_key_of(self, message: Message) -> str | None:
@@ -202,12 +214,42 @@ class Partitioners:
         self.known: dict[str, Partitioner] = {}
         self.awaited: dict[str, dict[Callable[[Partitioner], None], None]] = {}
         """For each topic, the callbacks to run, in order, as soon as its partitioner is created."""
+        self._creating: dict[str, anyio.Event] = {}
 
     async def find(self, topic: str) -> Partitioner:
         """Return a topic's partitioner, waiting briefly for a route if necessary. Raises `NoRoute` or `BadRequest`."""
-        partitioner = self.known.get(topic)
-        if partitioner is not None:
-            return partitioner
+        while topic not in self.known:
+            route, exists = await self._route(topic)
+            if (creating := self._creating.get(topic)) is not None:
+                await creating.wait()
+            elif topic not in self.known:
+                if not exists and not route.unknown:
+                    route, exists = await self._create(route)
+                return self._open(topic, route, exists=exists)
+        return self.known[topic]
+
+    async def queues(self, topic: str) -> tuple[Queue, ...]:
+        """Return the queues that sends choose from, without creating the topic. Raises like `find`."""
+        return self.known[topic].sorted if topic in self.known else _writable((await self._route(topic))[0])
+
+    async def _create(self, guess: Route) -> tuple[Route, bool]:
+        """Create a topic in all replica groups, and return its route and True. If that fails, return `guess` and False.
+
+        Sends would create it only where they go, and other producers would then map keys onto fewer queues.
+        """
+        self._creating[guess.topic] = anyio.Event()
+        try:
+            with anyio.move_on_after(ROUTE_WAIT_S), suppress(NoRoute):
+                await BrokerApi(self._instance).create_everywhere(guess)
+        finally:
+            self._creating.pop(guess.topic).set()
+        route = self._instance.routes.known(guess.topic)
+        if route is not None and (route.owners or all(route.group(each.name) for each in guess.groups)):
+            return route, True
+        return guess, False
+
+    async def _route(self, topic: str) -> tuple[Route, bool]:
+        """Return the route for sending, and whether the topic exists."""
         check_topic(topic)
         patience = anyio.current_time() + ROUTE_WAIT_S
         deadline = deadline_for(self._instance.default_timeout)
@@ -222,7 +264,7 @@ class Partitioners:
             try:
                 route, exists = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
                 if late or not route.unknown or topic in self.known:
-                    return self.known.get(topic) or self._open(topic, route, exists=exists)
+                    return route, exists
                 await self._instance.routes.refresh(topic)  # the cluster may be starting
             except NoRoute:
                 if last_try:
@@ -239,11 +281,7 @@ class Partitioners:
         return any(LEADER_ID in group.brokerAddrs for group in groups)
 
     def _open(self, topic: str, route: Route, *, exists: bool) -> Partitioner:
-        queues = route.write_queues
-        if not queues:
-            raise NoRoute(
-                f"topic {topic!r} has no writable queue", advice="check the permissions of the topic and the broker"
-            )
+        queues = _writable(route)
         until = 0.0 if exists else anyio.current_time() + PROVISIONAL_S
         start = self._instance.rng.randrange(len(queues))
         if topic not in self.known:
@@ -271,6 +309,9 @@ class Partitioners:
             self._instance.routes.expect(queue.topic)
         if partitioner.current == queue:
             self.advance(partitioner)
+        if 0 < partitioner.provisional_until <= anyio.current_time() and self._instance.routes.known(queue.topic):
+            partitioner.provisional_until = 0.0
+            self.route_changed(queue.topic)  # which may have been ignored so far
 
     def take(self, partitioner: Partitioner, count: int, in_flight: int) -> Queue:
         """Return the queue for `count` messages without a key. `in_flight` is the producer's unacknowledged count.
