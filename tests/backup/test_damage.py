@@ -85,6 +85,7 @@ def test_a_file_that_should_be_empty_is_checked_too(file: Path, tmp_path: Path) 
 
 def test_text_from_the_manifest_is_escaped(file: Path, tmp_path: Path) -> None:
     path = tmp_path / "backup.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"begun": "1\x1b]0;title\x07\nforged"}))
+    changed = {"begun": "1\x1b]0;title\x07\nforged", "checksum": None}
+    path.write_text(json.dumps(json.loads(path.read_text()) | changed))
     (line,) = run("backup", tmp_path, "--check").stdout.splitlines()
     assert line.isprintable()

@@ -76,6 +76,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The topics that were requested, or empty for all."""
     brokers: dict[str, BrokerLayout]
     queues: list[QueueSpan]
+    identities: dict[str, tuple[int, str]] = {}
+    """Queue → its identity at the snapshot (`trimq.backup.identity`), if it has messages."""
     waiting: int = 0
     """The number of delayed messages that are not in the backup."""
     undecided: int = 0
@@ -90,6 +92,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """None in backups from older versions, which ignore this field when they restore."""
     accounts: int | None = None
     """The number of accounts in `accounts.json`, or None if accounts were not requested."""
+    accounts_checksum: int | None = None
+    checksum: int | None = None
+    """Of the other fields, as they are in the file. Backups from older versions have neither checksum."""
 
     @property
     def left_out(self) -> set[str]:
@@ -129,11 +134,24 @@ def load(folder: Path) -> Manifest | None:
         )
     if not _is_consistent(found):
         raise BadInput(f"{folder / 'backup.json'} is corrupt: its queues and brokers do not match", advice=DAMAGED)
+    if found.checksum not in (None, _checksum(raw)):
+        raise BadInput(
+            f"{folder / 'backup.json'} is corrupt: its checksum does not match",
+            advice="make a new backup, or remove the field `checksum` if you have edited the file",
+        )
     if found.format == 1:
         for broker in found.brokers.values():
             for config in broker.topics.values():
                 config.attributes.pop(CLEANUP_POLICY, None)  # it had no effect, so messages may lack keys
     return found
+
+
+def _checksum(raw: bytes) -> int:
+    """Return the CRC32 of a JSON file's values, whatever its layout and the order of its keys."""
+    values = msgspec.json.decode(raw)
+    if isinstance(values, dict):
+        values.pop("checksum", None)
+    return zlib.crc32(msgspec.json.encode(values, order="sorted"))
 
 
 def _is_consistent(manifest: Manifest) -> bool:
@@ -153,6 +171,7 @@ def store(folder: Path, manifest: Manifest) -> None:
     for written in folder.rglob("*"):
         sync_path(written)
     path = folder / "backup.json.new"
+    manifest = msgspec.structs.replace(manifest, checksum=_checksum(msgspec.json.encode(manifest)))
     with open(path, "wb", opener=open_private) as file:
         file.write(msgspec.json.format(msgspec.json.encode(manifest), indent=1))
         file.flush()
@@ -161,25 +180,27 @@ def store(folder: Path, manifest: Manifest) -> None:
     sync_path(folder)
 
 
-def store_accounts(folder: Path, accounts: Sequence[CatalogEntry]) -> None:
-    """Write the accounts to a file that only its owner can read."""
-    path = folder / ACCOUNTS_FILE
-    path.unlink(missing_ok=True)
-    with open(path, "xb", opener=open_private) as file:
-        file.write(msgspec.json.format(msgspec.json.encode(accounts), indent=1))
+def store_accounts(folder: Path, accounts: Sequence[CatalogEntry]) -> int:
+    """Write the accounts to a new file that only its owner can read, and return their checksum."""
+    raw = msgspec.json.format(msgspec.json.encode(accounts), indent=1)
+    with open(folder / ACCOUNTS_FILE, "xb", opener=open_private) as file:
+        file.write(raw)
+    return _checksum(raw)
 
 
 def load_accounts(folder: Path, manifest: Manifest) -> list[CatalogEntry]:
     """Read a backup's accounts. Raises `BadInput` if the file is missing or corrupt."""
     path = folder / ACCOUNTS_FILE
     try:
-        accounts = msgspec.json.decode(path.read_bytes(), type=list[CatalogEntry])
+        accounts = msgspec.json.decode(raw := path.read_bytes(), type=list[CatalogEntry])
     except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadInput(f"cannot read {path}: {error}", advice="make a new backup") from None
     if len(accounts) != manifest.accounts:
         raise BadInput(
             f"{path} has {plural(len(accounts), 'account')}, expected {manifest.accounts}", advice="make a new backup"
         )
+    if manifest.accounts_checksum not in (None, _checksum(raw)):
+        raise BadInput(f"{path} is corrupt: its checksum does not match", advice="make a new backup")
     return accounts
 
 

@@ -8,7 +8,7 @@ own replica groups.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -48,12 +48,14 @@ __all__ = [
     "GroupQueue",
     "QueueSpan",
     "belongs_to",
+    "copy_topic_changes",
     "define",
     "describe",
     "has_members",
     "queue_count",
     "replica_groups",
     "replica_groups_of",
+    "require_topics",
     "restrict",
     "set_offsets",
     "spans",
@@ -205,6 +207,12 @@ def _is_internal(topic: str) -> bool:
     return is_system_topic(topic) or is_reserved(topic) or topic.endswith("_REPLY_TOPIC")
 
 
+def require_topics(brokers: Mapping[str, BrokerLayout], topics: Iterable[str]) -> None:
+    """Raise `NoRoute` unless each of these topics is on some broker."""
+    if missing := [topic for topic in topics if not any(topic in broker.topics for broker in brokers.values())]:
+        raise NoRoute(f"topic {', '.join(missing)} does not exist", advice="see trimq topic list")
+
+
 def belongs_to(topic: str, only: Collection[str]) -> bool:
     """Return whether `only` is empty, or includes the topic or the topic whose pop retries it holds."""
     return not only or topic in only or topic.partition("+")[2] in only
@@ -259,22 +267,55 @@ async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     table = (await topic_table(session, name)).topicConfigTable
 
     async def topic(config: TopicConfig) -> None:
-        await _put_topic(session, name, config, WRITABLE)
-
-    def lacks(config: TopicConfig) -> bool:
         there = table.get(config.topicName)
-        if there is None or there.perm != WRITABLE:
-            return True
-        return there.readQueueNums < config.readQueueNums or there.writeQueueNums < config.writeQueueNums
+        if there is None or there.perm != WRITABLE or _has_fewer_queues(there, config):
+            await _put_topic(session, name, config, WRITABLE)
+        elif _differs(there, config) and await _is_empty(session, name, config.topicName):
+            # A client has created it. With other queues than the original, new messages would overtake the copies.
+            log.warning("%s exists already, and gets the settings of the original", config.topicName)
+            await _put_topic(session, name, config, WRITABLE)
 
     if there := next((table[each] for each in broker.topics if each in table), None):
         # A no-op write acts as a barrier: afterwards, everything sent by an interrupted copy is readable.
         await _put_topic(session, name, there, there.perm)
     wanted = [_while_copying(config) for config in broker.topics.values()]
-    await map_concurrently(topic, [config for config in wanted if lacks(config)], most=AT_ONCE)
+    await map_concurrently(topic, wanted, most=AT_ONCE)
     known = await group_table(session, name)
     new = [config for group, config in broker.groups.items() if group not in known]
     await map_concurrently(partial(put_group, session, name), new, most=AT_ONCE)
+
+
+def _has_fewer_queues(there: TopicConfig, config: TopicConfig) -> bool:
+    return there.readQueueNums < config.readQueueNums or there.writeQueueNums < config.writeQueueNums
+
+
+def _differs(there: TopicConfig, config: TopicConfig) -> bool:
+    attributes = {key: value for key, value in config.attributes.items() if key not in _LIMITS}
+    return _has_fewer_queues(config, there) or not attributes.items() <= there.attributes.items()
+
+
+async def _is_empty(session: Session, broker: str, topic: str) -> bool:
+    return not any(at.maxOffset for at in (await queue_offsets(session, topic, broker) or {}).values())
+
+
+async def copy_topic_changes(
+    mq: trimq.Client, name: str, before: TopicConfig, after: TopicConfig, *, with_limits: bool
+) -> None:
+    """Give a topic's copy the original's new queues and changed attributes, but keep what was changed in the copy."""
+    session, topic = mq.admin.session, after.topicName
+    keys = [key for key in sorted({*before.attributes, *after.attributes}) if with_limits or key not in _LIMITS]
+    changed = [key for key in keys if before.attributes.get(key) != after.attributes.get(key)]
+    grows = name != LOGICAL_GROUP and queue_count(after) > queue_count(before)
+    for group in await replica_groups_of(mq, name) if changed or grows else ():
+        if (own := (await topic_table(session, group)).topicConfigTable.get(topic)) is None:
+            continue
+        edits = [
+            f"+{key}={after.attributes[key]}" if key in after.attributes else f"-{key}"
+            for key in changed
+            if own.attributes.get(key) == before.attributes.get(key)
+        ]
+        queues = max(queue_count(own), queue_count(after)) if grows else None
+        await put_config(session, group, own, queues=queues, attributes=",".join(edits))
 
 
 async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
@@ -315,6 +356,8 @@ async def restrict(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
                 "%s is not a trimq broker: the retention limits of %s are not applied there", name, config.topicName
             )
             limited = False
+        if not config.perm & PERM_WRITE and not is_derived(config.topicName):
+            log.warning("%s is read-only, like the original", config.topicName)
         if config != _while_copying(original) or limited:
             for group, own in (await _by_group(mq, config) if name == LOGICAL_GROUP else {name: config}).items():
                 await _put_topic(mq.admin.session, group, own, config.perm, limited=limited)

@@ -8,13 +8,13 @@ Consumer offsets are synchronized every few seconds, as long as the group has no
 may switch over one by one, so a destination queue can have their messages between the copies. A group that could miss
 one of those is positioned before the first of them, and receives the later copies again.
 
-Subscriptions are copied as they appear, and savepoints and schedules at the end. The run fails if a topic is deleted
-and recreated at the source, since the offsets in the state file belong to the old topic.
+Subscriptions are copied as they appear, and savepoints and schedules at the end. From then on the destination may be
+in use, so later runs pass on only what has changed at the source. The run fails if a queue at either end is not the one
+that the state file's offsets belong to.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,32 +25,44 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.admin.consumers import Settings, copy_changes
+from trimq.admin.consumers import copy_changes
+from trimq.admin.topics import topic_table
 from trimq.admin.waiting import Waiting
-from trimq.backup.catalog import ACCOUNTS, put_entries, put_savepoint, put_schedules, read_entries, read_saved
+from trimq.backup.catalog import (
+    ACCOUNTS,
+    SCHEDULES,
+    SavedCatalog,
+    put_entries,
+    put_savepoint,
+    put_schedules,
+    read_entries,
+    read_saved,
+)
 from trimq.backup.cluster import (
     AT_ONCE,
     BrokerLayout,
     GroupQueue,
     QueueSpan,
+    copy_topic_changes,
     define,
     describe,
     has_members,
     replica_groups,
     replica_groups_of,
+    require_topics,
     restrict,
     set_offsets,
     spans,
 )
 from trimq.backup.destination import Destination
+from trimq.backup.identity import is_same_queue, queue_identity, unique_id
 from trimq.backup.pops import LITE_POSITIONS, copy_request_modes, loses_lite_positions
-from trimq.backup.restore import CopyProducers, QueueCopier, ids_from, open_copy_producers, unique_id
+from trimq.backup.restore import CopyProducers, QueueCopier, ids_from, is_scheduled, open_copy_producers
+from trimq.backup.tracks import MirroredQueue, Tracks, load_tracks, write_tracks
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
-from trimq.message.names import LOGICAL_GROUP, group_of_retry
-from trimq.message.properties import get
+from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_derived
 from trimq.message.record import Record, unpack_records
-from trimq.platform import open_private, sync_file
 from trimq.wire.body.catalog import CatalogEntry
 
 __all__ = ["Mirror", "Mirrored", "MirroredQueue"]
@@ -63,59 +75,8 @@ POLL_S = 5.0
 CHECKPOINT_S = 1.0
 PAUSE_S = 0.5
 """The backoff after an error from the source."""
-
-
-class MirroredQueue(msgspec.Struct, kw_only=True):
-    """The copy progress of one queue, and the mapping of its offsets to the destination."""
-
-    source: int
-    """The next offset to copy."""
-    target: int
-    """The destination offset after the last copy."""
-    runs: list[tuple[int, int]] = []
-    """A (source offset, destination offset) pair for each point at which the difference between the two changed."""
-    foreign: int | None = None
-    """The first destination offset that another producer wrote."""
-    uid: int = 0
-    """The source queue's identity, which changes when its topic is recreated, or 0 if the broker reports none."""
-    last: tuple[int, str] | None = None
-    """The source offset and unique id of the last message copied, used when there is no `uid`."""
-    failed: bool = False
-    """True if the latest batch failed, so that some of its messages may have arrived without an earlier one."""
-
-    def note(self, copied: Sequence[tuple[int, int]], following: int) -> None:
-        """Record the (source, destination) offsets of copied messages. `following` is the next offset to copy."""
-        for source, target in copied:
-            if target > self.target and self.foreign is None:
-                self.foreign = self.target
-            if not self.runs or target - source != self.runs[-1][1] - self.runs[-1][0]:
-                self.runs.append((source, target))
-            self.target = target + 1
-        self.source = following
-
-    def place(self, offset: int) -> int:
-        """Translate a consumer's source offset to a destination offset at which it misses no message."""
-        if offset >= self.source or not self.runs:
-            found = self.target
-        else:
-            at = max(0, bisect_right(self.runs, offset, key=lambda run: run[0]) - 1)
-            source, target = self.runs[at]
-            end = self.runs[at + 1][1] if at + 1 < len(self.runs) else self.target
-            found = min(target + max(0, offset - source), end)
-        return found if self.foreign is None else min(found, self.foreign)
-
-
-class Tracks(msgspec.Struct, kw_only=True):
-    """The contents of the state file."""
-
-    queues: dict[str, MirroredQueue] = {}
-    moved: set[str] = set()
-    """Consumer groups that have had members at the destination. Their offsets are no longer synchronized."""
-    expired: int = 0
-    committed: dict[str, dict[str, int]] = {}
-    """Consumer group → destination queue → the last offset that the mirror committed."""
-    settings: dict[str, dict[str, Settings]] = {}
-    """Source broker → consumer group → its settings there when they were last copied."""
+SKEW_S = 1.0
+"""How much later than the source the destination may store an occurrence of a schedule that both of them run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +168,7 @@ class Mirror:
 
         With `quiet_s`, finish once no message has arrived for that many seconds.
         """
-        self._tracks = await anyio.to_thread.run_sync(self._load)
+        self._tracks = await anyio.to_thread.run_sync(load_tracks, self._file)
         self._resumed = bool(self._tracks.queues)
         self._last_activity = anyio.current_time()
         try:
@@ -221,7 +182,7 @@ class Mirror:
                 while True:
                     await self._poll(reader, there, producers, tasks)
                     quiet = anyio.current_time() - self._last_activity
-                    if quiet_s is not None and quiet >= quiet_s and await self._finish(reader):
+                    if quiet_s is not None and quiet >= quiet_s and await self._finish(reader, there):
                         tasks.cancel_scope.cancel()
                     report(self.status)
                     await anyio.sleep(POLL_S if quiet_s is None else min(POLL_S, quiet_s))
@@ -249,9 +210,11 @@ class Mirror:
         self._errors.pop(None, None)
         await self._destination.plan(brokers)
         new = [span for span in queues if span.place not in self._followed]
+        await self._check_destination(reader, there, new)  # before anything is written to it
+        await self._sync_topics()
         if new:
-            for name, broker in self._destination.layouts.items():
-                await define(self._target, name, broker)
+            for name in self._destination.layouts:
+                await define(self._target, name, self._unreleased(name))
             self._merged.clear()  # a broker accepts a subscription only if it has the topic
         await self._merge([*entries, *self._destination.subscriptions])
         for span in new:
@@ -261,6 +224,52 @@ class Mirror:
             tasks.start_soon(self._follow, reader, there, copier, span)
         await self._sync_offsets(brokers)
         await self._sync_settings(brokers)
+
+    async def _check_destination(
+        self, reader: trimq.PullConsumer, there: trimq.PullConsumer, queues: Sequence[QueueSpan]
+    ) -> None:
+        """Raise `BadRequest` unless the destination has what the state file says was copied.
+
+        A topic that was recreated at the source and deleted at the destination is copied anew.
+        """
+        known = [span.place for span in queues if str(span.place) in self._tracks.queues]
+        present = {
+            (name, topic)
+            for name in {self._pairs[queue.group] for queue in known}
+            for group in await replica_groups_of(self._target, name)
+            for topic in (await topic_table(self._target.admin.session, group)).topicConfigTable
+        }
+
+        async def check(queue: trimq.Queue) -> None:
+            track, target = self._tracks.queues[str(queue)], self._destination.queue(queue)
+            is_present = (target.group, target.topic) in present
+            if is_present and (not track.runs or await _holds_copies(there, target, track)):
+                return
+            if is_present or (track.runs and await _is_same_source(reader, queue, track)):
+                raise BadRequest(
+                    f"the destination's {target} does not have the copies that {self._file.name} records",
+                    advice="check the address of the destination. If it was rebuilt, use a new FILE; if only this "
+                    "topic was deleted, select the others with -t",
+                )
+            self._tracks.forget(str(queue), target.group, target.topic)
+
+        await map_concurrently(check, known, most=AT_ONCE)
+
+    def _unreleased(self, name: str) -> BrokerLayout:
+        """Return the topics and consumer groups of a destination broker that are still the mirror's to set up."""
+        layout = self._destination.layouts[name]
+        topics = {topic: it for topic, it in layout.topics.items() if (name, topic) not in self._tracks.released}
+        groups = {group: it for group, it in layout.groups.items() if group not in self._tracks.moved}
+        return msgspec.structs.replace(layout, topics=topics, groups=groups)
+
+    async def _sync_topics(self) -> None:
+        """Copy the settings of topics that have changed at the source."""
+        for name, layout in self._destination.layouts.items():
+            copied = self._tracks.topics.setdefault(name, {})
+            for topic, config in layout.topics.items():
+                is_released = (name, topic) in self._tracks.released
+                await copy_topic_changes(self._target, name, copied.get(topic, config), config, with_limits=is_released)
+                copied[topic] = config
 
     async def _sync_settings(self, brokers: Mapping[str, BrokerLayout]) -> None:
         """Copy the settings that have changed at the source, for the groups that have not moved to the destination."""
@@ -296,9 +305,10 @@ class Mirror:
         self._queues = queues
         return brokers, queues
 
-    async def _finish(self, reader: trimq.PullConsumer) -> bool:
+    async def _finish(self, reader: trimq.PullConsumer, there: trimq.PullConsumer) -> bool:
         """If all of the source's messages have been copied, copy the remaining metadata and return True."""
         before = await describe(self._source, self._topics)
+        require_topics(before, [topic for topic in self._topics if not is_derived(topic)])
         catalog = await read_saved(self._source, before)
         pops = [await Waiting(self._source, name).has_unsettled_pops(reader, it.cluster) for name, it in before.items()]
         self._unsettled_pops = any(pops)
@@ -307,8 +317,9 @@ class Mirror:
             return False
         tracks = {span.place: self._tracks.queues[str(span.place)] for span in queues}
         copied = [(queue, track) for queue, track in tracks.items() if track.runs]
-        await map_concurrently(lambda each: _check_identity(reader, *each), copied, most=AT_ONCE)
+        await map_concurrently(lambda each: _check_source(reader, *each), copied, most=AT_ONCE)
         await replica_groups(self._target)
+        await self._check_destination(reader, there, [span for span in queues if tracks[span.place].runs])
         await self._sync_offsets(brokers)
         topics = {span.topic for span in queues}
         catalog = catalog.restricted(topics, {group for broker in brokers.values() for group in broker.groups})
@@ -318,15 +329,28 @@ class Mirror:
         await copy_request_modes(self._source, self._target, self._pairs, topics)
         if await loses_lite_positions(self._source, self._target, self._pairs, brokers):
             self._left_out.add(LITE_POSITIONS)
+        await self._release(catalog, tracks)
+        return True
+
+    async def _release(self, catalog: SavedCatalog, tracks: Mapping[trimq.Queue, MirroredQueue]) -> None:
+        """Give the destination its savepoints, its schedules and its topics' final settings, each only once."""
+        topics, given = {queue.topic for queue in tracks}, self._tracks
         for savepoint in catalog.cuts:
             ends = {
                 self._destination.queue(q): tracks[q].place(end) for q, end in savepoint.offsets.items() if q in tracks
             }
-            await put_savepoint(self._target, savepoint, ends, topics, self._left_out)
-        await put_schedules(self._target, catalog.schedules, self._pairs, self._left_out)  # last, or both would send
-        for name, broker in self._destination.layouts.items():
-            await restrict(self._target, name, broker)
-        return True
+            key = savepoint.name, savepoint.token, tuple(sorted(self._topics))
+            if key not in given.savepoints and await put_savepoint(
+                self._target, savepoint, ends, topics, self._left_out
+            ):
+                given.savepoints.add(key)
+        schedules = [each for each in catalog.schedules if (each.topic, each.name) not in given.schedules]
+        await put_schedules(self._target, schedules, self._pairs, self._left_out)  # last, or both would send
+        if SCHEDULES not in self._left_out:
+            given.schedules.update((each.topic, each.name) for each in schedules)
+        for name in self._destination.layouts:
+            await restrict(self._target, name, layout := self._unreleased(name))
+            given.released.update((name, topic) for topic in layout.topics)
 
     async def _follow(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, copy: QueueCopier, span: QueueSpan
@@ -335,8 +359,9 @@ class Mirror:
         target = copy.queue
         track = self._tracks.queues.get(str(span.place))
         arrived: dict[str, list[int]] = {}
+        _, scanned = await there.bounds(target)
         if track is None:
-            _, end = await there.bounds(target)
+            end = scanned
             # After the cutover, a group's first retry at the source may come after its first at the destination.
             if end and not (self._resumed and group_of_retry(span.topic)):
                 raise BadRequest(
@@ -348,12 +373,13 @@ class Mirror:
             await self._save()
         else:
             arrived = await ids_from(there, target, track.target)
+        track.target_uid, _ = await queue_identity(there, target, 0)
         wait = 0.0  # the first response provides the queue's identity
         while True:
             try:
                 got = await reader.read_stored(span.place, track.source, max=READ_MAX, wait=wait, uid=track.uid)
                 if not (got.uid and track.uid):
-                    await _check_identity(reader, span.place, track)
+                    await _check_source(reader, span.place, track)
             except _Recreated:
                 raise
             except TrimqError as error:
@@ -364,9 +390,16 @@ class Mirror:
             if got.next_offset < track.source or (track.uid and got.uid not in (0, track.uid)):
                 raise _Recreated(span.place)
             track.uid, wait = got.uid or track.uid, HOLD_S
+            if track.uid and track.uid == track.target_uid:
+                raise BadRequest(f"{target} would be copied into itself", advice="check the address of the destination")
             if got.next_offset == track.source:
                 continue
             records = await anyio.to_thread.run_sync(unpack_records, got.body)
+            is_shared = any(topic == span.topic for topic, _ in self._tracks.schedules)
+            if is_shared and any(is_scheduled(each) and unique_id(each) not in arrived for each in records):
+                await anyio.sleep(SKEW_S)
+                at, (_, scanned) = scanned, await there.bounds(target)
+                arrived = await ids_from(there, target, at, is_scheduled) | arrived
             try:
                 copied = await _copied(copy, records, arrived, after_failure=track.failed)
             except TrimqError:
@@ -380,14 +413,18 @@ class Mirror:
             track.note(copied, got.next_offset)
             track.last = (records[-1].queue_offset, unique_id(records[-1])) if records else track.last
             self._copied += len(records)
-            self._last_activity = anyio.current_time()
+            if not records or not all(map(is_scheduled, records)):  # schedules never fall silent
+                self._last_activity = anyio.current_time()
 
     async def _sync_offsets(self, brokers: Mapping[str, BrokerLayout]) -> None:
-        """Synchronize the offsets of each consumer group that has no members at the destination."""
+        """Synchronize the offsets of each consumer group that has no members at the destination.
+
+        Once a group has had members there, only new progress at the source is passed on, and it never moves back.
+        """
         offsets: dict[tuple[str, trimq.Queue], int] = {}
         for name, broker in brokers.items():
             for group, topics in broker.offsets.items():
-                if group in self._tracks.moved or await has_members(self._target, group, self._pairs[name]):
+                if await has_members(self._target, group, self._pairs[name]):
                     self._tracks.moved.add(group)
                     continue
                 for topic, queues in topics.items():
@@ -396,17 +433,24 @@ class Mirror:
                         if track is not None:
                             place = self._destination.queue(trimq.Queue(topic, name, number))
                             offsets[group, place] = track.place(offset)
+        moved, committed = self._tracks.moved, self._tracks.committed
+        offsets = {
+            (group, place): offset
+            for (group, place), offset in offsets.items()
+            if group not in moved or offset > committed.get(group, {}).get(str(place), 0)
+        }
         ahead = await set_offsets(self._target, offsets, self._may_rewind)
         for (group, place), offset in offsets.items():
-            if (group, place) not in ahead:
-                self._tracks.committed.setdefault(group, {})[str(place)] = offset
-        self._ahead = {group for group, _ in ahead}
+            if group in moved or (group, place) not in ahead:
+                committed.setdefault(group, {})[str(place)] = offset
+        self._ahead = {group for group, _ in ahead} - moved
         self._groups = (self._groups | {group for group, _ in offsets}) - self._ahead
 
     def _may_rewind(self, key: GroupQueue, current: int) -> bool:
         """Allow rewinding an offset that this mirror committed. One that a consumer committed requires `rewind`."""
         group, queue = key
-        return self._rewind or self._tracks.committed.get(group, {}).get(str(queue)) == current
+        is_own = self._tracks.committed.get(group, {}).get(str(queue)) == current
+        return group not in self._tracks.moved and (self._rewind or is_own)
 
     # State file
 
@@ -415,46 +459,34 @@ class Mirror:
             await anyio.sleep(CHECKPOINT_S)
             await self._save()
 
-    def _load(self) -> Tracks:
-        try:
-            return msgspec.json.decode(self._file.read_bytes(), type=Tracks)
-        except FileNotFoundError:
-            return Tracks()
-        except msgspec.DecodeError as error:
-            raise BadInput(f"cannot read {self._file}: {error}", advice="use another file to start over") from None
-
     async def _save(self) -> None:
         async with self._saving:
-            await anyio.to_thread.run_sync(self._write, msgspec.json.encode(self._tracks))
-
-    def _write(self, raw: bytes) -> None:
-        new = self._file.with_name(f"{self._file.name}.new")
-        with open(new, "wb", opener=open_private) as file:
-            file.write(raw)
-            file.flush()
-            sync_file(file.fileno())
-        new.replace(self._file)
+            await anyio.to_thread.run_sync(write_tracks, self._file, msgspec.json.encode(self._tracks))
 
 
 class _Recreated(BadInput):
     def __init__(self, queue: trimq.Queue) -> None:
         super().__init__(
             f"cannot continue copying {queue}: its topic was deleted and recreated",
-            advice="delete the topic at the destination too, and mirror it with a new FILE",
+            advice="delete the topic at the destination too, and run this command again",
         )
 
 
-async def _check_identity(reader: trimq.PullConsumer, queue: trimq.Queue, track: MirroredQueue) -> None:
-    """Raise `_Recreated` if the source queue's identity, or the message at the last copied offset, has changed."""
-    offset, unique = track.last or (track.source, "")
-    got = await reader.read_stored(queue, offset, max=1, wait=0, uid=track.uid)
-    if got.uid and track.uid:
-        same = got.uid == track.uid
-    else:
-        found = [record for record in unpack_records(got.body) if unique and record.queue_offset == offset]
-        same = got.next_offset >= offset + bool(unique) and all(unique_id(record) == unique for record in found)
-    if not same:
+async def _is_same_source(reader: trimq.PullConsumer, queue: trimq.Queue, track: MirroredQueue) -> bool:
+    offset, unique = track.last or (track.source - 1, "")
+    return await is_same_queue(reader, queue, offset + 1, track.uid, unique)
+
+
+async def _check_source(reader: trimq.PullConsumer, queue: trimq.Queue, track: MirroredQueue) -> None:
+    if not await _is_same_source(reader, queue, track):
         raise _Recreated(queue)
+
+
+async def _holds_copies(there: trimq.PullConsumer, target: trimq.Queue, track: MirroredQueue) -> bool:
+    """Return whether this is the destination queue that received a track's copies, and it has not lost them."""
+    last = track.last[1] if track.last else ""
+    is_same = await is_same_queue(there, target, track.target, track.target_uid, last)
+    return is_same and (await there.bounds(target))[1] >= track.target
 
 
 async def _copied(
@@ -470,7 +502,7 @@ async def _copied(
     missing = [record for record, place in zip(records, there, strict=True) if place is None]
     if after_failure and missing and not copy.compacted:  # compaction leaves gaps of its own
         later = list(zip(records, there, strict=True))[there.index(None) :]
-        if any(place is not None and get(record.properties, b"SCHEDULED_FOR") is None for record, place in later):
+        if any(place is not None and not is_scheduled(record) for record, place in later):
             raise _out_of_order(copy.queue, missing[0])
     if copy.compacted and missing:  # an old value must not end up last, so everything after a gap is sent again
         first = there.index(None)

@@ -45,6 +45,7 @@ from trimq.backup.cluster import (
     spans,
 )
 from trimq.backup.destination import Destination, pair
+from trimq.backup.identity import unique_id
 from trimq.backup.save import check
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
@@ -52,7 +53,6 @@ from trimq.client.timing import map_concurrently
 from trimq.env import Clock
 from trimq.errors import BadRequest, BrokerError, Denied, NotStored, RecordError, SendUnknown, TrimqError
 from trimq.message.compression import decompress
-from trimq.message.ids import offset_message_id
 from trimq.message.imports import COPY_GROUP, properties_for
 from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX, retry_topic
 from trimq.message.properties import DELAYS, FIRST_STORED, MAX_BYTES, TIMER_SHIFT, annotated, append, get
@@ -66,6 +66,7 @@ __all__ = [
     "Restored",
     "body_of",
     "ids_from",
+    "is_scheduled",
     "open_copy_producers",
     "pair",
     "restore",
@@ -84,10 +85,9 @@ _STAMPS_BYTES = 512
 """Space for the properties that the destination adds."""
 
 
-def unique_id(record: Record) -> str:
-    """Return a record's producer-assigned id, or its offset id if it has none."""
-    found = get(record.properties, b"UNIQ_KEY")
-    return found.decode("utf-8", "replace") if found else offset_message_id(record.store_host, record.position)
+def is_scheduled(record: Record) -> bool:
+    """Return whether a cron schedule sent this message."""
+    return get(record.properties, b"SCHEDULED_FOR") is not None
 
 
 def body_of(record: Record) -> bytes:
@@ -204,18 +204,15 @@ class QueueCopier:
 
 
 async def ids_from(
-    there: trimq.PullConsumer, target: trimq.Queue, at: int, *, scheduled: bool = True
+    there: trimq.PullConsumer, target: trimq.Queue, at: int, wanted: Callable[[Record], bool] = lambda _: True
 ) -> dict[str, list[int]]:
-    """Return the destination's offsets by unique id, starting at offset `at`.
-
-    `scheduled` includes messages sent by cron schedules.
-    """
+    """Return the offsets of the destination's `wanted` messages by unique id, starting at offset `at`."""
     found: dict[str, list[int]] = {}
     _, end = await there.bounds(target)
     while at < end:
         got = await there.read_stored(target, at, max=READ_MAX, wait=0, inspect=True)
         for record in unpack_records(got.body, check_body=False):
-            if scheduled or get(record.properties, b"SCHEDULED_FOR") is None:
+            if wanted(record):
                 found.setdefault(unique_id(record), []).append(record.queue_offset)
         if got.next_offset <= at:
             break
@@ -547,7 +544,7 @@ async def _delivered(
     reader: trimq.PullConsumer, target: trimq.Queue, first: int, delayed: Container[Named]
 ) -> list[Named]:
     """Return the queue's messages from offset `first` on. Raises `BadRequest` unless they are restored delayed ones."""
-    beyond = await ids_from(reader, target, first, scheduled=False)
+    beyond = await ids_from(reader, target, first, lambda record: not is_scheduled(record))
     if any((target, each) not in delayed for each in beyond):
         raise _unrelated_messages(target)
     return [(target, each) for each in beyond for _ in beyond[each]]

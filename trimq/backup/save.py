@@ -38,9 +38,10 @@ from trimq.backup.archive import (
     write_chunk,
 )
 from trimq.backup.catalog import SavedCatalog, read_accounts, read_saved
-from trimq.backup.cluster import BrokerLayout, QueueSpan, belongs_to, describe, replica_groups, spans
+from trimq.backup.cluster import BrokerLayout, QueueSpan, belongs_to, describe, replica_groups, require_topics, spans
+from trimq.backup.identity import is_same_queue, queue_identity
 from trimq.client.timing import map_concurrently
-from trimq.errors import BadInput, BadRequest, NoRoute
+from trimq.errors import BadInput, BadRequest
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import iter_records
 from trimq.plural import plural
@@ -109,9 +110,12 @@ async def save(
     moved = begin(manifest)
     async with mq.pull() as reader:
         wanted = [span for span in manifest.queues if span.count]
+        check_source = partial(_check_source, reader, manifest)
+        await map_concurrently(check_source, wanted if again else [], most=QUEUES_AT_ONCE)
         done = await map_concurrently(
             partial(_save_queue, reader, folder, moved, manifest), wanted, most=QUEUES_AT_ONCE
         )
+        await map_concurrently(check_source, wanted, most=QUEUES_AT_ONCE)
     saved = {span.place: span for span, _, _ in done}
     finished = datetime.now(UTC).isoformat(timespec="seconds")
     manifest = msgspec.structs.replace(
@@ -123,6 +127,15 @@ async def save(
     )
     store(folder, manifest)
     return manifest, again
+
+
+async def _check_source(reader: trimq.PullConsumer, manifest: Manifest, span: QueueSpan) -> None:
+    identity = manifest.identities.get(str(span.place))
+    if identity is not None and not await is_same_queue(reader, span.place, span.end, *identity):
+        raise BadRequest(
+            f"{span.place} is not the queue that this backup began with: it is in another cluster, or was recreated",
+            advice="check the name server's address, or start again in an empty directory",
+        )
 
 
 def _begun(folder: Path) -> Manifest | None:
@@ -142,14 +155,11 @@ def _begun(folder: Path) -> Manifest | None:
 
 async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, accounts: bool) -> Manifest:
     brokers = await describe(mq, topics)
-    if missing := [topic for topic in topics if not any(topic in broker.topics for broker in brokers.values())]:
-        raise NoRoute(f"topic {', '.join(missing)} does not exist", advice="see trimq topic list")
+    require_topics(brokers, topics)
     catalog = await read_saved(mq, brokers)
     logins = await read_accounts(mq, brokers.keys() - {LOGICAL_GROUP}) if accounts else None
-    if logins is None:
-        (folder / ACCOUNTS_FILE).unlink(missing_ok=True)  # left by an interrupted run
-    else:
-        store_accounts(folder, logins)
+    (folder / ACCOUNTS_FILE).unlink(missing_ok=True)  # left by an interrupted run
+    accounts_checksum = None if logins is None else store_accounts(folder, logins)
     waiting = {name: Waiting(mq, name) for name in brokers}
     undecided = sum([await each.undecided() for each in waiting.values()])
     async with mq.pull() as reader:
@@ -159,16 +169,23 @@ async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, ac
         }
     queues = await spans(mq, brokers)
     _check_readable(brokers, queues)
+    used = [span for span in queues if span.count]
+    async with mq.pull() as reader:
+        identities = await map_concurrently(
+            lambda span: queue_identity(reader, span.place, span.end), used, most=QUEUES_AT_ONCE
+        )
     return Manifest(
         begun=datetime.now(UTC).isoformat(timespec="seconds"),
         only=sorted(topics),
         brokers=brokers,
         queues=queues,
+        identities={str(span.place): identity for span, identity in zip(used, identities, strict=True)},
         waiting=sum(each.unread for each in waiting.values()),
         undecided=undecided,
         delayed=delayed,
         catalog=catalog,
         accounts=None if logins is None else len(logins),
+        accounts_checksum=accounts_checksum,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.cli.contexts_file import Contexts
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, progress, read_properties, run_async
 from trimq.plural import plural
 
 if TYPE_CHECKING:
     from trimq.backup.archive import Manifest
+    from trimq.client.client import Client
 
 __all__ = ["backup", "mirror", "restore"]
 
@@ -175,7 +177,10 @@ async def _restore(
 
 @click.command("mirror")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("-f", "--from", "source", required=True, metavar="HOST:PORT[;...]", help="Name server(s) of the source.")
+@click.option("-f", "--from", "source", metavar="HOST:PORT[;...]", help="Name server(s) of the source.")
+@click.option(
+    "--from-context", metavar="NAME", help="Connect to the source with the address, account and CA of a saved context."
+)
 @namesrv_option
 @_topics
 @click.option(
@@ -201,7 +206,7 @@ async def _restore(
 @json_option
 def mirror(
     file: Path,
-    source: str,
+    source: str | None,
     namesrv: str,
     topics: tuple[str, ...],
     brokers: tuple[str, ...],
@@ -209,6 +214,7 @@ def mirror(
     quiet_s: float | None,
     accounts: bool,
     as_json: bool,
+    from_context: str | None = None,
 ) -> None:
     """Continuously copy a running cluster to another, saving progress in FILE.
 
@@ -217,12 +223,24 @@ def mirror(
     an interrupted mirror, run the same command again.
     """
     pairs = read_properties(brokers, "--broker")
-    run_async(partial(_mirror, file, source, namesrv, topics, pairs, rewind, quiet_s, accounts, as_json))
+    if source is None and from_context is None:
+        raise click.UsageError("Missing option '-f' / '--from', or '--from-context'.")
+    connect = partial(_connect_source, source, from_context)
+    run_async(partial(_mirror, file, connect, namesrv, topics, pairs, rewind, quiet_s, accounts, as_json))
+
+
+def _connect_source(address: str | None, context: str | None) -> AbstractAsyncContextManager[Client]:
+    import trimq
+
+    if context is None:
+        return trimq.connect(address)
+    saved = Contexts.load().get(context)
+    return trimq.connect(address or saved.namesrv, user=saved.user, secret=saved.secret, tls=saved.ca or False)
 
 
 async def _mirror(
     file: Path,
-    source: str,
+    connect_source: Callable[[], AbstractAsyncContextManager[Client]],
     namesrv: str,
     topics: tuple[str, ...],
     brokers: dict[str, str],
@@ -245,11 +263,11 @@ async def _mirror(
             echo(f"waiting for the source: {now.trouble}", err=True)
 
     if accounts:
-        async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
+        async with connect_source() as old, trimq.connect(namesrv) as new:
             copied = await copy_accounts(old, new)
         kept = f"; left unchanged at the destination: {', '.join(copied.kept)}" if copied.kept else ""
         echo(f"{plural(len(copied.created), 'account')} copied{kept}", err=True)
-    async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
+    async with connect_source() as old, trimq.connect(namesrv) as new:
         done = await Mirror(old, new, file, topics, brokers, rewind=rewind).run(report, quiet_s)
     if accounts:
         done = replace(done, left_out=[part for part in done.left_out if part != ACCOUNTS])
