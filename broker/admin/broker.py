@@ -148,6 +148,13 @@ class Parts:
         signers = sorted(filter(None, (authority_expiry(path, own.path) for path in paths)), key=attrgetter("at_ms"))
         return {"certificate": own} | ({"authority": signers[0]} if signers else {})
 
+    def distrusting_file(self) -> str:
+        """Return the CA file for verifying other replicas if it would not accept this one's certificate, or ""."""
+        own, trusted = None if self.tls is None else self.tls.expiry(), self.config.tls_trusted
+        if own is None or not trusted or len(self.config.peers) < 2:
+            return ""
+        return trusted if authority_expiry(trusted, own.path) is None else ""
+
 
 class BrokerAdmin(Component):
     """Serves the runtime statistics, configuration and status of one replica."""
@@ -322,6 +329,8 @@ class BrokerAdmin(Component):
             figures |= {f"{kind}File": expiry.path, f"{kind}ExpiresMs": str(expiry.at_ms)}
         if parts.tls is not None and parts.tls.problem:
             figures["certificateProblem"] = parts.tls.problem
+        if distrusting := parts.distrusting_file():
+            figures["certificateUntrustedBy"] = distrusting
         if (tier := parts.store.tier) is not None:
             damaged = tier.damaged
             figures["tierUnavailable"] = tier.unavailable

@@ -30,7 +30,7 @@ from trimq.remoting import self_signed
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.server import RemotingServer
 from trimq.remoting.system import SystemClock, TrioNetwork
-from trimq.remoting.tls import ServerTls, client_context, dialing, open_tls
+from trimq.remoting.tls import ServerTls, client_context, dialing, open_tls, tls_of
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.standalone import open_standalone, standalone_config
 from trimq.wire.codes import RequestCode
@@ -103,6 +103,14 @@ async def test_client_certificates_are_required_when_an_authority_is_configured(
         context = client_context(f"{files}/ca.pem")
         context.load_cert_chain(f"{files}/127.0.0.1.pem", f"{files}/127.0.0.1.key")
         assert await requested(address, context) == 0
+
+
+async def test_the_environment_can_name_a_client_certificate(files: Path) -> None:
+    own = {"TRIMQ_CA": f"{files}/ca.pem", "TRIMQ_CERT": f"{files}/127.0.0.1.pem"}
+    with pytest.raises(TrimqError, match="set TRIMQ_KEY"):
+        tls_of(None, own)
+    async with name_server(files, f"tls.server.trustCertPath={files}/ca.pem") as address:
+        assert await requested(address, tls_of(None, own | {"TRIMQ_KEY": f"{files}/127.0.0.1.key"})) == 0
 
 
 async def test_a_server_presents_its_renewed_certificate_in_outgoing_connections(files: Path, tmp_path: Path) -> None:

@@ -386,6 +386,26 @@ async def test_an_expiring_certificate_is_reported_until_the_advised_command_has
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+@pytest.mark.parametrize("trusted", ["old", "new"])
+async def test_a_certificate_that_the_replicas_would_not_accept_is_reported(autojump_clock, tmp_path, trusted) -> None:
+    for name in ("old", "new"):
+        issue(tmp_path / name, ["10.0.0.1"])
+    world, own = Machines(), tmp_path / "new/10.0.0.1"
+    keys = {"tls_certificate": f"{own}.pem", "tls_key": f"{own}.key", "tls_trusted": f"{tmp_path}/{trusted}/ca.pem"}
+    async with (
+        name_server(world),
+        open_cluster(world=world, namesrv=(NAMESRV,), **SLOW_TIMERS) as cluster,
+        open_remoting_client(world.at("10.0.9.1")) as remoting,
+    ):
+        cluster.changes |= keys
+        await cluster.nodes[0].stop()
+        await cluster.nodes[0].start()
+        await trio.sleep(15)
+        found = [each.what for each in await Single(None, None, Session(remoting, NAMESRV)).findings()]
+    assert ("10.0.0.1 does not trust its own certificate" in found) == (trusted == "old")
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 async def test_a_new_authority_of_the_same_name_does_not_stand_in_for_the_signer(tmp_path: Path) -> None:
     for name in ("old", "new"):
         issue(tmp_path / name, ["host"])

@@ -39,9 +39,10 @@ def untrusted(address: str, error: TrimqError | None) -> Finding | None:
     if error is None or not (reason := error.message.partition(": TLS: ")[2]):
         return None
     host = host_of(address)
-    return Finding(
-        f"the TLS handshake with {host} fails",
-        reason,
+    advice = (
         f"run trimq certs trimq-cluster/ca {quote(host)} (or ask your own authority), and copy the new certificate "
-        "and key over the old ones; if they are right, check TRIMQ_CA",
+        "and key over the old ones; if they are right, check TRIMQ_CA"
     )
+    if "certificate required" in reason.lower().replace("_", " "):
+        advice = "it requires a client certificate: set TRIMQ_CERT and TRIMQ_KEY"
+    return Finding(f"the TLS handshake with {host} fails", reason, advice)

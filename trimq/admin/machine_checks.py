@@ -277,6 +277,12 @@ def _of_certificates(machine: Machine, usual_ms: int) -> Iterator[Finding]:
     if problem := figures.get("certificateProblem"):
         advice = "copy the certificate and its key together, for the node's user to read; it cannot restart until then"
         yield Finding(f"the new certificate of {host} cannot be loaded", problem, advice)
+    if path := figures.get("certificateUntrustedBy"):
+        yield Finding(
+            f"{host} does not trust its own certificate",
+            f"{path} lacks the authority that signed it, so replicas with that file cannot connect again",
+            "append the authority's ca.pem to that file on every machine",
+        )
     for kind in ("certificate", "authority"):
         if f"{kind}ExpiresMs" not in figures:
             continue

@@ -186,7 +186,7 @@ def _load_key(context: ssl.SSLContext, certificate: str, key: str, password: str
 def tls_of(wanted: bool | str | ssl.SSLContext | None, environment: Mapping[str, str]) -> ssl.SSLContext | None:
     """Return the context for an application's `tls` option, which defaults to TRIMQ_CA.
 
-    Raises `BadRequest` if the CA file cannot be loaded.
+    TRIMQ_CERT and TRIMQ_KEY name the client's own certificate. Raises `BadRequest` if a file cannot be loaded.
     """
     if isinstance(wanted, ssl.SSLContext):
         return wanted
@@ -195,9 +195,18 @@ def tls_of(wanted: bool | str | ssl.SSLContext | None, environment: Mapping[str,
     if not wanted:
         return None
     try:
-        return client_context("" if wanted is True else wanted)
+        context = client_context("" if wanted is True else wanted)
     except OSError as error:
         raise BadRequest(f"cannot load the CA file {wanted}: {error.strerror or error}") from None
+    if certificate := environment.get("TRIMQ_CERT"):
+        try:
+            context.load_cert_chain(certificate, environment.get("TRIMQ_KEY") or None, password="")
+        except OSError as error:
+            raise BadRequest(
+                f"cannot load TRIMQ_CERT ({certificate}) with its key: {error.strerror or error}",
+                advice="set TRIMQ_KEY to its unencrypted key",
+            ) from None
+    return context
 
 
 @dataclass(slots=True)
