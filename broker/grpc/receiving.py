@@ -363,7 +363,8 @@ def _pop(header: PopHeader) -> Command:
 
 def _invisible(ms: int) -> int:
     if not 0 < ms <= INVISIBLE_MAX_MS:
-        raise Refusal(Code.ILLEGAL_INVISIBLE_TIME, f"the invisible time must be 1 to {INVISIBLE_MAX_MS} ms, got {ms}")
+        problem = f"the invisibleTime is too {'large' if ms > 0 else 'small'}"  # programs look for these words
+        raise Refusal(Code.ILLEGAL_INVISIBLE_TIME, f"{problem}: it must be 1 to {INVISIBLE_MAX_MS} ms, got {ms}")
     return ms
 
 

@@ -98,7 +98,10 @@ def status_of(response: Command) -> Status:
     """Return the status that corresponds to a remoting response."""
     if response.code == ResponseCode.SUCCESS:
         return OK
-    return Status(code=_CODES.get(response.code, Code.BAD_REQUEST), message=response.remark)
+    code = _CODES.get(response.code, Code.BAD_REQUEST)
+    # The Java client's exception has no code, so programs look for this name in its text.
+    name = f"{code.name}: " if code is Code.INVALID_RECEIPT_HANDLE else ""
+    return Status(code=code, message=name + response.remark)
 
 
 def common(statuses: Sequence[Status]) -> Status:
