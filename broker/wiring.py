@@ -428,6 +428,7 @@ class Wiring:
             ),
             transactions=add(
                 TransactionProcessor(
+                    config.broker_name,
                     state,
                     store,
                     admission,

@@ -28,7 +28,10 @@ async def main() -> None:
     books.execute("CREATE TABLE booked (message_id TEXT PRIMARY KEY, name TEXT)")
 
     async def check(message: trimq.Received) -> trimq.Outcome:
-        """Resolve an undecided transaction for the broker, by looking it up in the database."""
+        """Resolve an undecided transaction for the broker, by looking it up in the database.
+
+        This is the only producer. With several, return UNKNOWN while another may still be booking.
+        """
         row = books.execute("SELECT name FROM booked WHERE message_id = ?", (message.id,)).fetchone()
         outcome = trimq.Outcome.COMMIT if row else trimq.Outcome.ROLLBACK
         print(f"checked {message.body.decode()}: {'committed' if row else 'rolled back'}")

@@ -24,7 +24,7 @@ import trio
 from broker.accounts import TOPIC
 from broker.auth.rights import LOGIN, READ, SEND
 from broker.config import BrokerConfig
-from broker.deferred.cron import expand, next_time
+from broker.deferred.cron import next_time
 from broker.deferred.delay import IDLE_S, DeliveryLoop, addressed, transit_topic
 from broker.deferred.quarantine import Copier
 from broker.log.admission import Admission
@@ -46,6 +46,7 @@ from broker.server.request import Refused, Request
 from broker.server.routes import route
 from trimq.env import Clock
 from trimq.message import names, properties
+from trimq.message.cron import expand
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.timers import ScheduleRow
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -349,10 +350,10 @@ class CronSchedules(DeliveryLoop):
         schedule = self._admission.view.tables.rows.get(SCHEDULES, key)
         if schedule is None or self._state.log_time <= now + REWIND_MS:
             return False
-        following = occurrence(schedule.cron, schedule.zone, now)
-        if following < due:
-            self._log([SCHEDULES_DUE.put(key, following)])
-        return following < due
+        if occurrence(schedule.cron, schedule.zone, now + REWIND_MS) >= due:
+            return False  # the log's time stays ahead long after the correction, while the schedule goes on normally
+        self._log([SCHEDULES_DUE.put(key, occurrence(schedule.cron, schedule.zone, now))])
+        return True
 
     def _deliver(self, key: tuple[int, str]) -> int:
         """Store one occurrence if it is still due, and return when to check again. Raises `Refused`."""

@@ -48,7 +48,9 @@ __all__ = [
     "delayed",
     "divert",
     "real_message",
+    "real_queue",
     "transit_topic",
+    "undiverted",
 ]
 
 
@@ -86,17 +88,24 @@ def delayed(message: PutMessage, level: int, queue: int) -> None:
     divert(message, queue, DELAY_TOPIC, level - 1)
 
 
-def real_message(record: Record) -> PutMessage | None:
-    """Return the message that a delayed record becomes in its real topic, or None if it names no real topic."""
-    topic = properties.get(record.properties, b"REAL_TOPIC")
+def real_queue(record: Record) -> int:
+    """Return the queue that `divert` saved in a record."""
     queue = properties.get(record.properties, b"REAL_QID")
-    if not topic:
+    return int(queue) if queue and queue.isdigit() else 0
+
+
+def undiverted(record: Record, raw_properties: bytes) -> PutMessage | None:
+    """Return a diverted record as a message for its real topic, with these properties, or None if it names no topic."""
+    if not (topic := properties.get(record.properties, b"REAL_TOPIC")):
         return None
     message = copy_of(record)
-    message.topic = topic
-    message.queue_id = int(queue) if queue and queue.isdigit() else 0
-    message.properties = properties.after_delay(record.properties)
+    message.topic, message.queue_id, message.properties = topic, real_queue(record), raw_properties
     return message
+
+
+def real_message(record: Record) -> PutMessage | None:
+    """Return the message that a delayed record becomes in its real topic, or None if it names no real topic."""
+    return undiverted(record, properties.after_delay(record.properties))
 
 
 def addressed(message: PutMessage, topic: Callable[[bytes], Topic | None]) -> bool:

@@ -48,6 +48,7 @@ __all__ = [
     "delay_level",
     "due_of",
     "real_timed",
+    "roll_count",
     "rolled",
     "slot_of",
     "stored_at",
@@ -92,6 +93,10 @@ class Wheel:
         if due_ms - now_ms > self.roll_ms:
             return FAR_QUEUE
         return 1 + slot_of(due_ms) % SLOTS
+
+    def is_newest_in_queue(self, due_ms: int, now_ms: int) -> bool:
+        """Return whether no message can have entered the queue of this time's slot for a later revolution."""
+        return now_ms + self.roll_ms < (slot_of(due_ms) + SLOTS) * SLOT_MS
 
 
 def wanted_due(found: Mapping[str, str], now_ms: int) -> int | None:
@@ -139,6 +144,10 @@ def due_of(record: Record) -> int:
     return _number(record, b"TIMER_OUT_MS")
 
 
+def roll_count(record: Record) -> int:
+    return _number(record, b"TIMER_ROLL_TIMES")
+
+
 def stored_at(record: Record) -> Now:
     """Return the clock's reading when a timed message was stored."""
     shift_ms = _number(record, properties.TIMER_SHIFT)
@@ -155,7 +164,7 @@ def corrected_due(record: Record, now: Now) -> int:
     then, raw = stored_at(record), record.properties
     is_duration = any(properties.get(raw, name) is not None for name in (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS"))
     is_duration |= record.reconsume_times > 0  # a retry
-    if is_duration and then.wall_ms > now.wall_ms and not _number(record, b"TIMER_ROLL_TIMES"):
+    if is_duration and then.wall_ms > now.wall_ms and not roll_count(record):
         return due_of(record)
     return due_of(record) + now.shift_ms - then.shift_ms
 
@@ -175,7 +184,7 @@ def real_timed(record: Record, now: Now) -> PutMessage | None:
 def rolled(record: Record, now: Now, wheel: Wheel) -> PutMessage:
     """Return a copy of a timed message for its slot if it is due soon, and otherwise for the far queue again."""
     message, due_ms = copy_of(record), corrected_due(record, now)
-    times = {b"TIMER_ROLL_TIMES": b"%d" % (_number(record, b"TIMER_ROLL_TIMES") + 1)}
+    times = {b"TIMER_ROLL_TIMES": b"%d" % (roll_count(record) + 1)}
     message.properties = properties.annotated(_stamped(record.properties, due_ms, *now), times)
     message.queue_id = wheel.queue_for(due_ms, now.steady_ms)
     return message

@@ -37,7 +37,7 @@ import trio
 from broker.accounts import PUB, SUB, TOPIC
 from broker.auth.rights import READ, SEND
 from broker.config import BrokerConfig
-from broker.deferred.delay import IDLE_S, DeliveryLoop
+from broker.deferred.delay import IDLE_S, DeliveryLoop, real_queue
 from broker.deferred.delay_routing import (
     FAR_QUEUE,
     SLOT_MS,
@@ -49,6 +49,7 @@ from broker.deferred.delay_routing import (
     corrected_due,
     due_of,
     real_timed,
+    roll_count,
     rolled,
     slot_of,
     stored_at,
@@ -85,6 +86,7 @@ from trimq.wire.headers.transaction import (
     make_handle,
     read_handle,
 )
+from trimq.wire.reasons import Reason
 
 __all__ = ["UNIT_WORDS", "OpenSlot", "TimerProcessor", "TimerService"]
 
@@ -289,44 +291,59 @@ class TimerService(DeliveryLoop):
 
     async def _deliver_due(self) -> float:
         soonest = self._now().steady_ms + int(IDLE_S * 1000)
-        for queue in sorted(self._active):
+        if FAR_QUEUE in self._active and (bounds := self._pending(FAR_QUEUE)):
+            if self._now().steady_ms >= self._roll_ms:
+                self._roll_ms = await self._roll(bounds.start, bounds.stop)
+            soonest = min(soonest, self._roll_ms)
+        slots: list[tuple[int, int]] = []
+        for queue in sorted(self._active - {FAR_QUEUE}):
+            if not (bounds := self._pending(queue)):
+                continue
+            if (number := await self._next_slot(queue, bounds.start)) is None:
+                soonest = min(soonest, self._now().steady_ms + 100)
+            else:
+                slots.append((number, queue))
+        # Only the earliest slot delivers, so that messages keep their order after an outage. The next is opened ahead.
+        for rank, (number, queue) in enumerate(heapq.nsmallest(2, slots)):
             if self._failed:
                 break
-            start, end = self._bounds(queue)
-            if start >= end:
-                self._active.discard(queue)
-            elif queue == FAR_QUEUE:
-                if self._now().steady_ms >= self._roll_ms:
-                    self._roll_ms = await self._roll(start, end)
-                soonest = min(soonest, self._roll_ms)
-            else:
-                soonest = min(soonest, await self._serve(queue, start))
+            if (opens_ms := number * SLOT_MS - OPEN_AHEAD_MS) > self._now().steady_ms and queue not in self._slots:
+                soonest = min(soonest, opens_ms)
+                break
+            slot = await self._open(queue, number)
+            if not rank:
+                soonest = min(soonest, await self._serve(queue, slot))
         return (soonest - self._now().steady_ms) / 1000
 
-    def _bounds(self, queue: int) -> tuple[int, int]:
-        """Return a queue's range of pending offsets in the leader's view, which excludes deliveries in flight."""
+    def _pending(self, queue: int) -> range:
+        """Return a queue's pending offsets, without deliveries in flight. If there are none, it stops being active."""
         key, queues = key_of(self._tid, queue), self._store.queues
         done = self._admission.view.tables.timers.done(queue)
-        return max(done.start, queues.first_offset(key)), queues.next_offset(key)
+        pending = range(max(done.start, queues.first_offset(key)), queues.next_offset(key))
+        if not pending:
+            self._active.discard(queue)
+        return pending
 
     # --- one slot
 
-    async def _serve(self, queue: int, start: int) -> int:
-        """Deliver one queue's due messages. Return the steady time at which to check it again."""
-        now = self._now().steady_ms
-        slot = self._slots.get(queue)
-        if slot is None:
-            number = self._ahead.get(queue)
-            if number is None:
-                units = await self._units(queue, start, 1)
-                if not units:
-                    return now + 100
-                number = self._ahead[queue] = slot_of(units[2])
-            if number * SLOT_MS > now + OPEN_AHEAD_MS:
-                return number * SLOT_MS - OPEN_AHEAD_MS
-            slot = self._slots[queue] = OpenSlot(number, start, self._admission.view.tables.timers.done(queue))
+    async def _next_slot(self, queue: int, start: int) -> int | None:
+        """Return the number of a queue's earliest slot, or None if its index cannot be read yet."""
+        if queue in self._slots:
+            return self._slots[queue].number
+        if queue not in self._ahead and (units := await self._units(queue, start, 1)):
+            self._ahead[queue] = slot_of(units[2])
+        return self._ahead.get(queue)
+
+    async def _open(self, queue: int, number: int) -> OpenSlot:
+        if queue not in self._slots:
+            done = self._admission.view.tables.timers.done(queue)
+            self._slots[queue] = OpenSlot(number, self._pending(queue).start, done)
             del self._ahead[queue]
-        await self._fill(queue, slot)
+        await self._fill(queue, self._slots[queue])
+        return self._slots[queue]
+
+    async def _serve(self, queue: int, slot: OpenSlot) -> int:
+        """Deliver one slot's due messages. Return the steady time at which to check it again."""
         while True:
             until = self._now().steady_ms
             due = slot.next_due()
@@ -428,17 +445,28 @@ class TimerService(DeliveryLoop):
                 waiting = [record for record in aged if record.queue_offset not in skipped]
                 start = aged[-1].queue_offset + 1
                 count = self._put(
-                    waiting, partial(self._next_step, now), [TimerDone(FAR_QUEUE, start, 0, 0, tuple(skipped))]
+                    waiting, partial(self._from_far, now), [TimerDone(FAR_QUEUE, start, 0, 0, tuple(skipped))]
                 )
                 if count is None:
                     return now.steady_ms
                 self._counters.timers_rolled += count
+                if any(corrected_due(record, now) <= now.steady_ms for record in waiting):
+                    await self._admission.settle()  # so that no later slot is served before theirs
             if len(aged) < len(records):
                 return stored_at(records[len(aged)]).steady_ms + self._wheel.roll_ms
         return self._now().steady_ms + int(IDLE_S * 1000)
 
     def _is_aged(self, now: Now, record: Record) -> bool:
         return stored_at(record).steady_ms + self._wheel.roll_ms <= now.steady_ms
+
+    def _from_far(self, now: Now, record: Record) -> PutMessage | None:
+        """Like `_next_step`, but a message that became due during an outage takes its place among the others."""
+        due, tables = corrected_due(record, now), self._admission.view.tables
+        cursor = tables.timers.done(self._wheel.queue_for(due, now.steady_ms))
+        is_open = self._wheel.is_newest_in_queue(due, self._admission.steady_time()) and cursor.due_ms <= due
+        if is_open and not tables.topics.is_orphan(record):
+            return rolled(record, now, self._wheel)
+        return self._next_step(now, record)
 
     def _next_step(self, now: Now, record: Record) -> PutMessage | None:
         """Return the message for its real topic if it is due, or else its copy for another place in the wheel."""
@@ -513,6 +541,10 @@ class TimerProcessor(Component):
         await self._admission.settle()  # so that a message that was just acknowledged is in the index
         for _ in range(2):  # it may be in the middle of being rolled
             if (record := await self._find(topic, unique, due)) is not None:
+                if (record.queue_id, record.queue_offset) in self._admission.view.tables.timers.cancelled:
+                    await self._admission.settle()  # a repeated request: the first may still be in flight
+                    text = f"message {unique} is not pending: it was already recalled"
+                    raise Refused(ResponseCode.ILLEGAL_OPERATION, text, Reason.ALREADY_RECALLED.ext)
                 self._cancel(request, record, unique)
                 return None
             await self._admission.settle()
@@ -522,25 +554,30 @@ class TimerProcessor(Component):
         )
 
     async def _find(self, topic: str, unique: str, due_ms: int) -> Record | None:
-        """Return the pending message with this id. If there are several, prefer the one with this due time.
+        """Return the pending or recalled message with this id and due time, or else another pending one with this id.
 
         The searches run from cheapest to most expensive: a short slot, the newest hit in the key index, then all its
         hits. A long slot is scanned only if the key index is unreadable or has more hits than it returns.
         """
         if sum(end - start for _, start, end in self._queues_of(due_ms)) <= SHORT_SLOT:
             positions = await self._due_at(due_ms)
-            if len(positions) <= SAME_DUE_MAX and (record := await self._waiting(positions, topic, unique)):
+            if len(positions) <= SAME_DUE_MAX and (record := await self._waiting(positions, topic, unique, due_ms)):
                 return record
         try:
             if record := await self._waiting(await self._positions_by_key(unique, 1), topic, unique, due_ms):
                 return record
             positions = await self._positions_by_key(unique)
         except OSError:
-            if record := await self._waiting(await self._due_at(due_ms), topic, unique):
+            if record := await self._waiting(await self._due_at(due_ms), topic, unique, due_ms):
                 return record
             raise
         exact = positions if len(positions) < CANDIDATES_MAX else await self._due_at(due_ms)
-        return await self._waiting(exact, topic, unique, due_ms) or await self._waiting(positions, topic, unique)
+        if record := await self._waiting(exact, topic, unique, due_ms):
+            return record
+        # A roll may change the due time, and the handle of a deduplicated send has that of the retry.
+        is_known = any(due_of(each) == due_ms for each in await self._with_id(exact, topic, unique))
+        others = await self._with_id(positions, topic, unique)
+        return self._first_pending(each for each in others if not is_known or roll_count(each))
 
     def _cancel(self, request: Request, record: Record, unique: str) -> None:
         if len(self._state.timers.cancelled) >= CANCELLED_MAX:
@@ -582,22 +619,26 @@ class TimerProcessor(Component):
             return []
         return await self._store.query_key(info.tid, unique.encode(), 0, FOREVER_MS, limit)
 
-    async def _waiting(
-        self, positions: Sequence[int], topic: str, unique: str, due_ms: int | None = None
-    ) -> Record | None:
-        """Return the pending message at these positions that has this id and topic and, if given, this due time."""
-        for position in positions:
-            record = await self._record_at(position)
-            if (
-                record is not None
-                and due_ms in (None, due_of(record))
-                and properties.get(record.properties, b"UNIQ_KEY") == unique.encode()
-                and properties.get(record.properties, b"REAL_TOPIC") == topic.encode()
-                and not self._admission.view.tables.topics.is_orphan(record)
-                and self._admission.view.tables.timers.waits(record.queue_id, due_of(record), record.queue_offset)
-            ):
-                return record
-        return None
+    async def _waiting(self, positions: Sequence[int], topic: str, unique: str, due_ms: int) -> Record | None:
+        """Return the pending message at these positions with this id, topic and due time, or else a recalled one."""
+        found = [each for each in await self._with_id(positions, topic, unique) if due_of(each) == due_ms]
+        cancelled = self._admission.view.tables.timers.cancelled
+        recalled = (each for each in found if (each.queue_id, each.queue_offset) in cancelled)
+        return self._first_pending(found) or next(recalled, None)
+
+    async def _with_id(self, positions: Sequence[int], topic: str, unique: str) -> list[Record]:
+        return [
+            record
+            for position in positions
+            if (record := await self._record_at(position)) is not None
+            and properties.get(record.properties, b"UNIQ_KEY") == unique.encode()
+            and properties.get(record.properties, b"REAL_TOPIC") == topic.encode()
+            and not self._admission.view.tables.topics.is_orphan(record)
+        ]
+
+    def _first_pending(self, records: Iterable[Record]) -> Record | None:
+        timers = self._admission.view.tables.timers
+        return next((each for each in records if timers.waits(each.queue_id, due_of(each), each.queue_offset)), None)
 
     async def _record_at(self, position: int) -> Record | None:
         """Return the timed message at an indexed position, or None if it was deleted or is not a timed message."""
@@ -635,7 +676,7 @@ class TimerProcessor(Component):
 
     async def _cancel_sent(self, topic: str, unique: str, response: Response) -> None:
         await self._admission.settle()
-        record = await self._waiting(await self._positions_by_key(unique), topic, unique)
+        record = self._first_pending(await self._with_id(await self._positions_by_key(unique), topic, unique))
         if record is None:
             raise Refused(
                 ResponseCode.MESSAGE_ILLEGAL, f"TIMER_DEL_UNIQKEY: message {unique} of topic {topic} is not pending"
@@ -735,14 +776,14 @@ class TimerProcessor(Component):
         due, now = due_of(record), self._now()
         return TimedMessage(
             topic=real,
-            queueId=int(found.get("REAL_QID", "0")),
+            queueId=real_queue(record),
             dueMs=corrected_due(record, now) - now.shift_ms,
             msgId=unique,
             keys=found.get("KEYS", ""),
             tag=found.get("TAGS", ""),
             bornMs=record.born_ms,
             bodyBytes=len(record.body),
-            rolled=int(found.get("TIMER_ROLL_TIMES", "0")),
+            rolled=roll_count(record),
             recallHandle=make_handle(real, self._config.broker_name, due, unique) if unique else "",
             position=record.position,
         )

@@ -7,8 +7,8 @@ properties. The functions that build these records are pure.
 **Ending** (`TransactionProcessor`). A commit is one entry with both the message in its real topic and op 17, which ends
 the half message, so it is atomic across failovers. Decisions are recorded (`broker.metadata.transactions`). A retry
 after a lost response gets the same response, and a conflicting request gets an error that names the earlier decision.
-The only wait is for reading a half message that has left the cache. After that, checking in the leader's view that it
-is still open and adding the entry are one step, so two racing requests cannot both succeed.
+After the half message has been read, checking in the leader's view that it is still open and adding the entry are one
+step, so two racing requests cannot both succeed.
 
 **Checks** (`TransactionChecks`) query the producers of half messages that stay undecided, and eventually give up. One
 task on the ready leader handles all of them, and visits only those that are due (`check_schedule.py`). Each check is
@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from copy import copy
 from functools import partial
 from itertools import groupby, islice, takewhile
 
@@ -40,13 +41,15 @@ from broker.accounts import PUB
 from broker.auth.rights import INSPECT, LOGIN
 from broker.config import BrokerConfig
 from broker.deferred.check_schedule import Audience, CheckSchedule
-from broker.deferred.delay import addressed, divert
-from broker.deferred.delay_routing import DelayRouter
+from broker.deferred.delay import addressed, divert, real_queue, undiverted
+from broker.deferred.delay_routing import TIMER_TOPIC, DelayRouter, due_of
 from broker.hooks import Component, leader_task, retains_log
 from broker.log.admission import Admission
+from broker.log.dedup import stamped
 from broker.log.requests import PutMessage, Refused
 from broker.log.steady_time import STEP_MS
 from broker.metadata.clients import ClientTable
+from broker.metadata.ops import key_of
 from broker.metadata.state import GroupState
 from broker.metadata.transactions import OPEN_MAX, End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
 from broker.replication.replicator import RaftReplicator
@@ -62,13 +65,14 @@ from trimq.env import Clock
 from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.ids import offset_message_id, parse_offset_message_id
-from trimq.message.names import TRANSIT_TOPIC
+from trimq.message.names import HALF_TOPIC, TRANSIT_TOPIC
 from trimq.message.record import Record, pack_record, unpack_record
 from trimq.message.sysflag import TRANSACTION_COMMIT, TRANSACTION_MASK
 from trimq.wire.body.transactions import OpenTransaction, TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode
-from trimq.wire.headers.transaction import CheckTransactionHeader, EndTransactionHeader, ResumeCheckHeader
+from trimq.wire.headers.transaction import CheckTransactionHeader, EndTransactionHeader, ResumeCheckHeader, make_handle
+from trimq.wire.reasons import Reason
 
 __all__ = [
     "CHECK_TIMES",
@@ -88,7 +92,6 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-HALF_TOPIC = "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_TOPIC = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
 """RocketMQ's topic of end markers. It exists for tools that expect it, and stays empty because ends are log ops."""
 GIVEN_UP_TOPIC = "TRANS_CHECK_MAX_TIME_TOPIC"
@@ -112,6 +115,9 @@ LISTED_MAX = 100
 """The maximum number of undecided transactions listed for operators. Each is read from the log."""
 CHECKED_ID_BYTES_MAX = 4096
 """The longest id that fits a check request, whose header has it twice at up to six bytes of JSON per byte."""
+TRANSIT_WAIT_S = 2.0
+"""How long one commit request waits for its message to reach a logical queue that has moved."""
+TRANSIT_POLL_S = 0.005
 TICK_MAX_S = 5.0
 TICK_MIN_S = 0.05
 
@@ -131,9 +137,19 @@ class Deferral:
         """Turn the message into a half or delayed message if its properties, `found`, request it. Raises `Refused`."""
         if found.get("TRAN_MSG", "").lower() == "true" and not (message.reconsume_times and found.get("DELAY")):
             self._check_transactions()
-            halve(message, found, self._delays.queue_of(message))
+            topic, queue = message.topic, self._delays.queue_of(message)
+            halve(message, found, queue)
+            if "DELAY" in found or not found.keys().isdisjoint(properties.TIMER_KEYS):
+                self._check_delay(message, topic, queue, found)
         else:
             self._delays.place(message, found)
+
+    def _check_delay(self, half: PutMessage, topic: bytes, queue: int, found: dict[str, str]) -> None:
+        """Raise `Refused` now if the commit would be refused, which comes after the application's local work."""
+        trial = copy(half)
+        trial.topic, trial.queue_id = topic, queue
+        trial.properties = stamped(properties.without(half.properties, *properties.PLACE), self._admission.sends.stamp)
+        self._delays.place(trial, found)
 
     def _check_transactions(self) -> None:
         if self._config.reject_transactions:
@@ -181,14 +197,9 @@ def _immunity_ms(text: str) -> int:
 
 def committed(half: Record) -> PutMessage | None:
     """Return the message that a half message becomes in its real topic, or None if it names no real topic."""
-    topic = properties.get(half.properties, b"REAL_TOPIC")
-    queue = properties.get(half.properties, b"REAL_QID")
-    if not topic:
+    message = undiverted(half, properties.without(half.properties, *properties.PLACE))  # any delay starts now
+    if message is None:
         return None
-    message = copy_of(half)
-    message.topic = topic
-    message.queue_id = int(queue) if queue and queue.isdigit() else 0
-    message.properties = properties.without(half.properties, *properties.PLACE)  # any delay starts now
     message.sys_flag = message.sys_flag & ~TRANSACTION_MASK | TRANSACTION_COMMIT
     message.prepared_offset = half.position
     return message
@@ -205,10 +216,9 @@ def given_up(half: Record, checks: int) -> PutMessage:
 def shown(half: Record) -> bytes:
     """Encode a half message for a check request, with its real topic and queue and everything else as stored."""
     topic = properties.get(half.properties, b"REAL_TOPIC") or half.topic
-    queue = properties.get(half.properties, b"REAL_QID")
     return pack_record(
         topic=topic,
-        queue_id=int(queue) if queue and queue.isdigit() else 0,
+        queue_id=real_queue(half),
         queue_offset=half.queue_offset,
         position=half.position,
         flag=half.flag,
@@ -264,7 +274,6 @@ class TransactionChecks(Component):
         self._responded: dict[str, tuple[int, int]] = {}
         """Producer group → the store time of the half message that it last responded about, and when it responded."""
         self._opaque = 0
-        self._turn = 0
         self._tick_s = min(
             TICK_MAX_S,
             max(
@@ -374,9 +383,11 @@ class TransactionChecks(Component):
     async def _check(self, audience: Audience, records: Sequence[Record]) -> bool:
         """Send check requests to a producer at this replica, or else at another. Return False if there is none."""
         if links := self._reach.producers(audience[0], self._check_request(records[0])):
+            open_halves = self._admission.view.tables.transactions.open
             for record in self._count_checks(records):
-                self._turn += 1  # round robin, since any of them may be stuck
-                links[self._turn % len(links)].send(encode(self._check_request(record)))
+                # Each check of a transaction goes to the next producer, since any of them may be stuck.
+                turn = record.queue_offset + open_halves[record.queue_offset].checks
+                links[turn % len(links)].send(encode(self._check_request(record)))
             return True
         if audience in self._nowhere:
             return False
@@ -442,7 +453,7 @@ class TransactionChecks(Component):
         log.warning(
             "gave up on a transaction that its producer group did not commit or roll back",
             extra={
-                "group": (properties.get(record.properties, b"PGROUP") or b"").decode(errors="replace"),
+                "group": _producer_group(record),
                 "checks": half.checks,
                 "position": record.position,
             },
@@ -468,6 +479,7 @@ class TransactionProcessor(Component):
 
     def __init__(
         self,
+        broker_name: str,
         state: GroupState,
         store: MessageStore,
         admission: Admission,
@@ -478,6 +490,7 @@ class TransactionProcessor(Component):
         delays: DelayRouter,
         checks: TransactionChecks,
     ) -> None:
+        self._broker_name = broker_name
         self._state = state
         self._store = store
         self._admission = admission
@@ -507,14 +520,23 @@ class TransactionProcessor(Component):
         ended = self._admission.view.tables.transactions.ended.get(half.queue_offset)
         if ended is not None:
             await self._admission.settle()  # the first request may be in flight, so wait until its outcome is durable
-            return self._again(request, ended, end)
+            return await self._again(request, ended, end)
         if half.queue_offset not in self._admission.view.tables.transactions.open:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
                 "this transaction ended too long ago for its outcome to be known: search its topic for the message",
             )
-        (self._rollback if end is End.ROLLBACK else self._commit)(half, request)
-        self._store_commits()
+        if end is End.ROLLBACK:
+            self._rollback(half, request)
+        elif _is_in_transit(message := self._committed(half)):
+            # Another replica group assigns the offset, so the response has none.
+            self._admission.put_batch([message], ops=[HalfEnd(half.queue_offset, End.COMMIT)])
+            self._counters.add("transactions_committed", 1, _real_topic(half))
+            self._note_ended([half.store_ms])
+            return await self._when_forwarded(request)
+        else:
+            self._commit(half, message, request)
+            self._store_commits()
         return None
 
     def end_at_once(self, requests: Sequence[Request]) -> list[Request]:
@@ -551,7 +573,12 @@ class TransactionProcessor(Component):
             return False
         half = unpack_record(raw)
         self._accept(half, header, request)
-        (self._rollback if end == End.ROLLBACK else self._commit)(half, request)
+        if end == End.ROLLBACK:
+            self._rollback(half, request)
+        elif _is_in_transit(message := self._committed(half)):
+            return False
+        else:
+            self._commit(half, message, request)
         return True
 
     def _accept(self, half: Record, header: EndTransactionHeader, request: Request) -> None:
@@ -614,17 +641,49 @@ class TransactionProcessor(Component):
                     "only a response to a transaction check can end it now",
                 )
 
-    def _again(self, request: Request, ended: Ended, end: End) -> bytes:
+    async def _again(self, request: Request, ended: Ended, end: End) -> bytes:
         if ended.end is not end:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
                 f"the transaction was already {_OUTCOMES[ended.end]} and cannot be {_OUTCOMES[end]}",
+                Reason.ALREADY_ENDED.ext,
             )
         if ended.queue_offset < 0:
+            return request.success() if end is End.ROLLBACK else await self._when_forwarded(request)
+        head = self._as_first_reported(await self._read(ended.position))
+        term, response = self._admission.leader_term, request.later()
+        frame = term.responses.stored(
+            response, ((ended.queue, ended.queue_offset, ended.position),), head, duplicate=True
+        )
+        return term.repeated_frame(ended.position, response, frame)
+
+    def _as_first_reported(self, record: Record | None) -> PutMessage | None:
+        """Return the queue and the recall handle for the response about a committed message, if it is delayed."""
+        if record is None or not (topic := _real_topic(record)):
+            return None
+        head = copy_of(record)
+        head.response_queue = real_queue(record)
+        if record.topic == TIMER_TOPIC.encode() and (unique := properties.get(record.properties, b"UNIQ_KEY")):
+            head.recall_handle = make_handle(topic, self._broker_name, due_of(record), unique.decode(errors="replace"))
+        return head
+
+    async def _when_forwarded(self, request: Request) -> bytes:
+        """Respond once the messages in transit have arrived, so that no later send overtakes a commit."""
+        info = self._admission.view.topic(TRANSIT_TOPIC.encode())
+        if info is None or request.command.is_oneway:
             return request.success()
-        response = request.later()
-        return self._admission.leader_term.responses.stored(
-            response, ((ended.queue, ended.queue_offset, ended.position),), duplicate=True
+        key = key_of(info.tid, 0)
+        end = self._admission.view.next_offset(key)
+        with trio.move_on_after(TRANSIT_WAIT_S):
+            await self._admission.settle()
+            pause_s = TRANSIT_POLL_S
+            while self._store.queues.first_offset(key) < end:
+                await trio.sleep(pause_s)
+                pause_s *= 1.5
+            return request.success()
+        raise Refused(
+            ResponseCode.SERVICE_NOT_AVAILABLE,
+            "the committed message has not reached its queue, which has moved to another replica group: commit again",
         )
 
     def _rollback(self, half: Record, request: Request) -> None:
@@ -636,25 +695,19 @@ class TransactionProcessor(Component):
         now_ms = self._admission.log_time()
         self._counters.latencies.transactions.add_all([now_ms - each for each in stored_ms])
 
-    def _commit(self, half: Record, request: Request) -> None:
+    def _committed(self, half: Record) -> PutMessage:
+        """Return the message that a commit stores, before the next `await`. Raises `Refused`."""
         message, view = committed(half), self._admission.view
         if message is None or view.topic(message.topic) is None or view.tables.topics.is_orphan(half):
             raise _topic_deleted(half)
-        topic = message.topic.decode()
         self._delays.place(message, properties.parse(message.properties))
         if not addressed(message, view.topic):
             raise _topic_deleted(half)
-        offset = half.queue_offset
-        # another replica group assigns the offset, so the response has none
-        if message.topic == TRANSIT_TOPIC.encode():
-            response = request.later(request.success())
-            response.like_send = True
-            self._admission.put_batch([message], response, ops=[HalfEnd(offset, End.COMMIT)])
-            self._counters.add("transactions_committed", 1, topic)
-            self._note_ended([half.store_ms])
-        else:
-            message.mark = partial(HalfEnd, offset, End.COMMIT)
-            self._commits[offset] = _Commit(message, request, topic, half.store_ms)
+        return message
+
+    def _commit(self, half: Record, message: PutMessage, request: Request) -> None:
+        message.mark = partial(HalfEnd, half.queue_offset, End.COMMIT)
+        self._commits[half.queue_offset] = _Commit(message, request, _real_topic(half), half.store_ms)
 
     def _store_commits(self) -> None:
         """Store the accepted commits atomically in one entry. Raises the same errors as `Sends.put_each`."""
@@ -710,6 +763,10 @@ class TransactionProcessor(Component):
             mark=lambda _queue, queue_offset, at: Half(queue_offset, at, 0),
         )
         return None
+
+
+def _is_in_transit(message: PutMessage) -> bool:
+    return message.topic == TRANSIT_TOPIC.encode()
 
 
 def _topic_deleted(half: Record) -> Refused:

@@ -32,10 +32,13 @@ import trio
 
 from broker.log.requests import PutMessage, Response
 from broker.metadata.state import UNIQ_KEY
+from broker.metadata.tables import Overlaid
+from broker.metadata.transactions import End
 from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
 from trimq.errors import RecordError
 from trimq.message.ids import unique_id_time_ms
+from trimq.message.names import HALF_TOPIC
 from trimq.message.properties import MAX_BYTES, STAMPS, TIMER_SHIFT, append, without
 from trimq.message.properties import format as format_properties
 from trimq.message.properties import get as get_property
@@ -54,8 +57,8 @@ __all__ = [
     "PendingSend",
     "StoredAt",
     "identified",
+    "is_void",
     "matching_record",
-    "place_of",
     "same_id",
     "stamped",
     "stamps",
@@ -137,10 +140,10 @@ def same_id(raw: Buffer, topic: bytes, uniq_key: bytes) -> Record | None:
     return record if record.topic == topic and get_property(record.properties, UNIQ_KEY) == uniq_key else None
 
 
-def place_of(raw: Buffer) -> StoredAt:
-    """Return the location that is stored in a record."""
-    record = unpack_record(raw, check_body=False)
-    return StoredAt(record.queue_id, record.queue_offset, record.position)
+def is_void(tables: Overlaid, record: Record) -> bool:
+    """Return whether a stored copy can never be delivered, so that a resend is no duplicate of it."""
+    ended = tables.transactions.ended.get(record.queue_offset) if record.topic == HALF_TOPIC.encode() else None
+    return (ended is not None and ended.end is not End.COMMIT) or tables.topics.is_orphan(record)
 
 
 def stamps(region: str, cluster: str, *, trace_on: bool) -> bytes:
@@ -269,21 +272,22 @@ class Lookups:
                     job.records[position] = await self._read(position)
             elif await self._leader_term.all_applied(job.term):
                 for number, uniq in enumerate(job.ids):
-                    place = await self._find(job.tid, job.send.head.topic, uniq) if uniq else None
+                    place = await self._find(job, uniq) if uniq else None
                     if place is not None:
                         job.places[number] = place
         except (OSError, StoreError):
             job.failed = True
 
-    async def _find(self, tid: int, topic: bytes, uniq: bytes) -> StoredAt | None:
+    async def _find(self, job: Job, uniq: bytes) -> StoredAt | None:
         if self._keys is None:
             return None
         made = unique_id_time_ms(uniq.decode(errors="replace"), self._leader_term.clock.wall_ms() + _CLOCK_SLACK_MS)
         begin = max(0, (made or _CLOCK_SLACK_MS) - _CLOCK_SLACK_MS)
-        for position in await self._keys.lookup(tid, uniq, begin, _ANY_TIME_MS, _MATCHES_MAX):
+        for position in await self._keys.lookup(job.tid, uniq, begin, _ANY_TIME_MS, _MATCHES_MAX):
             raw = await self._read(position)
-            if raw is not None and same_id(raw, topic, uniq) is not None:
-                return place_of(raw)
+            record = None if raw is None else same_id(raw, job.send.head.topic, uniq)
+            if record is not None and not is_void(job.term.view.tables, record):
+                return StoredAt(record.queue_id, record.queue_offset, record.position)
         return None
 
     async def _read(self, position: int) -> bytes | None:

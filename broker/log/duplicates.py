@@ -20,6 +20,7 @@ from broker.log.dedup import (
     PendingSend,
     StoredAt,
     identified,
+    is_void,
     matching_record,
 )
 from broker.log.leader_term import LeaderTerm
@@ -244,7 +245,7 @@ class Duplicates:
                 flag=element.flag,
                 reconsume_times=head.reconsume_times,
             )
-            if record is None or self._leader_term.leading.view.tables.topics.is_orphan(record):
+            if record is None or is_void(self._leader_term.leading.view.tables, record):
                 continue
             overtaken = resend.was_overtaken(suspect, record)
             if overtaken or resend.is_retry_of(suspect, record):

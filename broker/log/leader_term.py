@@ -19,10 +19,10 @@ from broker.log.batch import OpenBatch, PendingBatches, Term
 from broker.log.leader_view import LeaderView, QueueEnds
 from broker.log.metadata_ops import CreationRules
 from broker.log.offset_commits import CommitBuffer, OffsetCounters, ProvisionalOffsets
-from broker.log.requests import NO_HOST, Response, SendResponses, failure_frame
+from broker.log.requests import NO_HOST, Response, SendResponses, failure_frame, with_shortfall
 from broker.log.resends import ResponseTracker, TermTails
 from broker.metadata.ops import Op, encode_op, queue_of, tid_of
-from broker.replication.base import NO_LEADER, EntryFate, NotLeading, WriteOutcome
+from broker.replication.base import NO_LEADER, EntryFate, NotLeading, Shortfall, WriteOutcome
 from broker.replication.receipts import Receipts
 from trimq.remoting.server import Replies
 
@@ -210,7 +210,7 @@ class LeaderTerm:
         if view is not None:
             view.forget(index)
         self.in_flight.applied(index)
-        self._inherited.applied(end, now)
+        self._inherited.applied(end, now, self.repeated_frame)
         self._progress()
 
     # --- recently admitted messages
@@ -231,7 +231,11 @@ class LeaderTerm:
                 batch.responses.append((response, frame))
                 return
         response.responded_ms = self.clock.wall_ms()
-        response.reply.send(frame)
+        response.reply.send(self.repeated_frame(position, response, frame))
+
+    def repeated_frame(self, position: int, response: Response, frame: bytes) -> bytes:
+        """Return the response for a duplicate of the message at `position`, which too few slaves may have."""
+        return with_shortfall(response, frame, self.owner.shortfall(position))
 
     def cached_record(self, position: int) -> bytes | memoryview | None:
         """Return the record at `position`, or None if it is not in memory."""
@@ -299,6 +303,9 @@ class _NoOwner:
     def wake(self) -> None:
         """Do nothing: no replicator is attached yet."""
 
+    def shortfall(self, position: int) -> Shortfall:
+        return Shortfall.NONE
+
 
 def as_callback(settled: Callable[[WriteOutcome], None]) -> Settled:
     """Adapt a function that only needs the outcome to the signature of a batch's callbacks."""
@@ -325,7 +332,7 @@ class Inherited:
     def add(self, position: int, response: Response, frame: bytes) -> None:
         self._fresh.append((position, response, frame))
 
-    def applied(self, end: int, now_ms: int) -> None:
+    def applied(self, end: int, now_ms: int, finish: Callable[[int, Response, bytes], bytes]) -> None:
         """Send the responses for positions before `end`, which are now applied."""
         if not self._fresh and not self._old:
             return
@@ -334,7 +341,7 @@ class Inherited:
             for position, response, frame in waiting:
                 if position < end:
                     response.responded_ms = now_ms
-                    replies.add(response.reply, frame)
+                    replies.add(response.reply, finish(position, response, frame))
         replies.flush()
         self._old = [each for each in self._old if each[0] >= end]
         self._fresh = [each for each in self._fresh if each[0] >= end]

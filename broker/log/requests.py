@@ -43,6 +43,7 @@ __all__ = [
     "plain_ok",
     "refusal_frame",
     "report_failure",
+    "with_shortfall",
 ]
 
 if TYPE_CHECKING:
@@ -285,10 +286,8 @@ def report_failure(
     for response, frame in _one_by_one(responses):
         if outcome.result is not EntryFate.SHORT:
             add(response.reply, failure_frame(response, outcome))
-        elif response.ok_frame is None or response.like_send:
-            add(response.reply, _short(frame, outcome.shortfall))
         else:
-            add(response.reply, frame)
+            add(response.reply, with_shortfall(response, frame, outcome.shortfall))
 
 
 def _one_by_one(responses: Iterable[tuple[Response | RunResponse, bytes]]) -> Iterator[tuple[Response, bytes]]:
@@ -303,8 +302,10 @@ def _one_by_one(responses: Iterable[tuple[Response | RunResponse, bytes]]) -> It
             at = end
 
 
-def _short(frame: bytes, shortfall: Shortfall) -> bytes:
-    """Re-encode a success response with the code for `shortfall`. The message *is* stored, so its fields are kept."""
+def with_shortfall(response: Response, frame: bytes, shortfall: Shortfall) -> bytes:
+    """Give a send's success response the code for `shortfall`. The message *is* stored, so its fields are kept."""
+    if shortfall is Shortfall.NONE or not (response.ok_frame is None or response.like_send):
+        return frame
     cmd = decode(frame[4:])
     cmd.code = _SHORT.get(shortfall, int(ResponseCode.SYSTEM_ERROR))
     cmd.remark = shortfall.value

@@ -274,9 +274,9 @@ class Sends:
         parts = [(req, _alone(req)) for req, _ in sends]
         batch, stored = self._store(term, parts, OWN_BYTES + MARK_BYTES * len(sends), creates=False)
         self.add_marks(term, batch, [req for req, _ in sends], stored)
-        for (_, response), place in zip(sends, stored, strict=True):
+        for (req, response), place in zip(sends, stored, strict=True):
             if not response.oneway:
-                batch.responses.append((response, self._responses.stored(response, (place,))))
+                batch.responses.append((response, self._responses.stored(response, (place,), req)))
 
     # --- adding to the batch
 

@@ -309,6 +309,8 @@ class LogicalRoutes:
                         response = await self._owners.forward(named, request.reply.peer, topic, group)
                         return request.relay(succeeded(response))
                     except Refused as error:
+                        if error.ext == Reason.ALREADY_ENDED.ext:
+                            raise
                         refusal = refusal if error.code == ResponseCode.NO_MESSAGE else error
         raise refusal
 

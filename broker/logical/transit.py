@@ -13,11 +13,11 @@ from collections.abc import Mapping
 import trio
 
 from broker.config import BrokerConfig
-from broker.deferred.delay import BATCH_MAX, real_message
+from broker.deferred.delay import BATCH_MAX, real_message, transit_topic
 from broker.deferred.quarantine import Copier
 from broker.hooks import Component, leader_task, retains_log
 from broker.log.admission import Admission
-from broker.metadata.ops import LEVEL_4, TopicPut, Trim, key_of, tid_of
+from broker.metadata.ops import LEVEL_4, Trim, key_of, tid_of
 from broker.metadata.state import GroupState
 from broker.peers import Peers
 from broker.replication.base import ReplicatorError
@@ -86,10 +86,8 @@ class TransitForwarder(Component):
         Call this before the first message is deferred for a logical queue, because older versions would drop it.
         """
         await self._peers.raise_level(LEVEL_4, "delayed and transactional messages in logical queues")
-        if not self.prepared:
-            await self._admission.apply(
-                [TopicPut(self._admission.view.tables.topics.highest + 1, TRANSIT_TOPIC, 1, 1, 4)]
-            )
+        if ops := transit_topic(self._admission.view.tables):
+            await self._admission.apply(ops)
 
     def _waiting(self) -> tuple[int, range]:
         """Return the key of the transit queue and the range of its offsets."""

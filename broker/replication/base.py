@@ -359,6 +359,10 @@ class SourceOwner(Protocol):
         """The reason for the lack of capacity if too few replicas are in sync, and otherwise ""."""
         ...
 
+    def shortfall(self, position: int) -> Shortfall:
+        """Return what a stored message lacks to be acknowledged. Under Raft, a committed one lacks nothing."""
+        ...
+
     @property
     def leader(self) -> KnownLeader:
         """The last known leader."""

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, cast
 
 import trio
 
-from broker.replication.base import Batches, EntryFate, KnownLeader, ProposedEntry, WriteOutcome
+from broker.replication.base import Batches, EntryFate, KnownLeader, ProposedEntry, Shortfall, WriteOutcome
 from broker.replication.config import (
     ACK_DEADLINE_S,
     BACKLOG_ENTRIES,
@@ -117,6 +117,17 @@ class Proposals:
     def shortage(self) -> str:
         core = self.core
         return "" if core is None or core.plain or self._rules.raft_only(core) else self._master.shortage
+
+    def shortfall(self, position: int) -> Shortfall:
+        core = self.core
+        if core is None or core.plain or self._rules.raft_only(core):
+            return Shortfall.NONE
+        acknowledged, durable = core.entry_id(core.acknowledged), core.entry_id(core.durable)
+        if acknowledged is not None and position < acknowledged.end:
+            return Shortfall.NONE
+        if durable is not None and position >= durable.end:
+            return Shortfall.FLUSH_DISK_TIMEOUT
+        return Shortfall.SLAVE_NOT_AVAILABLE if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
 
     @property
     def visible(self) -> int:

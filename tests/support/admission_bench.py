@@ -17,7 +17,7 @@ from broker.log.leader_term import AdmissionConfig
 from broker.log.requests import PutMessage, Response
 from broker.metadata.ops import key_of
 from broker.metadata.state import GroupState
-from broker.replication.base import EntryFate, KnownLeader, WriteOutcome
+from broker.replication.base import EntryFate, KnownLeader, Shortfall, WriteOutcome
 from broker.replication.receipts import Receipts
 from broker.store.dispatch import columns_of
 from broker.store.entry import START, Entry, EntryKind, StoredEntryId, seal_entry
@@ -178,6 +178,9 @@ class Owner:
 
     def wake(self) -> None:
         self.wakes += 1
+
+    def shortfall(self, position: int) -> Shortfall:
+        return Shortfall.NONE
 
 
 class Replica:

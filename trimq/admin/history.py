@@ -135,9 +135,13 @@ class HistoryAdmin(AdminBase):
         return found
 
     async def cancel_schedule(self, topic: str, name: str) -> bool:
-        """Cancel a schedule. Returns False if the topic has no schedule with this name."""
+        """Cancel a schedule. Returns False if the topic has no schedule with this name.
+
+        Raises `NoRoute` if a replica group of the topic is down, because it may have a copy.
+        """
         copies = await self._schedule_copies(check_topic(topic), name)
         await self._delete_schedules(copies)
+        await self._routed.require_all(topic=topic)
         if not copies:
             await self._require_visible(topic)
         return bool(copies)

@@ -251,12 +251,14 @@ class Instance:
 
     # Calls
 
-    async def call(self, group: str, command: Command, *, deadline: float | None = None) -> Command:
+    async def call(
+        self, group: str, command: Command, *, deadline: float | None = None, repeated: Callable[[], None] | None = None
+    ) -> Command:
         """Send an idempotent request to a replica group's current leader, and return the response.
 
         Transient errors and unknown outcomes are retried. At the deadline, the last error is raised, usually
         `Disconnected`, `NoRoute` or `Busy`. The pages of a long list are returned as one response, and the default
-        timeout applies to each page.
+        timeout applies to each page. `repeated` is called if an earlier attempt may have taken effect too.
         """
         if starts_paging(command):
             return await all_pages(partial(self.call, group, deadline=deadline), command)
@@ -288,6 +290,8 @@ class Instance:
                     news = self.note_leader(view, response)
                     unknown = response.code == ResponseCode.SYSTEM_ERROR and "leaderTerm" in response.ext
                     if response.code not in RETRIABLE_CODES and not unknown:
+                        if repeated is not None and unconfirmed > 1:
+                            repeated()
                         return response
                     if not unknown and response.code != ResponseCode.OUTCOME_UNKNOWN:
                         unconfirmed -= 1

@@ -381,7 +381,9 @@ class Producer:
             Denied: if the broker does not allow recalls (RocketMQ's `recallMessageEnable`).
         """
         if not receipt.recall_handle:
-            raise BadRequest(f"cannot recall message {receipt.id}: it was not sent with `delay` or `at`")
+            raise BadRequest(
+                f"cannot recall message {receipt.id}: it was sent without `delay` or `at`, or was due at once"
+            )
         api = BrokerApi(self._instance)
         group = read_handle(receipt.recall_handle)[1] if receipt.queue.group == LOGICAL_GROUP else receipt.queue.group
         return await api.recall(group, receipt.queue.topic, receipt.recall_handle, self.group)
@@ -395,9 +397,10 @@ class Producer:
         if self._check is None:
             raise BadRequest(
                 f"the producer of group {self.group!r} has no transaction check",
-                advice="open it with `check=`, which brokers call if this process dies during a transaction",
+                advice="open it with `check=`, which brokers call for a transaction that stays open",
             )
-        return Transaction(self._instance, self.group, message, partial(self._send_half, message, queue))
+        send_half, checks = partial(self._send_half, message, queue), self._instance.feature(Checks)
+        return Transaction(self._instance, self.group, message, send_half, checks.in_block)
 
     async def _send_half(self, message: Message, queue: Queue | None) -> Receipt:
         with sending((message,), self._instance.client_id):
@@ -430,7 +433,7 @@ class Producer:
 
     async def queues(self, topic: str) -> Sequence[Queue]:
         """Return the queues of a topic that `send` chooses from, sorted."""
-        return (await self._partitioners.find(topic)).sorted
+        return await self._partitioners.queues(topic)
 
     def statistics(self) -> ProducerStatistics:
         """Return a snapshot of the producer's counters."""

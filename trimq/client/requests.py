@@ -20,7 +20,7 @@ from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, pack_body, prepare_store
 from trimq.client.mistakes import similar_topic
 from trimq.client.model import Filter, Position, Queue, Received, Sql, Start, Timed, from_ms, to_ms
 from trimq.client.options import ProducerOptions
-from trimq.client.routes import DEFAULT_TOPIC, PERM_READ, PERM_WRITE, Route
+from trimq.client.routes import DEFAULT_TOPIC, PERM_READ, PERM_WRITE, GroupRoute, Route
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.logs import library_log
@@ -48,6 +48,7 @@ from trimq.wire.headers.offset import (
 from trimq.wire.headers.pull import OFFSET_RESET, PullFlag, PullHeader, PullResponse
 from trimq.wire.headers.send import SendBackHeader, SendBackResponse, SendHeader
 from trimq.wire.headers.transaction import ListTimersHeader, ListTimersResponse, RecallHeader, make_handle
+from trimq.wire.reasons import Reason, reason_of
 
 __all__ = ["ANONYMOUS", "BrokerApi", "GroupPosition", "Pulled"]
 
@@ -266,38 +267,48 @@ class BrokerApi:
         if (route := await self._instance.routes.confirm_missing(topic)) is not None:
             return route
         route = template.provisional(topic, DEFAULT_TOPIC_QUEUES)
-        created: set[str] = set()
-        for group in route.groups:
-            try:
-                await self.create_as_needed(topic, group.name, group.write_queues)
-            except TrimqError as error:
-                log.info("cannot create topic", extra={"topic": topic, "group": group.name, "error": error})
-            else:
-                created.add(group.name)
-        if created:
-            # A route that was fetched meanwhile lists only some of the replica groups.
-            await self._instance.routes.complete(topic, created)
+        await self.create_everywhere(route)
         return route
 
-    async def create_as_needed(self, topic: str, group: str, queues: int) -> None:
-        """Create a missing topic by the rules of auto-creation. Does nothing on a RocketMQ broker."""
+    async def create_everywhere(self, route: Route) -> None:
+        """Try to create a topic in each replica group of its provisional route, and wait for the real route."""
+        created: set[str] = set()
+
+        async def create(group: GroupRoute) -> None:
+            try:
+                if await self.create_as_needed(route.topic, group.name, group.write_queues):
+                    created.add(group.name)
+            except TrimqError as error:
+                log.info("cannot create topic", extra={"topic": route.topic, "group": group.name, "error": error})
+
+        async with anyio.create_task_group() as tasks:
+            for group in route.groups:
+                tasks.start_soon(create, group)
+        if created:
+            # A route that was fetched meanwhile lists only some of the replica groups.
+            await self._instance.routes.complete(route.topic, created)
+
+    async def create_as_needed(self, topic: str, group: str, queues: int) -> bool:
+        """Create a missing topic by the rules of auto-creation. Return False for a RocketMQ broker, which cannot."""
         view = self._instance.routes.group(group)
         for addr in view.targets(replicas=False):
             if not (await self._instance.links.get(addr)).is_trimq:
-                return
+                return False
         header = CreateTopicHeader(
             topic=topic, read_queue_nums=queues, write_queue_nums=queues, perm=PERM_READ | PERM_WRITE, auto=True
         )
         await self._request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+        return True
 
     # Delayed messages
 
     async def recall(self, group: str, topic: str, handle: str, producer_group: str) -> bool:
         """Cancel a delayed message. Return False if it is no longer pending. Raises `TrimqError`."""
         header = RecallHeader(producer_group=producer_group, topic=topic, recall_handle=handle, bname=group)
-        response = await self._instance.call(group, Command(code=RequestCode.RECALL_MESSAGE, ext=header.to_ext()))
+        command, repeated = Command(code=RequestCode.RECALL_MESSAGE, ext=header.to_ext()), anyio.Event()
+        response = await self._instance.call(group, command, repeated=repeated.set)
         if response.code == ResponseCode.ILLEGAL_OPERATION:
-            return False
+            return repeated.is_set() and reason_of(response) == Reason.ALREADY_RECALLED
         if response.code != ResponseCode.SUCCESS:
             raise refusal(response, group)
         return True

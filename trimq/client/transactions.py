@@ -6,6 +6,8 @@ or rollback is idempotent, so it is retried across failovers until the caller's 
 
 from __future__ import annotations
 
+import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from enum import IntEnum
@@ -26,6 +28,7 @@ from trimq.message.retry import Failure
 from trimq.wire.codes import STORED_CODES, RequestCode
 from trimq.wire.command import Command
 from trimq.wire.headers.transaction import CheckTransactionHeader, EndTransactionHeader
+from trimq.wire.reasons import Reason
 
 __all__ = ["Checker", "Checks", "Outcome", "Transaction"]
 
@@ -66,14 +69,21 @@ class Transaction:
     Entering the block stores a *half message*, which consumers cannot see. Leaving the block normally commits it, and
     an exception rolls it back.
 
-    If the process dies or the block is cancelled, the broker calls the `check` of a live producer in the same group.
-    `check` must determine the outcome from the message and the application's own records. It must not guess: return
-    `Outcome.UNKNOWN`, and the broker checks again later, a limited number of times.
+    If a transaction stays open for 6 s, the broker calls the `check` of any live producer in the same group, so the
+    block may still be running in another process. `check` must determine the outcome from the message and the
+    application's own records. It must not guess: return `Outcome.UNKNOWN`, and the broker checks again later, a limited
+    number of times.
     """
 
     def __init__(
-        self, instance: Instance, producer_group: str, message: Message, send_half: Callable[[], Awaitable[Receipt]]
+        self,
+        instance: Instance,
+        producer_group: str,
+        message: Message,
+        send_half: Callable[[], Awaitable[Receipt]],
+        running: Counter[str] | None = None,
     ) -> None:
+        self._running = Counter() if running is None else running
         self._instance = instance
         self._producer_group = producer_group
         self._message = message
@@ -103,6 +113,7 @@ class Transaction:
 
         Raises:
             SendUnknown: if no broker confirmed the commit before the deadline. `check` then determines the outcome.
+            NotStored: if a `check` has rolled the transaction back, or the broker has given up on it.
         """
         await self._end(Outcome.COMMIT)
 
@@ -128,6 +139,14 @@ class Transaction:
             group = await self._find_group(half)
             response = await end_half(self._instance, group, self._producer_group, half, outcome)
         except TrimqError as error:
+            if error.reason == Reason.ALREADY_ENDED and outcome is Outcome.COMMIT:
+                raise NotStored(
+                    f"message {self.id} will not be delivered: {error.message}",
+                    advice="send it again; a `check` must return Outcome.UNKNOWN while the work may still be running",
+                    reason=error.reason,
+                ) from error
+            if error.reason == Reason.ALREADY_ENDED:
+                raise
             raise SendUnknown(
                 f"{outcome.name.lower()} of message {self.id} was not confirmed: {error.message}",
                 id=self.id,
@@ -138,9 +157,9 @@ class Transaction:
             queue = Queue(half.queue.topic, half.queue.group, int(ext.get("queueId", half.queue.id)))
             at = from_ms(self._instance.clock.wall_ms())
             duplicate = ext.get("dup") in ("1", "true")
-            self.receipt = Receipt(
-                self.id, queue, int(ext["queueOffset"]), SendStatus(response.code), duplicate, at, ext.get("msgId", "")
-            )
+            offset, status = int(ext["queueOffset"]), SendStatus(response.code)
+            offset_id, handle = ext.get("msgId", ""), ext.get("recallHandle", "")
+            self.receipt = Receipt(self.id, queue, offset, status, duplicate, at, offset_id, recall_handle=handle)
 
     async def _find_group(self, half: Receipt) -> str:
         """Return the replica group that takes a half message's outcome. Raises `NoRoute`."""
@@ -152,24 +171,37 @@ class Transaction:
         return group
 
     async def __aenter__(self) -> Self:
-        await self.begin()
+        self._running[self.id] += 1
+        try:
+            await self.begin()
+        except BaseException:
+            self._stopped()
+            raise
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._outcome is not None:
-            return
+        try:
+            if self._outcome is None:
+                await self._end_block(error)
+        finally:
+            self._stopped()
+
+    def _stopped(self) -> None:
+        self._running[self.id] -= 1
+        if not self._running[self.id]:
+            del self._running[self.id]
+
+    async def _end_block(self, error: BaseException | None) -> None:
         if error is None:
             await self.commit()
         elif isinstance(error, Exception):
             try:
                 await self.rollback()
             except TrimqError as problem:
-                log.info(
-                    "rollback was not confirmed, the broker will check the transaction",
-                    extra={"id": self.id, "reason": problem.message},
-                )
+                level = logging.INFO if isinstance(problem, SendUnknown) else logging.WARNING
+                log.log(level, "rollback was not confirmed", extra={"id": self.id, "reason": problem.message})
         # After a cancellation it is unknown whether the work was done, so `check` decides.
 
 
@@ -229,6 +261,8 @@ class Checks:
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
+        self.in_block: Counter[str] = Counter()
+        """The ids of the transactions whose block is running. Their outcome is unknown, whatever `check` would say."""
         self._checkers: dict[str, list[Checker]] = {}
         self._running = 0
         self._limiter: anyio.CapacityLimiter | None = None
@@ -292,8 +326,10 @@ class Checks:
                 extra={"group": producer_group, "addr": addr},
             )
             return
+        if message.id in self.in_block:
+            return
         outcome = await self._request(checkers[0], message)
-        if outcome is Outcome.UNKNOWN:
+        if outcome is Outcome.UNKNOWN or (outcome is Outcome.ROLLBACK and message.id in self.in_block):
             return
         at = from_ms(self._instance.clock.wall_ms())
         half = Receipt(

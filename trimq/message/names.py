@@ -16,6 +16,7 @@ __all__ = [
     "ANONYMOUS",
     "DEFAULT_TOPIC",
     "DLQ_PREFIX",
+    "HALF_TOPIC",
     "LOGICAL_GROUP",
     "MAX_GROUP_BYTES",
     "MAX_TOPIC_BYTES",
@@ -46,6 +47,7 @@ __all__ = [
 
 LOGICAL_GROUP: Final = "__syslo__global__"
 """The placeholder broker name of a logical queue, whichever replica group currently owns it."""
+HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 TRANSIT_TOPIC: Final = "rmq_sys_transit"
 """Holds messages that came due or were committed after their logical queue moved, until the new owner has them."""
 QUARANTINE_GROUP: Final = "TRIMQ_QUARANTINE"
@@ -67,7 +69,7 @@ MAX_GROUP_BYTES: Final = 120
 RESERVED_TOPICS: Final[frozenset[str]] = frozenset(
     {
         "SCHEDULE_TOPIC_XXXX",
-        "RMQ_SYS_TRANS_HALF_TOPIC",
+        HALF_TOPIC,
         "RMQ_SYS_TRANS_OP_HALF_TOPIC",
         "TRANS_CHECK_MAX_TIME_TOPIC",
         "SELF_TEST_TOPIC",

@@ -12,6 +12,7 @@ from typing import Final
 from trimq.client.client import Client
 from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
+from trimq.message.cron import expand
 from trimq.tasks.task import TaskSettings
 from trimq.wire.reasons import Reason
 
@@ -73,7 +74,7 @@ class TaskSchedule:
         found = [each for each in await self._client.admin.schedules(topic) if each.name == SCHEDULE]
         if not found and cron is not None:
             await self._declare(cron)
-        elif found and (found[0].cron, found[0].zone) != (cron, zone):
+        elif found and (found[0].cron, found[0].zone) != (_as_stored(cron), zone):
             log.warning(
                 "a task's schedule was not set when this worker started: if it should change, restart a worker",
                 extra={"topic": topic, "schedule": found[0].cron, "declared": cron},
@@ -81,3 +82,9 @@ class TaskSchedule:
 
     async def _declare(self, cron: str) -> None:
         await self._client.repeat(self._settings.topic, {}, name=SCHEDULE, cron=cron, zone=self._settings.zone)
+
+
+def _as_stored(cron: str | None) -> str | None:
+    with suppress(ValueError):  # then it differs from any that is stored
+        return cron and expand(cron)
+    return cron

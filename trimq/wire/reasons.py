@@ -43,6 +43,10 @@ class Reason(StrEnum):
     """The same for the whole broker."""
     READ_ONLY = "read_only"
     """An operator has turned off sending for the topic or the broker, for example to drain it."""
+    ALREADY_ENDED = "already_ended"
+    """The transaction has already ended with another outcome."""
+    ALREADY_RECALLED = "already_recalled"
+    """An earlier request has recalled the delayed message."""
     MESSAGE_GONE = "message_gone"
     """A message that is sent back is no longer in the log."""
     LEVEL_TOO_LOW = "level_too_low"
@@ -71,6 +75,7 @@ FRAGMENTS: Final = (
     (Reason.NOT_READABLE, ResponseCode.NO_PERMISSION, "is not readable (perm"),
     (Reason.WRITE_ONLY, ResponseCode.NO_PERMISSION, "is write-only"),
     (Reason.READ_ONLY, ResponseCode.NO_PERMISSION, "is read-only"),
+    (Reason.ALREADY_ENDED, ResponseCode.SYSTEM_ERROR, "the transaction was already"),
     (Reason.MESSAGE_GONE, ResponseCode.SYSTEM_ERROR, "it expired or belongs to another replica group"),
     (Reason.NO_CONSUMER_ONLINE, ResponseCode.SYSTEM_ERROR, "No Any Consumer online"),
     (Reason.NOT_FOUND, ResponseCode.SYSTEM_ERROR, "not exist"),

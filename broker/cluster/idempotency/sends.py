@@ -27,7 +27,7 @@ from broker.server.request import Refused, TypedRequest, later
 from broker.server.routes import Needs, hot_route
 from trimq.errors import ProtocolError
 from trimq.message import names, properties
-from trimq.message.ids import offset_message_id
+from trimq.message.ids import offset_message_id, parse_offset_message_id
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.body.once import KEY_MAX, StoredOnce, StoredRow
@@ -76,9 +76,9 @@ class OnceProcessor(Component):
         topic, digest = self._topic(messages[0]), _digest(request.header.key)
         if (known := self._keys.get(topic.tid, digest)) is not None:
             self._counters.duplicates += len(known.rows)
-            response.ok_frame = _frame(response, known.rows, is_duplicate=True)
             if self._admission.state.rows.get(KEYS, (topic.tid, digest)) == known:
-                return response.ok_frame
+                return self._repeated(response, known.rows)
+            response.ok_frame, response.like_send = _frame(response, known.rows, is_duplicate=True), True
             self._admission.put_ops([KEYS.put((topic.tid, digest), known)], responses=[response])  # it is in flight
             return None
         correction = self._placements.correction(topic, request.header.placement, messages[0].queue_id)
@@ -107,7 +107,11 @@ class OnceProcessor(Component):
             elif properties.get(record.properties, b"REAL_TOPIC") != message.topic:
                 continue
             rows = [self._row(message.topic, message, place)]
-        response.reply.send(_frame(response, rows, is_duplicate=bool(rows)))
+        response.reply.send(self._repeated(response, rows) if rows else _frame(response, rows, is_duplicate=False))
+
+    def _repeated(self, response: Response, rows: Sequence[StoredRow]) -> bytes:
+        _, position = parse_offset_message_id(rows[-1].offset_id)
+        return self._admission.leader_term.repeated_frame(position, response, _frame(response, rows, is_duplicate=True))
 
     def _topic(self, message: PutMessage) -> Topic:
         """Return the topic that the key belongs to. Create it as a send would."""

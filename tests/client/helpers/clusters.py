@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from tests.spec.deployment import Deployment, Setup, simulated_tools
 from trimq.sim import run_simulation
+from trimq.sim.cluster import SimClock
 
 
 def in_cluster(setup=None, groups=2, retention_s=0, **broker):
@@ -26,6 +27,19 @@ def in_cluster(setup=None, groups=2, retention_s=0, **broker):
         return run
 
     return decorate
+
+
+async def restart(cluster, *, clock_ms=None, groups=None):
+    """Restart every node, with another time or with only these replica groups."""
+    sim = cluster.sim
+    for node in sim.nodes:
+        await node.stop()
+    sim.groups = groups or sim.groups
+    for node in sim.nodes:
+        if clock_ms is not None:
+            node.clock.jump_ms = clock_ms - SimClock().wall_ms()
+        await node.start()
+    await cluster.wait_ready(sim.groups)
 
 
 async def stored(mq, topic="t"):

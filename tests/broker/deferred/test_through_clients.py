@@ -1,0 +1,226 @@
+"""Transactions, timers and schedules as applications see them: repeated calls, late calls and outages."""
+
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+import trio
+
+from broker.deferred.delay_routing import SLOT_MS, SLOTS
+from tests.client.helpers.clusters import in_cluster, restart
+from tests.spec.deployment import Setup
+from trimq import Message, Outcome
+from trimq.admin.placement import Placement
+from trimq.client.model import from_ms
+from trimq.errors import NoRoute, NotStored, TrimqError
+from trimq.sim.cluster import CLIENT_IP, SimClock
+
+
+def message(text, topic="t", **fields):
+    return Message.of(topic, text, order_key="k", **fields)
+
+
+def answering(outcome):
+    async def check(_):
+        return outcome
+
+    return check
+
+
+async def read(mq, topic="t"):
+    async with mq.pull() as reader:
+        return [each async for each in reader.iterate(topic)]
+
+
+async def texts(mq, topic="t"):
+    return [each.text for each in await read(mq, topic)]
+
+
+def test_a_message_that_was_rolled_back_can_be_used_in_another_transaction():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async with mq.producer("g", check=answering(Outcome.UNKNOWN)) as producer:
+            with suppress(RuntimeError):
+                async with producer.transaction(same := message("x")):
+                    raise RuntimeError("deadlock")
+            for _ in range(2):
+                async with producer.transaction(same):
+                    pass
+        assert await texts(mq) == ["x"]
+
+    scenario()
+
+
+def test_a_transaction_is_not_checked_in_the_client_that_runs_its_block():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async with mq.producer("g", check=answering(Outcome.ROLLBACK)) as producer, producer.transaction(message("x")):
+            await trio.sleep(10)
+        assert await texts(mq) == ["x"]
+
+    scenario()
+
+
+def test_a_commit_after_a_check_has_rolled_back_says_that_nothing_is_stored():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async with mq.producer("g", check=answering(Outcome.ROLLBACK)) as producer:
+            await (late := producer.transaction(message("x"))).begin()
+            await trio.sleep(10)
+            with pytest.raises(NotStored, match="will not be delivered"):
+                await late.commit()
+        assert await texts(mq) == []
+
+    scenario()
+
+
+def test_each_transaction_is_checked_with_every_producer():
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        async def knows(half):
+            return Outcome.COMMIT if half.text == wanted else Outcome.UNKNOWN
+
+        async with (
+            cluster.connect() as other,
+            other.producer("g", check=answering(Outcome.UNKNOWN)),
+            mq.producer("g", check=knows) as producer,
+        ):
+            await trio.sleep(2)
+            for wanted in "ad":
+                for text in "ab" if wanted == "a" else "cd":
+                    async with producer.transaction(message(text)) as transaction:
+                        transaction.unknown()
+                await trio.sleep(40)
+        assert await texts(mq) == ["a", "d"]
+
+    scenario()
+
+
+def test_a_half_message_is_refused_if_its_commit_would_be():
+    @in_cluster(timer_max_delay_s=60)
+    async def scenario(cluster, mq):
+        soon = timedelta(seconds=1)
+        large = [message("x", delay=soon, properties={"p": "v" * size}) for size in range(32_500, 32_700, 10)]
+        committed = 0
+        async with mq.producer("g", check=answering(Outcome.UNKNOWN)) as producer:
+            for each in [message("x", delay=timedelta(hours=1)), *large]:
+                try:
+                    await (transaction := producer.transaction(each)).begin()
+                except TrimqError:
+                    continue
+                await transaction.commit()
+                committed += 1
+        await trio.sleep(3)
+        assert 0 < committed == len(await texts(mq)) < len(large)
+
+    scenario()
+
+
+def test_a_delayed_transaction_can_be_recalled_with_the_receipt_of_any_commit():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        queue = (await mq.send("t", "plain", order_key="k")).queue
+        async with mq.producer("g", check=answering(Outcome.UNKNOWN)) as producer:
+            async with producer.transaction(message("x", delay=timedelta(seconds=5))) as transaction:
+                pass
+            first = transaction.receipt
+            await transaction.commit()
+            assert (first.queue, transaction.receipt.queue) == (queue, queue)
+            assert transaction.receipt.recall_handle == first.recall_handle
+            assert await producer.recall(first)
+        await trio.sleep(10)
+        assert await texts(mq) == ["plain"]
+
+    scenario()
+
+
+def test_a_send_does_not_overtake_a_commit_whose_queue_has_moved():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async def place(group):
+            await (await Placement.of(mq.admin.session, "moving")).change({0: group})
+            await trio.sleep(0.3)
+
+        await place("broker-a")
+        async with mq.producer("g", check=answering(Outcome.UNKNOWN)) as producer:
+            async with producer.transaction(message("created", "moving")):
+                await place("broker-b")
+                await producer.send(message("other", "moving"))
+            await producer.send(message("shipped", "moving"))
+        await trio.sleep(1)
+        assert await texts(mq, "moving") == ["other", "created", "shipped"]
+
+    scenario()
+
+
+def test_a_recall_whose_response_is_lost_succeeds_and_leaves_another_message_with_the_same_id():
+    async def reconnect(net, ip):
+        await trio.sleep(0.3)
+        net.reset(ip, CLIENT_IP)
+        net.heal_links([(ip, CLIENT_IP)])
+
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async with mq.producer() as producer:
+            receipts = [
+                await producer.send(message(str(seconds), id="same", delay=timedelta(seconds=seconds)))
+                for seconds in (1, 10, 11)
+            ]
+            await trio.sleep(2)
+            assert not await producer.recall(receipts[0])
+            (node,) = cluster.sim.nodes
+            cluster.sim.net.partition(node.ip, CLIENT_IP)
+            cluster.sim.nursery.start_soon(reconnect, cluster.sim.net, node.ip)
+            assert [await producer.recall(receipts[1]) for _ in range(2)] == [True, False]
+        await trio.sleep(15)
+        assert await texts(mq) == ["1", "11"]
+
+    scenario()
+
+
+@pytest.mark.parametrize("hours_ahead", [(1, 30), (35.9, 36.1)], ids=["around the wheel", "far and near"])
+def test_timers_that_became_due_in_an_outage_keep_their_order(hours_ahead):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        revolution_ms = SLOTS * SLOT_MS
+        start_ms = (SimClock().wall_ms() // revolution_ms + 2) * revolution_ms - 10 * 3_600_000
+        await restart(cluster, clock_ms=start_ms)
+        dues = [start_ms + int(hours * 3_600_000) for hours in hours_ahead]
+        for number, due_ms in enumerate(dues):
+            await mq.send("t", str(number), order_key="k", at=from_ms(due_ms))
+        await restart(cluster, clock_ms=dues[-1] + 60_000)
+        await trio.sleep(3)
+        assert await texts(mq) == ["0", "1"]
+
+    scenario()
+
+
+def test_a_schedule_is_not_reported_as_cancelled_while_a_replica_group_may_have_a_copy():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        down = (await mq.repeat("t", "x", name="s", cron="* * * * *")).group
+        await restart(cluster, groups=[group for group in cluster.sim.groups if group != down])
+        await trio.sleep(35)
+        assert (await mq.repeat("t", "x", name="s", cron="* * * * *")).group != down
+        with pytest.raises(NoRoute):
+            await mq.admin.cancel_schedule("t", "s")
+
+    scenario()
+
+
+def test_a_slightly_late_leader_repeats_no_occurrence_after_a_clock_was_corrected():
+    @in_cluster(Setup(nodes=3), groups=1)
+    async def scenario(cluster, mq):
+        await restart(cluster, clock_ms=SimClock().wall_ms() + 30 * 86_400_000)
+        await mq.send("t", "while the clock was ahead")
+        await restart(cluster, clock_ms=SimClock().wall_ms())
+        await mq.admin.create_topic("ticks", queues=1)
+        await mq.repeat("ticks", "x", name="s", cron="*/2 * * * * *")
+        await trio.sleep(10)
+        await restart(cluster, clock_ms=SimClock().wall_ms() - 6_000)
+        await trio.sleep(10)
+        times = [each.properties["SCHEDULED_FOR"] for each in await read(mq, "ticks")]
+        assert len(times) > 5
+        assert times == sorted(set(times))
+
+    scenario()
