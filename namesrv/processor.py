@@ -40,7 +40,7 @@ from namesrv.route_info import (
 )
 from namesrv.topic_kinds import KindsPoll, TopicKindTable
 from trimq.errors import ProtocolError
-from trimq.message.keys import KEYED_S, takes_keys
+from trimq.message.keys import KEYED_S, pins_keys, takes_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.listening import host_of, is_local
 from trimq.wire.body.base import UNSET, decode_body
@@ -199,10 +199,15 @@ def route(found: TopicRoute, order_conf: str | None = None, *, as_plain: RouteTa
 
 
 def _missing_queues(table: RouteTable, topic: str, now: float) -> list[MissingQueues]:
-    """Return the queues that have left a topic's route, but still have their order keys."""
+    """Return the queues that have left a topic's route, but still have their order keys.
+
+    The keys of a compacted topic stay for as long as the replica group is down, or a tombstone would miss its value.
+    """
     found = []
     for group in table.missing(topic):
-        queues, left_ms = group.topics.get(topic), round((group.since + KEYED_S - now) * 1000)
+        running = table.route(topic)
+        is_pinned = running is not None and any(pins_keys(queues.sys_flag) for _, queues in running.queues)
+        queues, left_ms = group.topics.get(topic), round((KEYED_S + (0 if is_pinned else group.since - now)) * 1000)
         if queues is not None and group.wiped:
             queues = replace(queues, perm=queues.perm & ~PERM_WRITE)
         if left_ms > 0 and (queues is None or (queues.write_queues and takes_keys(queues.perm, queues.sys_flag))):

@@ -65,7 +65,6 @@ HEARTBEAT_LIMIT_S = 120.0
 LEADER_ID = 0
 NO_VERSION = DataVersion()
 PERM_WRITE = 2
-PERM_READ_WRITE = 6
 
 GROUPS_MAX = 10_000
 """Maximum number of broker names. A cluster has tens; the limit keeps a faulty client from exhausting memory."""
@@ -462,13 +461,10 @@ class RouteTable:
         return len(group.topics.queues)
 
     def add_write_permission(self, broker_name: str) -> int:
-        """Make all topics of a broker name readable and writable, and return their number."""
+        """Undo `wipe_write_permission`, and return the number of the broker name's topics."""
         if (group := self._groups.get(broker_name)) is None:
             return 0
         group.wiped = False
-        for topic, queues in group.topics.queues.items():
-            if queues.perm != PERM_READ_WRITE:
-                group.topics.put(topic, replace(queues, perm=PERM_READ_WRITE))
         self.generation += 1
         return len(group.topics.queues)
 

@@ -130,6 +130,8 @@ class _ReleaseHeader(Header, frozen=True, kw_only=True):
     topic: str
     group: str
     preview: bool = False
+    force: bool = False
+    """The replica group is gone for good, so its messages are given up whether or not they were read."""
 
 
 def _bad(remark: str) -> Refused:
@@ -289,7 +291,7 @@ class Moves(Component):
             if (queue := self._queues.find(key_of(info.tid, number))) is not None
             for item in items
         ]
-        unread = await self._backlog.unprocessed(info, spans)
+        unread = await self._backlog.unprocessed(info, [] if header.force else spans)
         if await self._owners.topic(header.topic) is not info:
             return await self.release(request)
         if going and not unread.messages and not header.preview:
@@ -299,7 +301,8 @@ class Moves(Component):
                 for number, items in going.items()
             }
             await self._admission.apply([info.changed(info.mapping.with_chains(chains))])
-        return request.success({"unread": str(unread.messages), "by": unread.by})
+        dropped = sum(item.size for items in going.values() for item in items)
+        return request.success({"unread": str(unread.messages), "by": unread.by, "dropped": str(dropped)})
 
     @route(RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE, needs=Needs.NOTHING, destructive=True)
     async def tidy(self, request: Request) -> bytes:

@@ -137,7 +137,7 @@ async def promote(group: RaftGroup, rules: GroupRules, *, force: bool) -> Promot
         raise PromotionRefused(f"this replica is waiting for {group.waiting_for or 'its group'}")
     if rules.raft_only(core):
         raise PromotionRefused("the group elects its own leader (strategy raft): transfer leadership instead")
-    deadline = trio.current_time() + PROMOTION_S
+    deadline = trio.current_time() + _patience_s(core)
     while True:
         votes = await _invoke(group, core, force)
         if core.role is Role.LEADER:
@@ -148,10 +148,15 @@ async def promote(group: RaftGroup, rules: GroupRules, *, force: bool) -> Promot
         await trio.sleep(_PAUSE_S)  # leader stickiness for the old master expires soon
 
 
+def _patience_s(core: RaftCore) -> float:
+    """A pre-vote waits for a silent replica for up to two election timeouts."""
+    return PROMOTION_S + 2 * core.config.election_ms / 1000
+
+
 async def _invoke(group: RaftGroup, core: RaftCore, force: bool) -> dict[NodeId, bool]:
     """Run one campaign and return the votes received. Raises PromotionRefused if this replica cannot lead."""
     try:
-        with trio.move_on_after(PROMOTION_S):
+        with trio.move_on_after(_patience_s(core)):
             await group.request(lambda core, now_ms: core.campaign_by_order(now_ms, force=force))
             while core is group.core and core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):  # noqa: ASYNC110  # the core has no event to wait for
                 await trio.sleep(_POLL_S)

@@ -206,6 +206,13 @@ def test_write_permission_is_wiped_and_given_back_for_one_broker() -> None:
     assert table.wipe_write_permission("nobody") == 0
 
 
+def test_giving_the_write_permission_back_opens_no_read_only_topic() -> None:
+    table = reported(RouteTable(), reg("h1:1", 0, topics={"T": TopicQueues(1, 1, 4, 0)}))
+    table.wipe_write_permission("broker-a")
+    table.add_write_permission("broker-a")
+    assert table.route("T").queues[0][1].perm == 4
+
+
 def test_deleting_a_topic_in_one_cluster_leaves_the_others() -> None:
     table = reported(RouteTable(), reg("h1:1", 0), reg("h9:1", 0, name="broker-b", cluster="D"))
     assert table.delete_topic("T", "D")

@@ -16,7 +16,7 @@ import anyio
 from trimq.admin.catalog import copy_catalog, summary
 from trimq.admin.inner_account import REMEDY, lacks_account, stats_or_empty
 from trimq.admin.session import Session, leader_of
-from trimq.admin.topics import not_drained, queue_offsets
+from trimq.admin.topics import not_drained, queue_offsets, topic_table
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
@@ -425,10 +425,13 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         if not preview:
             await forget_group(session, group)
         lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
+        lines += await _give_up_items(session, group, preview=preview)
         if others := ", ".join(sorted(info.missing.keys() - {group})):
             lines.append(f"{others} is down too: if a name server restarts before it returns, repeat this command")
         return lines
     if group not in known:
+        if force and (lines := await _give_up_items(session, group, preview=preview)):  # an earlier run left them
+            return lines
         raise NoRoute(f"replica group {group} does not exist", advice=f"available: {', '.join(known)}")
     if force and _reports(await _tables(session, of_all=False), group):
         advice = f"run trimq broker forget {group}, which leaves its brokers running"
@@ -445,6 +448,8 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         left = await work.close(preview=True) or await work.left()
         if left or (not preview and (left := await work.finish(QUIET_S + 5))):
             raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq broker drain {group}")
+    else:
+        stays += await _give_up_items(session, group, preview=preview)
     if preview:
         return stays
     for address in addresses:
@@ -458,6 +463,29 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
                 await session.request(leader, RequestCode.FORGET_GROUP, {"brokerName": group})
         return stays
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
+
+
+async def _give_up_items(session: Session, group: str, *, preview: bool) -> list[str]:
+    """Drop what moved logical queues have left in a replica group, or their consumers would wait for it forever."""
+    lines = []
+    for name, brokers in sorted((await session.cluster()).brokerAddrTable.items()):
+        if name == group:
+            continue
+        try:
+            if (leader := leader_of(brokers)) is None:
+                raise NoRoute("it has no leader")
+            for topic in sorted((await topic_table(session, leader)).topicQueueMappingInfoMap or ()):
+                ext = {"topic": topic, "group": group, "preview": str(preview).lower(), "force": "true"}
+                dropped = (await session.request(leader, RequestCode.RELEASE_ITEMS, ext)).ext.get("dropped", "0")
+                if int(dropped):
+                    lines.append(
+                        f"{topic}: up to {plural(int(dropped), 'message')} of queues now in {name} are given up"
+                    )
+        except TrimqError as error:
+            lines.append(
+                f"logical queues in {name} may still wait for {group}, so repeat this command: {error.message}"
+            )
+    return lines
 
 
 async def _tables(session: Session, *, of_all: bool = True) -> dict[str, ClusterInfo]:

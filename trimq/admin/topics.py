@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -505,7 +505,7 @@ class TopicAdmin(AdminBase):
             await put_config(
                 self.session, target, config, queues=queues, write_queues=write_queues, perm=perm, attributes=attributes
             )
-            return changes | {key: (config.attributes.get(key, "off"), value) for key, value in wanted.items()}
+            return changes | {key: (config.attributes.get(key, "unset"), value) for key, value in wanted.items()}
 
         targets = await leaders(self.session, cluster, broker, topic=name)
         if not broker and (route := await self.session.route(name)) is not None:
@@ -554,11 +554,33 @@ class TopicAdmin(AdminBase):
     async def delete_topic(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> list[Outcome]:
         """Delete a topic with its messages and its consumers' offsets. Raises `NoRoute` if it does not exist."""
         # An interrupted deletion may have left a replica group's queues in a name server.
-        holders = await self._holders(name, cluster, broker, listed=await _routed_groups(self.session, name))
+        routed = await _routed_groups(self.session, name)
+        holders = await self._holders(name, cluster, broker, listed=routed)
+        if broker and (others := set(routed) - holders.keys()):
+            await self._check_separable(name, broker, await self._holders(name, None, None), others)
         outcomes = await self.session.apply(partial(delete_at, self.session, name), holders)
         if still := await forget_topic(self.session, name, set(holders)):
             raise NoRoute(f"the messages were deleted, but a name server still lists the topic: {'; '.join(still)}")
         return outcomes
+
+    async def _check_separable(self, topic: str, group: str, holders: Mapping[str, str], others: Set[str]) -> None:
+        """Raise `BadRequest` if deleting a topic in one replica group would damage what the others have of it."""
+        for address in holders.values():
+            ext = {"topic": topic, "lo": "true"}
+            config = TopicConfig.from_json(
+                (await self.session.request(address, RequestCode.GET_TOPIC_CONFIG, ext)).body
+            )
+            chains = config.mappingDetail.hostedQueues.values() if config.mappingDetail else ()
+            if any(item.bname == group for chain in chains for item in chain):
+                raise BadRequest(
+                    f"{group} holds part of the logical queues of {topic}",
+                    advice=f"delete the topic in all replica groups, or run trimq broker drain {group} first",
+                )
+            if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
+                raise BadRequest(
+                    f"{topic} is compacted, and its keys in {', '.join(sorted(others))} would move to other queues",
+                    advice="delete the topic in all replica groups",
+                )
 
     async def _holders(
         self, topic: str, cluster: str | None, broker: str | None, *, required: bool = True, listed: Container[str] = ()

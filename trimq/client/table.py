@@ -25,9 +25,8 @@ from trimq.client.options import PullOptions
 from trimq.client.producer import Producer
 from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import pick_by_key
 from trimq.client.timing import Backoff, deadline_for, open_background
-from trimq.errors import BadRequest, Denied, Disconnected, NoRoute, TrimqError
+from trimq.errors import BadRequest, Denied, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.imports import first_stored_ms
 from trimq.wire.codes import ResponseCode
@@ -88,19 +87,29 @@ class Table(Mapping[str, bytes]):
         """
         if value in (b"", ""):
             raise BadRequest(f"an empty value would delete the key {key!r}", advice="call delete() to delete it")
-        return await self._store(key, value.encode() if isinstance(value, str) else value, self._queues_of(key)[-1])
+        queues = await self._queues_of(key)
+        return await self._store(key, value.encode() if isinstance(value, str) else value, queues[-1])
 
     async def delete(self, key: str) -> None:
         """Delete a key if it exists, and wait until it is gone from this table. Raises the same errors as `put`."""
-        for queue in self._queues_of(key):
+        for queue in await self._queues_of(key):
             await self._store(key, b"", queue)
 
     async def sync(self) -> None:
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
-        If reading makes no progress for the client's default timeout, raises the error that is blocking it.
+        If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
+        `NoRoute` while one of the topic's replica groups is down.
         """
         self._check()
+        route = await self._instance.routes.route(self.topic)
+        if route.missing or route.unknown:
+            route = await self._instance.routes.refresh(self.topic) or route
+        if down := {queue.group for queue in route.missing if queue not in self._read}.union(route.unknown):
+            raise group_is_down(*sorted(down))
+        await self._catch_up()
+
+    async def _catch_up(self) -> None:
         api = BrokerApi(self._instance)
         self._add_queues(await self._reader.queues(self.topic))
         if not self._read:
@@ -124,11 +133,17 @@ class Table(Mapping[str, bytes]):
         self._watchers.add(watcher)
         return watcher
 
-    def _queues_of(self, key: str) -> list[Queue]:
+    async def _queues_of(self, key: str) -> list[Queue]:
         """Return the queues that hold a key. For a new key, return the queue that it maps to as an order key."""
         if type(key) is not str or not key.strip():
             raise BadRequest(f"the key must be a non-empty string, got {key!r}", advice="pass a str")
-        return [queue for _, queue, _ in self._values.get(key, ())] or [pick_by_key(tuple(sorted(self._read)), key)]
+        self._check()
+        partitioner = await self._sender._partitioners.find(self.topic)
+        if holding := [queue for _, queue, _ in self._values.get(key, ())]:
+            return holding
+        if (queue := partitioner.queue_of(key)) not in self._read:
+            raise group_is_down(queue.group)
+        return [queue]
 
     async def _store(self, key: str, body: bytes, queue: Queue) -> Receipt:
         self._check()
@@ -271,7 +286,7 @@ async def open_table(instance: Instance, sender: Producer, topic: str) -> AsyncI
         stop_watching = instance.routes.watch(table._route_changed)
         instance.routes.want(topic)
         try:
-            await table.sync()
+            await table._catch_up()
             yield table
         finally:
             stop_watching()

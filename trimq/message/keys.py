@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def pins_keys(sys_flag: int) -> bool:
-    """Return whether a topic's keys stay with a read-only replica group, which then rejects their sends.
+    """Return whether a topic's keys stay with a replica group that is read-only or down, so that their sends fail.
 
     In a compacted topic, a value written to another queue would not replace its predecessor.
     """

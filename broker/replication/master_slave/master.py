@@ -213,7 +213,7 @@ class Master:
                 SlaveView(
                     id=peer.id,
                     connected=group.members.connected(peer.id),
-                    healthy=peer.health in (Health.OK, Health.FULL),
+                    healthy=peer.health == Health.OK,
                     match=peer.match,
                     lag_bytes=core.last.end - (held.end if held is not None else 0),
                     silent_s=peer.silent_ms / 1000,

@@ -253,7 +253,7 @@ class GroupRules(Rules):
         current = core.membership
         me = current.member(core.id) if current is not None else None
         ordered = core.campaign in (Campaign.ORDERED, Campaign.FORCED)
-        return next_epoch(core.term, me.rank % 256 if me is not None else 0, steps=ORDERED_STEPS if ordered else 1)
+        return next_epoch(core.term, me.rank % RANKS if me is not None else 0, steps=ORDERED_STEPS if ordered else 1)
 
     def tally(self, core: CoreView, votes: Mapping[NodeId, bool], *, over: bool) -> VoteResult:
         raft = [each for each in self.regimes(core) if detail_of(each).strategy == RAFT]

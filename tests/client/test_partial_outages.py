@@ -1,0 +1,111 @@
+"""What clients are told while a slave or one of a topic's replica groups is out of service."""
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster, restart, stored
+from tests.spec.deployment import Setup
+from trimq import Message, SendStatus
+from trimq.admin.placement import Placement, remove_group
+from trimq.errors import BadRequest, NoRoute, NotStored
+from trimq.message.keys import KEYED_S
+
+KEYS = "abcdefgh"
+
+
+async def make_sync(cluster, mq):
+    await mq.admin.set_strategy("broker-a", "sync")
+    await trio.sleep(2)
+    return next(node for node in cluster.sim.nodes if node is not cluster.sim.leader("broker-a"))
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_a_repeated_send_is_not_acknowledged_before_a_slave_has_it(key):
+    @in_cluster(Setup(nodes=2), groups=1)
+    async def scenario(cluster, mq):
+        await (slave := await make_sync(cluster, mq)).kill()
+        await trio.sleep(5)
+        message = Message.of("t", "x", idempotency_key=key)
+        async with mq.producer() as producer:
+            receipts = [await producer.send(message) for _ in range(2)]
+            await slave.start()
+            await trio.sleep(10)
+            receipts.append(await producer.send(message))
+        short = SendStatus.SLAVE_NOT_AVAILABLE
+        assert [(it.status, it.duplicate) for it in receipts] == [(short, False), (short, True), (SendStatus.OK, True)]
+
+    scenario()
+
+
+def test_a_slave_with_a_full_disk_hides_no_messages_and_returns_when_it_has_space():
+    @in_cluster(Setup(nodes=3), groups=1)
+    async def scenario(cluster, mq):
+        disk = (await make_sync(cluster, mq)).disks["broker-a"]
+        capacity, disk.capacity = disk.capacity, disk._used() + 1000
+        for _ in range(8):
+            assert (await mq.send("t", cluster.sim.rng.randbytes(30_000).hex())).status is SendStatus.OK
+        await trio.sleep(5)
+        assert len(await stored(mq)) == 8
+        disk.capacity = capacity
+        await trio.sleep(30)
+        master = cluster.sim.replica(cluster.sim.leader("broker-a"), "broker-a")
+        assert len(master.replicator.in_sync) == 3
+
+    scenario()
+
+
+def test_the_keys_of_a_compacted_topic_wait_for_their_replica_group():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("table", queues=1, compacted=True)
+        groups = {key: (await mq.send("table", "old", keys=[key])).queue.group for key in KEYS}
+        here, away = (next(key for key in KEYS if groups[key] == name) for name in ("broker-a", "broker-b"))
+        await restart(cluster, groups=["broker-a"])
+        await trio.sleep(2 * KEYED_S)
+        async with cluster.connect() as late, late.table("table") as table:
+            await table.put(here, "new")
+            for change in (table.sync(), table.delete(away), table.put(away, "new")):
+                with pytest.raises(NoRoute):
+                    await change
+            for client in (mq, late):
+                with trio.move_on_after(10), pytest.raises(NotStored):
+                    await client.send("table", b"", keys=[away])
+        await restart(cluster, groups=["broker-a", "broker-b"])
+        await mq.send("table", b"", keys=[away])
+        async with cluster.connect() as late, late.table("table") as table:
+            assert table.copy() == {key: b"new" if key == here else b"old" for key in KEYS if key != away}
+
+    scenario()
+
+
+async def move_from_b_to_a(mq):
+    for group in ("broker-b", "broker-a"):
+        await (await Placement.of(mq.admin.session, "moved")).change({0: group})
+        await trio.sleep(0.3)
+        await mq.send("moved", group)
+
+
+def test_a_topic_whose_parts_depend_on_each_other_is_deleted_only_as_a_whole():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("table", queues=1, compacted=True)
+        await move_from_b_to_a(mq)
+        for topic in ("table", "moved"):
+            for group in cluster.sim.groups:
+                with pytest.raises(BadRequest, match="in all replica groups"):
+                    await mq.admin.delete_topic(topic, broker=group)
+            assert all(outcome.error is None for outcome in await mq.admin.delete_topic(topic))
+
+    scenario()
+
+
+def test_a_logical_queue_stops_waiting_for_a_former_owner_that_is_removed_by_force():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await move_from_b_to_a(mq)
+        await restart(cluster, groups=["broker-a"])
+        removed = await remove_group(mq.admin.session, "broker-b", force=True)
+        assert "moved: up to 1 message of queues now in broker-a" in removed[1]
+        assert await stored(mq, "moved") == ["broker-a"]
+
+    scenario()
