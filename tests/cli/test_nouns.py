@@ -94,7 +94,7 @@ async def test_consumer_groups(monkeypatch, autojump_clock):
         await steps(
             site,
             ("group create a --max-retries 3 --retry-delays 1,10", "created consumer group a"),
-            ("group show a", "max retries 3 retry delays 1 10"),
+            ("group show a", "max attempts 4 max retries 3 retry delays 1 10"),
             (
                 "group update a --pause --retry-delays exponential:1,60,2",
                 "retry delays 1 10 - exponential 1 60 2 state active - paused",

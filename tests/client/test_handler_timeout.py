@@ -57,6 +57,23 @@ async def test_an_ordered_handler_has_no_limit_by_default(sim: Simulation) -> No
         assert ended == [1]
 
 
+@pytest.mark.long
+@one_node
+async def test_the_default_limit_redelivers_a_message_but_lets_its_handler_finish(sim: Simulation) -> None:
+    ended = []
+
+    async def handle(message: Received) -> None:
+        await trio.sleep(1_100 if message.attempt == 1 else 0)
+        ended.append(message.attempt)
+
+    async with sim.client() as mq, trio.open_nursery() as nursery:
+        async with mq.subscribe("t", group="g") as consumer:
+            await nursery.start(consumer.run, handle)
+            await mq.send("t", "slow")
+            await trio.sleep(1_110)
+        assert ended == [2, 1]
+
+
 @one_node
 async def test_the_limit_is_no_deadline_for_the_calls_of_a_handler(sim: Simulation) -> None:
     deadlines = []

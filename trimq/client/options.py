@@ -140,8 +140,8 @@ class Limits:
     """The handler timeout in seconds (RocketMQ's consumeTimeout). Ordered and broadcast consumers have one only if
     `Client.subscribe` is given `process_s`.
 
-    `run` cancels an async handler after it, and the attempt has failed. A thread cannot be cancelled, so its message
-    fails after a grace period of the same length, but at most 60 s, and its outcome is then ignored.
+    If you set it, `run` cancels an async handler after it, and the attempt has failed. Otherwise, and for a thread, the
+    message fails after a grace period of the same length, but at most 60 s, and the handler's outcome is then ignored.
     """
 
     def __post_init__(self) -> None:
@@ -248,6 +248,11 @@ class PushOptions(ConsumerOptions):
         if self.process_s is None and (self.ordered or self.broadcast):
             return inf
         return self.limits.process_s
+
+    @property
+    def cancel_after_s(self) -> float:
+        """When `run` cancels a handler. Only a limit that the application has chosen ends its work."""
+        return inf if isinstance(self.handler_timeout_s, _DefaultSeconds) else self.handler_timeout_s
 
     @property
     def has_unused_timeout(self) -> bool:

@@ -223,7 +223,7 @@ class PushConsumer:
         To run it in the background, use `await nursery.start(consumer.run, handler)`.
         """
         check_concurrency(concurrency)
-        timeout = self._options.handler_timeout_s
+        timeout = self._options.cancel_after_s
         await run_handlers(self, handler, concurrency=concurrency, timeout=timeout, task_status=task_status)
 
     async def subscribe(self, topic: str, filter: Filter = EVERYTHING) -> None:

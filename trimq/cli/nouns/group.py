@@ -153,6 +153,7 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
             "dead letters": f"{dead:,} (see trimq dlq show {quote(group)})" if dead else 0,
             "members": ", ".join(found["members"]),
             "subscriptions": ", ".join(f"{name} ({filter})" for name, filter in found["subscriptions"].items()),
+            "max attempts": "no limit" if found["max_retries"] < 0 else found["max_retries"] + 1,
             "max retries": "no limit" if found["max_retries"] < 0 else found["max_retries"],
             "retry delays": found["retry_delays"],
         }
