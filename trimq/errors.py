@@ -210,7 +210,7 @@ def keys_are_unplaced(topic: str, *groups: str) -> NoRoute:
     return NoRoute(
         f"the queue of a key in topic {topic!r} is unknown, because replica group {', '.join(groups)} has had no leader"
         " since the name server started",
-        advice="start its brokers, or retry in a minute, when its keys move to the other groups",
+        advice="start its brokers, or retry in a minute, when its keys move, unless the topic is compacted",
     )
 
 

@@ -30,6 +30,7 @@ from broker.log.requests import PutMessage, Refused
 from broker.topics.copies import copy_of
 from trimq.env import Clock
 from trimq.message import properties
+from trimq.message.names import TIMER_TOPIC
 from trimq.message.record import Record
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.transaction import make_handle
@@ -56,7 +57,6 @@ __all__ = [
 ]
 
 
-TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
 FAR_QUEUE: Final = 0
 SLOTS: Final = 512
 SLOT_MS: Final = 300_000

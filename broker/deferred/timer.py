@@ -575,9 +575,9 @@ class TimerProcessor(Component):
         if record := await self._waiting(exact, topic, unique, due_ms):
             return record
         # A roll may change the due time, and the handle of a deduplicated send has that of the retry.
-        is_known = any(due_of(each) == due_ms for each in await self._with_id(exact, topic, unique))
+        born = {each.born_ms for each in await self._with_id(exact, topic, unique) if due_of(each) == due_ms}
         others = await self._with_id(positions, topic, unique)
-        return self._first_pending(each for each in others if not is_known or roll_count(each))
+        return self._first_pending(each for each in others if not born or (roll_count(each) and each.born_ms in born))
 
     def _cancel(self, request: Request, record: Record, unique: str) -> None:
         if len(self._state.timers.cancelled) >= CANCELLED_MAX:

@@ -21,7 +21,7 @@ from broker.auth import rights
 from broker.hooks import Component
 from broker.log.admission import Admission
 from broker.log.charging import on_behalf_of
-from broker.log.requests import PutMessage, Response, born_host, illegal
+from broker.log.requests import Placed, PutMessage, Response, born_host, illegal
 from broker.metadata.groups import retry_policy
 from broker.metadata.retry_topics import is_retry, named_owner, possible_owners
 from broker.metadata.topic_rules import Use, conflict
@@ -34,13 +34,11 @@ from broker.topics.delivery import Dead, DeliveryEvent, consumer_policy, transit
 from trimq.errors import ProtocolError, RecordError
 from trimq.message import names, properties
 from trimq.message.batch import iter_batch
-from trimq.message.ids import offset_message_id
 from trimq.message.imports import is_import
 from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.server import ReplyTo
-from trimq.wire.body.atomic import decode_atomic, encode_places
+from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import encode_response
 from trimq.wire.headers.send import AtomicHeader, SendHeader
 from trimq.wire.requests import decode_atomic_send, decode_send
 
@@ -266,14 +264,12 @@ class AtomicProcessor(Component):
                 return
         if any(record is None for record in records):
             raise illegal("only some of these messages have already been stored")
-        places = []
+        places: list[Placed] = []
         for message, record in zip(messages, filter(None, records), strict=True):
             stored_at = record.queue_id, record.queue_offset, record.position
-            ((queue, offset, position),) = self._admission.sends.duplicates.located(message, [stored_at])
-            places.append((queue, offset, offset_message_id(record.store_host, position)))
-        response.reply.send(
-            encode_response(response.opaque, response.serialize, 0, {"dup": "1"}, "", encode_places(places))
-        )
+            places += self._admission.sends.duplicates.located(message, [stored_at])
+        term = self._admission.leader_term
+        term.respond_with(places[-1][2], response, term.responses.atomic(response, places, duplicate=True))
 
     def _producer(self, sequence: tuple[int, int, int, int] | None) -> object:
         return None if sequence is None else self._admission.view.producers.find(sequence[0])

@@ -160,8 +160,8 @@ class KeyRouter:
         if placement.unknown or not placement.groups:
             placement.unknown = tuple(down.brokerName for down in route.missingQueues or () if not down.writeQueueNums)
         for down in route.missingQueues or ():
-            if down.writeQueueNums:
-                missing[down.brokerName] = down.writeQueueNums, now + down.waitMs / 1000 - KEYED_S
+            if count := down.writeQueueNums or missing.get(down.brokerName, (0,))[0]:  # a restarted name server has 0
+                missing[down.brokerName] = count, now + down.waitMs / 1000 - KEYED_S
         placement.groups = {group: row for group, row in missing.items() if now - row[1] < KEYED_S}
         placement.groups |= {group: (count, math.inf) for group, count in there.items()}
         placement.own = None

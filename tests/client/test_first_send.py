@@ -23,6 +23,7 @@ def test_a_second_producer_maps_keys_as_the_one_that_created_the_topic(accounts)
             await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(send=["new"]))
         async with cluster.connect("shop") as first, cluster.connect("shop") as second:
             await first.send("new", "", order_key="a")
+            await trio.sleep(1)
             assert await queues_by_key(second) == await queues_by_key(first)
 
     scenario()

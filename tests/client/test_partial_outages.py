@@ -19,18 +19,22 @@ async def make_sync(cluster, mq):
     return next(node for node in cluster.sim.nodes if node is not cluster.sim.leader("broker-a"))
 
 
-@pytest.mark.parametrize("key", [None, "k"])
-def test_a_repeated_send_is_not_acknowledged_before_a_slave_has_it(key):
+@pytest.mark.parametrize(("key", "atomic"), [(None, False), ("k", False), (None, True)])
+def test_a_repeated_send_is_not_acknowledged_before_a_slave_has_it(key, atomic):
     @in_cluster(Setup(nodes=2), groups=1)
     async def scenario(cluster, mq):
         await (slave := await make_sync(cluster, mq)).kill()
         await trio.sleep(5)
         message = Message.of("t", "x", idempotency_key=key)
         async with mq.producer() as producer:
-            receipts = [await producer.send(message) for _ in range(2)]
+
+            async def send():
+                return (await producer.send_atomic([message]))[0] if atomic else await producer.send(message)
+
+            receipts = [await send() for _ in range(2)]
             await slave.start()
             await trio.sleep(10)
-            receipts.append(await producer.send(message))
+            receipts.append(await send())
         short = SendStatus.SLAVE_NOT_AVAILABLE
         assert [(it.status, it.duplicate) for it in receipts] == [(short, False), (short, True), (SendStatus.OK, True)]
 
@@ -54,21 +58,24 @@ def test_a_slave_with_a_full_disk_hides_no_messages_and_returns_when_it_has_spac
     scenario()
 
 
-def test_the_keys_of_a_compacted_topic_wait_for_their_replica_group():
+@pytest.mark.parametrize("name_server_restarts", [False, True])
+def test_the_keys_of_a_compacted_topic_wait_for_their_replica_group(name_server_restarts):
     @in_cluster()
     async def scenario(cluster, mq):
         await mq.admin.create_topic("table", queues=1, compacted=True)
         groups = {key: (await mq.send("table", "old", keys=[key])).queue.group for key in KEYS}
         here, away = (next(key for key in KEYS if groups[key] == name) for name in ("broker-a", "broker-b"))
         await restart(cluster, groups=["broker-a"])
-        await trio.sleep(2 * KEYED_S)
+        if name_server_restarts:
+            await cluster.sim.restart_name_server()
+        await trio.sleep(3 * KEYED_S)
         async with cluster.connect() as late, late.table("table") as table:
             await table.put(here, "new")
             for change in (table.sync(), table.delete(away), table.put(away, "new")):
                 with pytest.raises(NoRoute):
                     await change
             for client in (mq, late):
-                with trio.move_on_after(10), pytest.raises(NotStored):
+                with trio.move_on_after(10), pytest.raises((NotStored, NoRoute)):
                     await client.send("table", b"", keys=[away])
         await restart(cluster, groups=["broker-a", "broker-b"])
         await mq.send("table", b"", keys=[away])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence, Set
+from collections.abc import Container, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -554,32 +554,46 @@ class TopicAdmin(AdminBase):
     async def delete_topic(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> list[Outcome]:
         """Delete a topic with its messages and its consumers' offsets. Raises `NoRoute` if it does not exist."""
         # An interrupted deletion may have left a replica group's queues in a name server.
-        routed = await _routed_groups(self.session, name)
-        holders = await self._holders(name, cluster, broker, listed=routed)
-        if broker and (others := set(routed) - holders.keys()):
-            await self._check_separable(name, broker, await self._holders(name, None, None), others)
+        holders = await self._holders(name, cluster, broker, listed=await _routed_groups(self.session, name))
+        if broker and len(holders) == 1:
+            await self._check_separable(name, holders)
         outcomes = await self.session.apply(partial(delete_at, self.session, name), holders)
         if still := await forget_topic(self.session, name, set(holders)):
             raise NoRoute(f"the messages were deleted, but a name server still lists the topic: {'; '.join(still)}")
         return outcomes
 
-    async def _check_separable(self, topic: str, group: str, holders: Mapping[str, str], others: Set[str]) -> None:
-        """Raise `BadRequest` if deleting a topic in one replica group would damage what the others have of it."""
-        for address in holders.values():
-            ext = {"topic": topic, "lo": "true"}
-            config = TopicConfig.from_json(
-                (await self.session.request(address, RequestCode.GET_TOPIC_CONFIG, ext)).body
+    async def _check_separable(self, topic: str, holders: Mapping[str, str]) -> None:
+        """Raise if deleting a topic in one replica group would damage what the others of its cluster have of it."""
+
+        async def config_at(address: str) -> TopicConfig:
+            ok, ext = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST), {"topic": topic, "lo": "true"}
+            response = await self.session.request(address, RequestCode.GET_TOPIC_CONFIG, ext, ok=ok)
+            return TopicConfig(topicName=topic) if response.code else TopicConfig.from_json(response.body)
+
+        (address,) = holders.values()
+        own = await config_at(address)
+        is_compacted = own.attributes.get(CLEANUP_POLICY) == COMPACTION
+        if not (is_compacted or own.mappingDetail) or (route := await self.session.route(topic)) is None:
+            return
+        await self.session.require_all(topic=topic)
+        group = next(
+            (it for it in route.brokerDatas if it.brokerName in holders or address in it.brokerAddrs.values()), None
+        )
+        if group is None or not (
+            others := [it for it in route.brokerDatas if it is not group and it.cluster == group.cluster]
+        ):
+            return
+        if is_compacted:
+            raise BadRequest(
+                f"{topic} is compacted, and its keys in the other replica groups would move to other queues",
+                advice="delete the topic in all replica groups",
             )
+        for config in [own, *[await config_at(leader_of(it) or min(it.brokerAddrs.values())) for it in others]]:
             chains = config.mappingDetail.hostedQueues.values() if config.mappingDetail else ()
-            if any(item.bname == group for chain in chains for item in chain):
+            if any(item.bname == group.brokerName for chain in chains for item in chain):
                 raise BadRequest(
-                    f"{group} holds part of the logical queues of {topic}",
-                    advice=f"delete the topic in all replica groups, or run trimq broker drain {group} first",
-                )
-            if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
-                raise BadRequest(
-                    f"{topic} is compacted, and its keys in {', '.join(sorted(others))} would move to other queues",
-                    advice="delete the topic in all replica groups",
+                    f"{group.brokerName} holds part of the logical queues of {topic}",
+                    advice=f"delete the topic in all replica groups, or drain {group.brokerName} first",
                 )
 
     async def _holders(

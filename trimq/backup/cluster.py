@@ -48,17 +48,20 @@ __all__ = [
     "GroupQueue",
     "QueueSpan",
     "belongs_to",
+    "close_again",
     "copy_topic_changes",
     "define",
     "describe",
     "has_members",
     "queue_count",
+    "reopen",
     "replica_groups",
     "replica_groups_of",
     "require_topics",
     "restrict",
     "set_offsets",
     "spans",
+    "warn_of_other_queues",
 ]
 
 log = logging.getLogger(__name__)
@@ -305,7 +308,10 @@ async def copy_topic_changes(
     session, topic = mq.admin.session, after.topicName
     keys = [key for key in sorted({*before.attributes, *after.attributes}) if with_limits or key not in _LIMITS]
     changed = [key for key in keys if before.attributes.get(key) != after.attributes.get(key)]
-    grows = name != LOGICAL_GROUP and queue_count(after) > queue_count(before)
+    grows = queue_count(after) > queue_count(before)
+    if grows and name == LOGICAL_GROUP:
+        await _spread(mq, topic, after.writeQueueNums)
+        grows = False
     for group in await replica_groups_of(mq, name) if changed or grows else ():
         if (own := (await topic_table(session, group)).topicConfigTable.get(topic)) is None:
             continue
@@ -318,6 +324,42 @@ async def copy_topic_changes(
         await put_config(session, group, own, queues=queues, attributes=",".join(edits))
 
 
+async def reopen(mq: trimq.Client, name: str, original: TopicConfig) -> bool:
+    """Undo the permission that `restrict` gave a topic, unless it was changed since. Return whether it did."""
+    perm = _after_copying(original).perm
+    return perm != WRITABLE and await _change_permission(mq, name, original.topicName, perm, WRITABLE)
+
+
+async def close_again(mq: trimq.Client, name: str, original: TopicConfig) -> None:
+    """Undo `reopen`."""
+    await _change_permission(mq, name, original.topicName, WRITABLE, _after_copying(original).perm)
+
+
+async def _change_permission(mq: trimq.Client, name: str, topic: str, before: int, after: int) -> bool:
+    changed = False
+    for group in await replica_groups_of(mq, name):
+        own = (await topic_table(mq.admin.session, group)).topicConfigTable.get(topic)
+        if own is not None and own.perm == before:
+            await put_config(mq.admin.session, group, own, perm=after)
+            changed = True
+    await mq.instance.routes.refresh(topic)
+    return changed
+
+
+async def warn_of_other_queues(mq: trimq.Client, layouts: Mapping[str, BrokerLayout]) -> None:
+    """Warn about each topic that the destination also has in replica groups where the original had no queues."""
+    topics = {topic for name, layout in layouts.items() if name != LOGICAL_GROUP for topic in layout.topics}
+    for group in await replica_groups_of(mq, LOGICAL_GROUP):
+        table = (await topic_table(mq.admin.session, group)).topicConfigTable
+        for topic in sorted(topics & table.keys()):
+            if not is_derived(topic) and (group not in layouts or topic not in layouts[group].topics):
+                log.warning(
+                    "%s exists in %s too, so its keys map to other queues than their copies: delete it there",
+                    topic,
+                    group,
+                )
+
+
 async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
     groups = await replica_groups_of(mq, LOGICAL_GROUP)
     if not all([await is_trimq(mq.admin.session, group) for group in groups]):
@@ -326,16 +368,22 @@ async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
             advice="select the other topics with --topic",
         )
     for topic, config in broker.topics.items():
-        placement = await _placement(mq, topic)
-        if len(placement.chains) < config.writeQueueNums:
-            takers = await not_drained(placement.session, groups)
-            placement.check(takers)
-            await placement.change(even_shares(placement.owners, config.writeQueueNums, takers))
+        await _spread(mq, topic, config.writeQueueNums)
         for group, own in (await _by_group(mq, config)).items():
             await _put_topic(mq.admin.session, group, own, WRITABLE)
         await mq.instance.routes.refresh(topic)
     for group in groups:
         await define(mq, group, BrokerLayout(cluster=broker.cluster, groups=broker.groups))
+
+
+async def _spread(mq: trimq.Client, topic: str, queues: int) -> None:
+    """Give a topic at least this many logical queues."""
+    placement = await _placement(mq, topic)
+    if len(placement.chains) < queues:
+        takers = await not_drained(placement.session, await replica_groups_of(mq, LOGICAL_GROUP))
+        placement.check(takers)
+        await placement.change(even_shares(placement.owners, queues, takers))
+        await mq.instance.routes.refresh(topic)
 
 
 async def _by_group(mq: trimq.Client, config: TopicConfig) -> dict[str, TopicConfig]:

@@ -16,7 +16,9 @@ that the state file's offsets belong to.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 
 import anyio
@@ -26,6 +28,7 @@ import msgspec
 
 import trimq
 from trimq.admin.consumers import copy_changes
+from trimq.admin.history import Schedule
 from trimq.admin.topics import topic_table
 from trimq.admin.waiting import Waiting
 from trimq.backup.catalog import (
@@ -43,16 +46,19 @@ from trimq.backup.cluster import (
     BrokerLayout,
     GroupQueue,
     QueueSpan,
+    close_again,
     copy_topic_changes,
     define,
     describe,
     has_members,
+    reopen,
     replica_groups,
     replica_groups_of,
     require_topics,
     restrict,
     set_offsets,
     spans,
+    warn_of_other_queues,
 )
 from trimq.backup.destination import Destination
 from trimq.backup.identity import is_same_queue, queue_identity, unique_id
@@ -62,6 +68,7 @@ from trimq.backup.tracks import MirroredQueue, Tracks, load_tracks, write_tracks
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_derived
+from trimq.message.properties import get
 from trimq.message.record import Record, unpack_records
 from trimq.wire.body.catalog import CatalogEntry
 
@@ -75,8 +82,8 @@ POLL_S = 5.0
 CHECKPOINT_S = 1.0
 PAUSE_S = 0.5
 """The backoff after an error from the source."""
-SKEW_S = 1.0
-"""How much later than the source the destination may store an occurrence of a schedule that both of them run."""
+SKEW_MAX_S = 60.0
+"""How long to wait for the destination's own occurrence of a schedule that both clusters run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,8 +220,13 @@ class Mirror:
         await self._check_destination(reader, there, new)  # before anything is written to it
         await self._sync_topics()
         if new:
-            for name in self._destination.layouts:
+            if not self._tracks.released:
+                await warn_of_other_queues(self._target, self._destination.layouts)
+            for name, layout in self._destination.layouts.items():
                 await define(self._target, name, self._unreleased(name))
+                for topic, config in layout.topics.items():
+                    if (name, topic) in self._tracks.released and await reopen(self._target, name, config):
+                        self._tracks.reopened.add((name, topic))
             self._merged.clear()  # a broker accepts a subscription only if it has the topic
         await self._merge([*entries, *self._destination.subscriptions])
         for span in new:
@@ -351,6 +363,10 @@ class Mirror:
         for name in self._destination.layouts:
             await restrict(self._target, name, layout := self._unreleased(name))
             given.released.update((name, topic) for topic in layout.topics)
+            for topic, config in self._destination.layouts[name].topics.items():
+                if (name, topic) in given.reopened:
+                    await close_again(self._target, name, config)
+                    given.reopened.remove((name, topic))
 
     async def _follow(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, copy: QueueCopier, span: QueueSpan
@@ -396,8 +412,8 @@ class Mirror:
                 continue
             records = await anyio.to_thread.run_sync(unpack_records, got.body)
             is_shared = any(topic == span.topic for topic, _ in self._tracks.schedules)
-            if is_shared and any(is_scheduled(each) and unique_id(each) not in arrived for each in records):
-                await anyio.sleep(SKEW_S)
+            if is_shared and (ticks := [it for it in records if is_scheduled(it) and unique_id(it) not in arrived]):
+                await self._wait_for_own(target.topic, ticks)
                 at, (_, scanned) = scanned, await there.bounds(target)
                 arrived = await ids_from(there, target, at, is_scheduled) | arrived
             try:
@@ -415,6 +431,18 @@ class Mirror:
             self._copied += len(records)
             if not records or not all(map(is_scheduled, records)):  # schedules never fall silent
                 self._last_activity = anyio.current_time()
+
+    async def _wait_for_own(self, topic: str, occurrences: Sequence[Record]) -> None:
+        """Wait until the destination's schedules have passed these occurrences, since its clock may be behind."""
+        times = {get(each.properties, b"SCHEDULE"): get(each.properties, b"SCHEDULED_FOR") for each in occurrences}
+
+        def is_behind(own: Schedule) -> bool:
+            latest = times.get(own.name.encode())
+            return latest is not None and own.due <= datetime.fromisoformat(latest.decode())
+
+        with anyio.move_on_after(SKEW_MAX_S), suppress(TrimqError, ValueError, TypeError):  # then they are copied
+            while any(map(is_behind, await self._target.admin.schedules(topic))):  # noqa: ASYNC110  (another cluster)
+                await anyio.sleep(PAUSE_S)
 
     async def _sync_offsets(self, brokers: Mapping[str, BrokerLayout]) -> None:
         """Synchronize the offsets of each consumer group that has no members at the destination.

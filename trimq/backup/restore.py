@@ -43,6 +43,7 @@ from trimq.backup.cluster import (
     restrict,
     set_offsets,
     spans,
+    warn_of_other_queues,
 )
 from trimq.backup.destination import Destination, pair
 from trimq.backup.identity import unique_id
@@ -349,6 +350,7 @@ async def _prepare(
     RocketMQ's and older brokers do not serve a closed topic. It is compared once it is open, and closed if that fails.
     """
     closed = await compare()
+    await warn_of_other_queues(mq, destination.layouts)
     try:
         for name, broker in destination.layouts.items():
             await define(mq, name, broker)

@@ -73,6 +73,8 @@ class Tracks(msgspec.Struct, kw_only=True):
     """Destination broker → topic → the original's settings when they were last copied."""
     released: set[tuple[str, str]] = set()
     """The (destination broker, topic) pairs that a run has finished. Applications may be using them."""
+    reopened: set[tuple[str, str]] = set()
+    """Those of them that are read-only like their original, except while the mirror copies more messages."""
     schedules: set[tuple[str, str]] = set()
     """The (topic, name) of each schedule that the destination was given, and may have deleted since."""
     savepoints: set[tuple[str, int, tuple[str, ...]]] = set()

@@ -567,7 +567,10 @@ class Admin:
         return self._portal.call(partial(self._inner.schedules, topic), timeout)
 
     def cancel_schedule(self, topic: str, name: str, *, timeout: float | None = None) -> bool:
-        """Cancel a schedule. Returns False if the topic has no schedule with this name."""
+        """Cancel a schedule. Returns False if the topic has no schedule with this name.
+
+        Raises `NoRoute` if a replica group of the topic is down, because it may have a copy.
+        """
         return self._portal.call(partial(self._inner.cancel_schedule, topic, name), timeout)
 
     def create_savepoint(self, name: str, *, timeout: float | None = None) -> Savepoint:

@@ -1163,7 +1163,8 @@ class Table(Mapping[str, bytes]):
     def sync(self, *, timeout: float | None = None) -> None:
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
-        If reading makes no progress for the client's default timeout, raises the error that is blocking it.
+        If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
+        `NoRoute` while one of the topic's replica groups is down.
         """
         self._portal.call(self._inner.sync, timeout)
 
@@ -1236,6 +1237,7 @@ class Transaction:
 
         Raises:
             SendUnknown: if no broker confirmed the commit before the deadline. `check` then determines the outcome.
+            NotStored: if a `check` has rolled the transaction back, or the broker has given up on it.
         """
         self._portal.call(self._inner.commit, timeout)
 

@@ -20,7 +20,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.routes import LEADER_ID, Route, interleave
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, NoRoute, keys_are_unplaced
-from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key
+from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, pins_keys
 from trimq.message.names import LOGICAL_GROUP, check_topic
 
 __all__ = ["Partitioner", "Partitioners", "queue_key"]
@@ -139,12 +139,10 @@ class Partitioner:
 
     def choose(self, message: Message) -> Queue:
         """Return the queue for the message's key, or the current queue if it has none. Raises `NoRoute`."""
-        return self.current if (key := self.key_of(message)) is None else self.queue_of(key)
-
-    def queue_of(self, key: str) -> Queue:
-        """Raises `NoRoute`."""
+        if (key := self.key_of(message)) is None:
+            return self.current
         if self.unknown:
-            raise keys_are_unplaced(self.current.topic, *self.unknown)
+            raise keys_are_unplaced(message.topic, *self.unknown)
         return pick_by_key(self.for_keys(), key)
 
     def atomic_key_of(self, message: Message) -> str | None:
@@ -192,12 +190,19 @@ class Partitioner:
         queues = route.write_queues
         used = self.keyed if self.keyed == queues else self.for_keys()  # if no key has moved yet, none needs to
         keyed = tuple(queue for queue in used if queue in queues or queue.group not in there)
+        if pins_keys(route.sys_flag):  # its queues change only when it is recreated
+            keyed = tuple(sorted({*keyed, *route.key_queues}))
         until = anyio.current_time() + KEYED_S
         if self.keyed_until and set(queues) <= set(self.sorted):
             until = self.keyed_until  # no queue is new, so a missing group gets no extra time
+        missing = self.missing_in(route)
         return Partitioner(
-            queues, start=self.index, keyed=keyed, keyed_until=until, missing=route.missing, sys_flag=route.sys_flag
+            queues, start=self.index, keyed=keyed, keyed_until=until, missing=missing, sys_flag=route.sys_flag
         )
+
+    def missing_in(self, route: Route) -> tuple[Queue, ...]:
+        """Return the queues that a route lists as down. A name server that has restarted knows only their group."""
+        return route.missing + tuple(queue for queue in self.keyed if queue.group in route.unknown)
 
 
 class Partitioners:
@@ -352,7 +357,7 @@ class Partitioners:
             self._open(topic, route, exists=True)
             return
         if not queues or (queues == partitioner.sorted and route.sys_flag == partitioner.sys_flag):
-            partitioner.missing = route.missing
+            partitioner.missing = partitioner.missing_in(route)
             return
         provisional = anyio.current_time() < partitioner.provisional_until and not route.owners
         if provisional and not partitioner.groups <= {queue.group for queue in queues}:

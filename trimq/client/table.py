@@ -25,10 +25,12 @@ from trimq.client.options import PullOptions
 from trimq.client.producer import Producer
 from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer
 from trimq.client.requests import BrokerApi
+from trimq.client.routes import Route
 from trimq.client.timing import Backoff, deadline_for, open_background
-from trimq.errors import BadRequest, Denied, Disconnected, NoRoute, TrimqError, group_is_down
+from trimq.errors import BadRequest, Denied, Disconnected, NoRoute, TrimqError, group_is_down, keys_are_unplaced
 from trimq.logs import library_log
 from trimq.message.imports import first_stored_ms
+from trimq.message.keys import pick_by_key
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -87,12 +89,11 @@ class Table(Mapping[str, bytes]):
         """
         if value in (b"", ""):
             raise BadRequest(f"an empty value would delete the key {key!r}", advice="call delete() to delete it")
-        queues = await self._queues_of(key)
-        return await self._store(key, value.encode() if isinstance(value, str) else value, queues[-1])
+        return await self._store(key, value.encode() if isinstance(value, str) else value, self._queues_of(key)[-1])
 
     async def delete(self, key: str) -> None:
         """Delete a key if it exists, and wait until it is gone from this table. Raises the same errors as `put`."""
-        for queue in await self._queues_of(key):
+        for queue in self._queues_of(key):
             await self._store(key, b"", queue)
 
     async def sync(self) -> None:
@@ -133,15 +134,16 @@ class Table(Mapping[str, bytes]):
         self._watchers.add(watcher)
         return watcher
 
-    async def _queues_of(self, key: str) -> list[Queue]:
+    def _queues_of(self, key: str) -> list[Queue]:
         """Return the queues that hold a key. For a new key, return the queue that it maps to as an order key."""
         if type(key) is not str or not key.strip():
             raise BadRequest(f"the key must be a non-empty string, got {key!r}", advice="pass a str")
-        self._check()
-        partitioner = await self._sender._partitioners.find(self.topic)
         if holding := [queue for _, queue, _ in self._values.get(key, ())]:
             return holding
-        if (queue := partitioner.queue_of(key)) not in self._read:
+        route = self._instance.routes.known(self.topic) or Route(self.topic, ())
+        if unknown := set(route.unknown) - {queue.group for queue in self._read}:
+            raise keys_are_unplaced(self.topic, *sorted(unknown))
+        if (queue := pick_by_key(sorted({*self._read, *route.missing}), key)) not in self._read:
             raise group_is_down(queue.group)
         return [queue]
 

@@ -84,6 +84,7 @@ class Transaction:
         running: Counter[str] | None = None,
     ) -> None:
         self._running = Counter() if running is None else running
+        self._is_running = False
         self._instance = instance
         self._producer_group = producer_group
         self._message = message
@@ -124,6 +125,7 @@ class Transaction:
     def unknown(self) -> None:
         """Leave the transaction open, so that the broker resolves it by calling `check`."""
         self._decide(Outcome.UNKNOWN)
+        self._stopped()
 
     def _decide(self, outcome: Outcome) -> Receipt:
         if self._half is None:
@@ -139,18 +141,18 @@ class Transaction:
             group = await self._find_group(half)
             response = await end_half(self._instance, group, self._producer_group, half, outcome)
         except TrimqError as error:
-            if error.reason == Reason.ALREADY_ENDED and outcome is Outcome.COMMIT:
+            has_ended = error.reason == Reason.ALREADY_ENDED
+            if has_ended and outcome is Outcome.COMMIT:
                 raise NotStored(
                     f"message {self.id} will not be delivered: {error.message}",
                     advice="send it again; a `check` must return Outcome.UNKNOWN while the work may still be running",
                     reason=error.reason,
                 ) from error
-            if error.reason == Reason.ALREADY_ENDED:
-                raise
             raise SendUnknown(
                 f"{outcome.name.lower()} of message {self.id} was not confirmed: {error.message}",
                 id=self.id,
-                advice="the broker will call the producer group's `check`",
+                advice="" if has_ended else "the broker will call the producer group's `check`",
+                reason=error.reason,
             ) from error
         if outcome is Outcome.COMMIT and "queueOffset" in response.ext:
             ext = response.ext
@@ -172,6 +174,7 @@ class Transaction:
 
     async def __aenter__(self) -> Self:
         self._running[self.id] += 1
+        self._is_running = True
         try:
             await self.begin()
         except BaseException:
@@ -189,9 +192,11 @@ class Transaction:
             self._stopped()
 
     def _stopped(self) -> None:
-        self._running[self.id] -= 1
-        if not self._running[self.id]:
-            del self._running[self.id]
+        if self._is_running:
+            self._is_running = False
+            self._running[self.id] -= 1
+            if not self._running[self.id]:
+                del self._running[self.id]
 
     async def _end_block(self, error: BaseException | None) -> None:
         if error is None:
@@ -200,7 +205,7 @@ class Transaction:
             try:
                 await self.rollback()
             except TrimqError as problem:
-                level = logging.INFO if isinstance(problem, SendUnknown) else logging.WARNING
+                level = logging.WARNING if problem.reason == Reason.ALREADY_ENDED else logging.INFO
                 log.log(level, "rollback was not confirmed", extra={"id": self.id, "reason": problem.message})
         # After a cancellation it is unknown whether the work was done, so `check` decides.
 
@@ -262,7 +267,7 @@ class Checks:
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self.in_block: Counter[str] = Counter()
-        """The ids of the transactions whose block is running. Their outcome is unknown, whatever `check` would say."""
+        """The ids of the transactions whose block is running. A `check` cannot know yet that their work has failed."""
         self._checkers: dict[str, list[Checker]] = {}
         self._running = 0
         self._limiter: anyio.CapacityLimiter | None = None
@@ -325,8 +330,6 @@ class Checks:
                 "received a transaction check, but no producer of its group in this client has a `check`",
                 extra={"group": producer_group, "addr": addr},
             )
-            return
-        if message.id in self.in_block:
             return
         outcome = await self._request(checkers[0], message)
         if outcome is Outcome.UNKNOWN or (outcome is Outcome.ROLLBACK and message.id in self.in_block):

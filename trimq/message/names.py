@@ -24,6 +24,7 @@ __all__ = [
     "RESERVED_TOPICS",
     "RESULTS_SUFFIX",
     "RETRY_PREFIX",
+    "TIMER_TOPIC",
     "TRANSIT_TOPIC",
     "BadName",
     "check_group",
@@ -47,6 +48,7 @@ __all__ = [
 
 LOGICAL_GROUP: Final = "__syslo__global__"
 """The placeholder broker name of a logical queue, whichever replica group currently owns it."""
+TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 TRANSIT_TOPIC: Final = "rmq_sys_transit"
 """Holds messages that came due or were committed after their logical queue moved, until the new owner has them."""
@@ -74,7 +76,7 @@ RESERVED_TOPICS: Final[frozenset[str]] = frozenset(
         "TRANS_CHECK_MAX_TIME_TOPIC",
         "SELF_TEST_TOPIC",
         "OFFSET_MOVED_EVENT",
-        "rmq_sys_wheel_timer",
+        TIMER_TOPIC,
         TRANSIT_TOPIC,
     }
 )

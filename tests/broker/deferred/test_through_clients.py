@@ -51,11 +51,36 @@ def test_a_message_that_was_rolled_back_can_be_used_in_another_transaction():
     scenario()
 
 
-def test_a_transaction_is_not_checked_in_the_client_that_runs_its_block():
+def test_a_transaction_is_not_rolled_back_by_the_client_that_runs_its_block():
     @in_cluster()
     async def scenario(cluster, mq):
         async with mq.producer("g", check=answering(Outcome.ROLLBACK)) as producer, producer.transaction(message("x")):
             await trio.sleep(10)
+        assert await texts(mq) == ["x"]
+
+    scenario()
+
+
+def test_a_running_block_can_leave_the_outcome_to_its_check():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        check = answering(Outcome.COMMIT)
+        async with mq.producer("g", check=check) as producer, producer.transaction(message("x")) as transaction:
+            transaction.unknown()
+            await trio.sleep(10)
+            assert await texts(mq) == ["x"]
+
+    scenario()
+
+
+def test_a_recalled_message_can_be_sent_again():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async with mq.producer() as producer:
+            same = message("x", delay=timedelta(seconds=5))
+            assert await producer.recall(await producer.send(same))
+            await producer.send(same)
+        await trio.sleep(10)
         assert await texts(mq) == ["x"]
 
     scenario()
@@ -143,12 +168,16 @@ def test_a_send_does_not_overtake_a_commit_whose_queue_has_moved():
 
         await place("broker-a")
         async with mq.producer("g", check=answering(Outcome.UNKNOWN)) as producer:
-            async with producer.transaction(message("created", "moving")):
-                await place("broker-b")
-                await producer.send(message("other", "moving"))
+            transactions = [producer.transaction(message(text, "moving")) for text in ("created", "paid")]
+            for transaction in transactions:
+                await transaction.begin()
+            await place("broker-b")
+            await producer.send(message("other", "moving"))
+            for transaction in transactions:
+                await transaction.commit()
             await producer.send(message("shipped", "moving"))
         await trio.sleep(1)
-        assert await texts(mq, "moving") == ["other", "created", "shipped"]
+        assert await texts(mq, "moving") == ["other", "created", "paid", "shipped"]
 
     scenario()
 
