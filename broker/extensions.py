@@ -45,7 +45,10 @@ REASON_MAX: Final = 500
 
 def _load(name: str) -> dict[str, Callable[..., object]]:
     """Instantiate an extension and return its hook methods. Raises `ConfigError`."""
-    installed = entry_points(group=GROUP)
+    try:
+        installed = entry_points(group=GROUP)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"extensions: an installed package has an invalid entry_points.txt: {error}") from error
     if (count := len(installed.select(name=name))) != 1:
         if count:
             raise ConfigError(f"extensions: {count} installed packages provide {name!r}: uninstall all but one")
@@ -53,7 +56,9 @@ def _load(name: str) -> dict[str, Callable[..., object]]:
         raise ConfigError(f"extensions: no installed package provides {name!r} (available: {available})")
     try:
         extension = installed[name].load()()
-    except (Exception, SystemExit) as error:
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:
         raise ConfigError(f"extensions: cannot start {name}: {error!r}") from error
     methods = {hook: getattr(extension, hook) for hook in dir(extension) if hook.startswith("before_")}
     if not methods or methods.keys() - HOOKS or any(map(inspect.iscoroutinefunction, methods.values())):
@@ -91,7 +96,9 @@ class Extensions:
                 self._counters.extension_refusals += 1
                 reason = str(refusal)[:REASON_MAX].encode(errors="replace").decode()
                 raise Refused(HOOKS[hook], f"extension {name} rejected {about}: {reason}") from None
-            except (Exception, SystemExit) as error:
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:  # such as a panic in Rust. A hook has no `await`, so it is no cancellation
                 self._counters.extension_failures += 1
                 event = f"extension {name} failed in {hook} with {type(error).__name__}"
                 if event in self._failed:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
@@ -62,12 +63,28 @@ class _Source:
 class _Blocking(ABC):
     def __init__(self) -> None:
         self._threads = trio.CapacityLimiter(THREADS)
+        self._abandoned: dict[str, threading.Lock] = {}
+        """For each object whose reader has timed out, a lock that is held while that read still occupies a thread."""
 
     async def put(self, name: str, size: int, read: Read) -> None:
         await self._run(lambda: self._put(name, size, _Source(read)))
 
     async def get(self, name: str, at: int, size: int) -> bytes:
-        return await self._run(lambda: self._get(name, at, size))
+        """Wait for an abandoned read of the same object first, or a few that hang would take all the threads."""
+        while name in self._abandoned and self._abandoned[name].locked():  # noqa: ASYNC110  (a thread ends it)
+            await trio.sleep(BACKOFF_S)
+        running = threading.Lock()
+
+        def read() -> bytes:
+            with running:
+                return self._get(name, at, size)
+
+        try:
+            return await self._run(read)
+        finally:
+            self._abandoned = {
+                name: lock for name, lock in [*self._abandoned.items(), (name, running)] if lock.locked()
+            }
 
     async def names(self, prefix: str) -> list[str]:
         return await self._run(lambda: self._names(prefix))

@@ -428,7 +428,7 @@ class Wiring:
             ),
             transactions=add(
                 TransactionProcessor(
-                    config.broker_name,
+                    config,
                     state,
                     store,
                     admission,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker.accounts import DELETE, TOPIC
-from broker.auth.rights import CREATE_TOPIC, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
+from broker.auth.rights import CREATE_OR_AUTO_CREATE, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.cluster.wire_forms import data_version, topic_config
 from broker.consuming.backlog import Backlog
 from broker.hooks import Component
@@ -146,7 +146,7 @@ class TopicAdmin(Component):
         self._registration = registration
         self._retention = retention
 
-    @route(RequestCode.UPDATE_AND_CREATE_TOPIC, right=CREATE_TOPIC)
+    @route(RequestCode.UPDATE_AND_CREATE_TOPIC, right=CREATE_OR_AUTO_CREATE)
     async def create(self, request: Request) -> bytes:
         """Create or update a topic.
 

@@ -218,6 +218,10 @@ def _bound_parents(command: Command) -> Iterable[str]:
     return {parent for key, parent in changes if parent and key.lstrip("+-") == BIND_TOPIC}
 
 
+CREATE_TOPIC: Final[Right] = (Need(TOPIC, (CREATE,), ("topic",)),)
+"""As in RocketMQ, `Create` also allows changing the configuration, since one request does both."""
+
+
 def creates_like_send(command: Command) -> bool:
     """Return whether a request does no more than create a topic as its first send would."""
     is_automatic = command.code == Code.UPDATE_AND_CREATE_TOPIC and command.ext.get("auto") in ("true", "1")
@@ -228,13 +232,11 @@ def _changed_topic(command: Command) -> Iterable[str]:
     return () if creates_like_send(command) else [command.ext.get("topic") or "*"]
 
 
-CREATE_TOPIC: Final[Right] = (
+CREATE_OR_AUTO_CREATE: Final[Right] = (
     Need(TOPIC, (CREATE,), _changed_topic, optional=True),
     Need(TOPIC, (CREATE, PUB), ("topic",)),
 )
-"""As in RocketMQ, `Create` also allows changing the configuration, since one request does both. Creating a topic as
-a send would needs only the right to send.
-"""
+"""Like `CREATE_TOPIC`, but creating a topic as a send would needs only the right to send."""
 CREATE_TOPICS: Final[Right] = (Need(TOPIC, (CREATE,), _configured_topics),)
 CREATE_GROUP: Final[Right] = (
     Need(GROUP, (CREATE,), _configured_groups),

@@ -213,8 +213,8 @@ def given_up(half: Record, checks: int) -> PutMessage:
     return message
 
 
-def shown(half: Record) -> bytes:
-    """Encode a half message for a check request, with its real topic and queue and everything else as stored."""
+def shown(half: Record, check: int) -> bytes:
+    """Encode a half message for the check with this number, with its real topic and queue."""
     topic = properties.get(half.properties, b"REAL_TOPIC") or half.topic
     return pack_record(
         topic=topic,
@@ -230,7 +230,7 @@ def shown(half: Record) -> bytes:
         reconsume_times=half.reconsume_times,
         prepared_offset=half.prepared_offset,
         body=half.body,
-        properties=half.properties,
+        properties=properties.annotated(half.properties, {CHECK_TIMES.encode(): b"%d" % check}),
     )
 
 
@@ -413,6 +413,7 @@ class TransactionChecks(Component):
 
     def _check_request(self, record: Record) -> Command:
         self._opaque += 1
+        half = self._state.transactions.open.get(record.queue_offset)  # as applied, so without this check
         unique = (properties.get(record.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
         header = CheckTransactionHeader(
             topic=HALF_TOPIC,
@@ -428,7 +429,7 @@ class TransactionChecks(Component):
             opaque=self._opaque,
             flag=FLAG_ONEWAY,
             ext=header.to_ext(),
-            body=shown(record),
+            body=shown(record, 1 if half is None else half.checks + 1),
         )
 
     async def _read(self, position: int) -> Record | None:
@@ -479,7 +480,7 @@ class TransactionProcessor(Component):
 
     def __init__(
         self,
-        broker_name: str,
+        config: BrokerConfig,
         state: GroupState,
         store: MessageStore,
         admission: Admission,
@@ -490,7 +491,7 @@ class TransactionProcessor(Component):
         delays: DelayRouter,
         checks: TransactionChecks,
     ) -> None:
-        self._broker_name = broker_name
+        self._config = config
         self._state = state
         self._store = store
         self._admission = admission
@@ -634,7 +635,7 @@ class TransactionProcessor(Component):
         immunity = properties.get(half.properties, IMMUNITY.encode())
         if immunity and immunity.isdigit() and not header.from_transaction_check:
             age_ms = self._clock.wall_ms() - half.born_ms
-            if age_ms > int(immunity) * 1000:
+            if age_ms > max(int(immunity) * 1000, self._config.transaction_timeout_ms):
                 raise Refused(
                     ResponseCode.ILLEGAL_OPERATION,
                     f"the transaction is {age_ms / 1000:.0f} s old, past its {IMMUNITY} of {int(immunity)} s: "
@@ -664,7 +665,8 @@ class TransactionProcessor(Component):
         head = copy_of(record)
         head.response_queue = real_queue(record)
         if record.topic == TIMER_TOPIC.encode() and (unique := properties.get(record.properties, b"UNIQ_KEY")):
-            head.recall_handle = make_handle(topic, self._broker_name, due_of(record), unique.decode(errors="replace"))
+            name = self._config.broker_name
+            head.recall_handle = make_handle(topic, name, due_of(record), unique.decode(errors="replace"))
         return head
 
     async def _when_forwarded(self, request: Request) -> bytes:

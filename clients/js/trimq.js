@@ -27,6 +27,7 @@ const ResponseCode = Object.freeze({
   OK: 0, FLUSH_DISK_TIMEOUT: 10, SLAVE_NOT_AVAILABLE: 11, FLUSH_SLAVE_TIMEOUT: 12, ILLEGAL: 13, NO_PERMISSION: 16,
   TOPIC_NOT_EXIST: 17, PULL_NOT_FOUND: 19, PULL_RETRY_NOW: 20, PULL_OFFSET_MOVED: 21, QUERY_NOT_FOUND: 22,
 });
+const TRANSACTION_PROPERTIES = ["TRAN_MSG", "PGROUP", "CHECK_IMMUNITY_TIME_IN_SECONDS"];
 const STORED = new Set([ResponseCode.OK, ResponseCode.FLUSH_DISK_TIMEOUT, ResponseCode.SLAVE_NOT_AVAILABLE, ResponseCode.FLUSH_SLAVE_TIMEOUT]);
 const OK_ONLY = new Set([ResponseCode.OK]);
 const FINAL = new Set([ResponseCode.ILLEGAL, ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST]);
@@ -146,8 +147,14 @@ export async function decodeMessages(bytes, broker = "") {
     delete properties.DELAY; // so that passing the properties on does not delay the new message
     Object.defineProperty(properties, "UNIQ_KEY", { enumerable: false }); // nor give it this one's id
     if (sysFlag & 1) {
-      if ((sysFlag & 0x700) === 0 || (sysFlag & 0x700) === 0x300) body = await inflate(body);
-      else properties.COMPRESSION = (sysFlag & 0x700) === 0x100 ? "lz4" : "zstd"; // unsupported in browsers: left compressed
+      const compression = { 0x100: "lz4", 0x200: "zstd" }[sysFlag & 0x700] ?? "zlib";
+      const plain = compression === "zlib" ? await inflate(body).catch(() => null) : null; // browsers have only zlib
+      if (plain) {
+        body = plain;
+      } else {
+        properties.COMPRESSION = compression;
+        console.warn(`trimq: cannot decompress the ${compression} body of ${topic} ${properties.UNIQ_KEY}, so it is delivered as stored`);
+      }
     }
     messages.push(new Message({
       topic: properties.RETRY_TOPIC ?? topic, body, properties, tag: properties.TAGS ?? null,
@@ -169,6 +176,7 @@ class Link {
     this.onRequest = onRequest;
     this.waiting = new Map();
     this.opaque = 0;
+    this.received = 0;
     this.socket = new WebSocket(url);
     this.socket.binaryType = "arraybuffer";
     this.socket.onmessage = (event) => this.#receive(event.data);
@@ -189,10 +197,14 @@ class Link {
     await this.opened;
     if (this.closed) throw new ConnectionLost(`${this.url} is closed`);
     const opaque = this.opaque = (this.opaque + 1) & 0x7FFFFFFF;
+    const received = this.received;
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
         this.waiting.delete(opaque);
         reject(new ConnectionLost(`${this.url} did not respond within ${timeout} ms`));
+        // After a change of network, a connection can stay open and carry nothing. Pages cannot see pings.
+        const isSilent = this.received === received && !this.socket.bufferedAmount;
+        if (isSilent && timeout >= REQUEST_MS) this.close(`${this.url} is silent`);
       }, timeout);
       this.waiting.set(opaque, { resolve, reject, timer });
       this.socket.send(encodeFrame({ code, ext, opaque }, body));
@@ -210,6 +222,7 @@ class Link {
   }
 
   #receive(data) {
+    this.received++;
     let command;
     try {
       command = decodeFrame(data);
@@ -242,21 +255,29 @@ class Link {
 // --- The client
 
 /** Return the URL of the WebSocket gateway for a broker's `host:port`. */
-export function gatewayOf(address) {
+export function gatewayOf(address, scheme = "ws") {
   const at = address.lastIndexOf(":");
   const host = address.slice(0, at);
-  return `ws://${host.includes(":") && !host.startsWith("[") ? `[${host}]` : host}:${Number(address.slice(at + 1)) + GATEWAY_OFFSET}`;
+  return `${scheme === "wss" ? "wss" : "ws"}://${host.includes(":") && !host.startsWith("[") ? `[${host}]` : host}:${Number(address.slice(at + 1)) + GATEWAY_OFFSET}`;
 }
 
 /**
  * Connect to a cluster, and resolve with a client.
  *
  * `nameServers` is the URL of a name server's gateway, or an array of them. `gateway` maps a broker's `host:port` to a
- * URL that this page can reach; the default is the same host, port + 4. `timeout` limits each call, in milliseconds.
+ * URL that this page can reach; the default is the same host, port + 4, with the name server's scheme. `timeout` limits
+ * each call, in milliseconds.
  */
-export async function connect(nameServers, { gateway = gatewayOf, timeout = 10_000 } = {}) {
-  const client = new Client([nameServers].flat(), gateway, timeout);
-  await client.requestNameServer(Code.ROUTE, { topic: TEMPLATE_TOPIC, acceptStandardJsonOnly: "true" });
+export async function connect(nameServers, { gateway, timeout = 10_000 } = {}) {
+  const urls = [nameServers].flat();
+  const scheme = /^wss:/i.test(urls[0]) ? "wss" : "ws";
+  const client = new Client(urls, gateway ?? ((address) => gatewayOf(address, scheme)), timeout);
+  try {
+    await client.requestNameServer(Code.ROUTE, { topic: TEMPLATE_TOPIC, acceptStandardJsonOnly: "true" });
+  } catch (error) {
+    await client.close();
+    throw error;
+  }
   return client;
 }
 
@@ -279,13 +300,14 @@ class Client {
   /**
    * Send one message. Resolves when it is acknowledged; with Raft, it is then on a majority of the replicas' disks.
    *
-   * `body` is a string, bytes, or any value that can be encoded as JSON. Rejects with `TrimqError` if the broker refuses
+   * `body` is a string, bytes, a Blob, or any value that can be encoded as JSON. Rejects with `TrimqError` if the broker refuses
    * the message, or if `timeout` expires, in which case the message may have been stored.
    */
   async send(topic, body, { tag, keys = [], orderKey, delayLevel, properties = {}, timeout = this.timeout } = {}) {
-    const bytes = toBytes(body);
+    const bytes = toBytes(body instanceof Blob ? await body.arrayBuffer() : body);
     if (bytes.length > BODY_MAX_BYTES) throw new TrimqError(`the body has ${bytes.length} bytes, more than 4 MiB`);
     const pairs = { WAIT: "true", ...properties };
+    for (const name of TRANSACTION_PROPERTIES) delete pairs[name]; // nobody would commit it
     const id = pairs.UNIQ_KEY ||= this.#nextId();
     if (tag) pairs.TAGS = tag;
     if (keys.length) pairs.KEYS = [keys].flat().join(" ");
@@ -307,7 +329,8 @@ class Client {
   }
 
   /**
-   * Call `handler` for each message of a topic, in order within each queue. Resolves once consuming has started.
+   * Call `handler` for each message of a topic, in order within each queue. Resolves once consuming has started or, if
+   * the brokers are unreachable, with a warning; it then keeps trying.
    *
    * With `mode` "cluster", the members of `group` share the messages and the brokers store its offsets. With "broadcast",
    * this page receives every message. `tags` is a filter such as "paid || shipped". `start` ("last" or "first") is the
@@ -760,7 +783,7 @@ function randomHex(bytes) {
 }
 
 function toBytes(body) {
-  if (body instanceof Uint8Array) return body;
-  if (body instanceof ArrayBuffer) return new Uint8Array(body);
+  if (ArrayBuffer.isView(body)) return new Uint8Array(body.buffer, body.byteOffset, body.byteLength);
+  if (Object.prototype.toString.call(body) === "[object ArrayBuffer]") return new Uint8Array(body); // also another frame's
   return utf8.encode(typeof body === "string" ? body : JSON.stringify(body));
 }

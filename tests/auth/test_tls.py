@@ -185,6 +185,18 @@ async def test_a_gateway_speaks_tls_as_well(files: Path) -> None:
             await requested(f"ws://{host}:{int(port) + PORT_OFFSET}", None)
 
 
+async def test_a_gateway_does_not_agree_to_http2(files: Path) -> None:
+    def negotiated(port: int) -> str | None:
+        context = client_context(f"{files}/ca.pem")
+        context.set_alpn_protocols(["h2", "http/1.1"])
+        with context.wrap_socket(socket.create_connection(("127.0.0.1", port)), server_hostname="127.0.0.1") as stream:
+            return stream.selected_alpn_protocol()
+
+    async with name_server(files, port=(port := free_port())):
+        found = [await trio.to_thread.run_sync(negotiated, each) for each in (port, port + PORT_OFFSET)]
+    assert found == ["h2", None]
+
+
 async def test_enforced_tls_leaves_only_the_probes_in_plain_text(files: Path) -> None:
     tls = ServerTls(f"{files}/127.0.0.1.pem", f"{files}/127.0.0.1.key", required=True)
     paths = ("/livez", "/readyz", "/health", "/metrics")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -9,10 +10,11 @@ from types import SimpleNamespace
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
+import trio
 import urllib3.util.retry
 
 from broker.config import ConfigError, parse_settings
-from broker.object_stores import PART_BYTES, RETRIES, RETRY_AFTER_MAX_S, object_store
+from broker.object_stores import PART_BYTES, RETRIES, RETRY_AFTER_MAX_S, THREADS, Folder, object_store
 from broker.store.errors import StoreRefused
 from broker.store.tier import READ_S
 
@@ -159,3 +161,17 @@ async def test_a_region_that_overrides_the_endpoints_is_announced():
     loaded = parse_settings({"tierLocation": location, "tierCredentials": login, "tierRegion": "us-west-2"})
     assert loaded.config.bucket_region == "us-west-2"
     assert loaded.notices == ("no effect: the region eu-west-1 in tierLocation (tierRegion is us-west-2)",)
+
+
+async def test_reads_of_an_object_that_hangs_leave_threads_for_the_others(tmp_path):
+    os.mkfifo(tmp_path / "hangs")  # opening it blocks
+    (tmp_path / "sound").write_bytes(b"data")
+    folder = Folder(tmp_path)
+    try:
+        for _ in range(2 * THREADS):
+            with trio.move_on_after(0.02):
+                await folder.get("hangs", 0, 4)
+        with trio.fail_after(30):
+            assert await folder.get("sound", 0, 4) == b"data"
+    finally:
+        os.close(os.open(tmp_path / "hangs", os.O_RDWR))

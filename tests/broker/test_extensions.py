@@ -27,7 +27,7 @@ from trimq.wire.signature import Credentials
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("outcome", [NO, KeyError("private"), SystemExit(), False], ids=repr)
+@pytest.mark.parametrize("outcome", [NO, KeyError("private"), SystemExit(), BaseException("panic"), False], ids=repr)
 async def test_an_extension_rejects_on_every_send_path_and_other_sends_continue(
     outcome: object, autojump_clock: object
 ) -> None:

@@ -288,6 +288,40 @@ def test_properties_that_are_passed_on_do_not_carry_the_id(page):
     assert received == sent
 
 
+def test_every_kind_of_bytes_is_sent_as_it_is_and_never_as_a_transaction(page):
+    script = """
+    const abc = new TextEncoder().encode("-abc");
+    const bodies = [new Blob(["abc"]), new DataView(abc.buffer, 1), new Uint8ClampedArray(abc.buffer, 1), "abc"];
+    for (const body of bodies) await mq.send(topic, body, { properties: { TRAN_MSG: "true", PGROUP: "other" } });
+    await mq.subscribe(topic, { group, start }, (message) => seen.push(message.text));
+    await until(() => seen.length === 4);
+    return seen;
+    """
+    assert page(script) == ["abc"] * 4
+
+
+def test_a_body_that_cannot_be_inflated_blocks_no_other_message(page):
+    script = """
+    const call = mq.call.bind(mq);
+    mq.call = (name, code, ext, body, options) =>
+      call(name, code, body?.length === 3 ? { ...ext, f: "1" } : ext, body, options);
+    for (const body of ["before", "bad", "after"]) await mq.send(topic, body, { orderKey: "one queue" });
+    await mq.subscribe(topic, { group, start }, (it) => seen.push([it.text, it.properties.COMPRESSION ?? ""]));
+    await until(() => seen.length === 3);
+    return seen;
+    """
+    assert page(script) == [["before", ""], ["bad", "zlib"], ["after", ""]]
+
+
+def test_a_silent_connection_is_replaced(page):
+    script = """
+    await mq.send(topic, "first", { orderKey: "k" });
+    for (const link of mq.links.values()) if (!mq.nameServers.includes(link.url)) link.socket.send = () => {};
+    return (await mq.send(topic, "second", { orderKey: "k", timeout: 30_000 })).offset;
+    """
+    assert page(script) == 1
+
+
 def test_a_handler_can_close_its_subscription(page):
     script = """
     const subscription = await mq.subscribe(topic, { group, start }, async () => {

@@ -13,7 +13,7 @@ from typing import Final
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import CallKind, Exchange, Steps
 from trimq.grpc.relay import relayed
-from trimq.grpc.status import Code, Refusal, status_of
+from trimq.grpc.status import OK, Code, Refusal, status_of
 from trimq.message.sysflag import TRANSACTION_COMMIT, TRANSACTION_ROLLBACK
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -41,6 +41,8 @@ class Decisions:
         }
 
     def _end_transaction(self, exchange: Exchange, request: pb.EndTransactionRequest) -> Steps:
+        if request.resolution == pb.TRANSACTION_RESOLUTION_UNSPECIFIED:  # Go's and Rust's word for "unknown"
+            return pb.EndTransactionResponse(status=OK)
         decided = {pb.COMMIT: TRANSACTION_COMMIT, pb.ROLLBACK: TRANSACTION_ROLLBACK}.get(request.resolution)
         if decided is None:
             raise Refusal(Code.BAD_REQUEST, "the transaction resolution must be COMMIT or ROLLBACK")

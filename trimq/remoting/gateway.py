@@ -96,7 +96,7 @@ class Gateway:
         frame_max_bytes: int = MAX_FRAME_BYTES,
         tls: ServerTls | None = None,
     ) -> None:
-        self._tls = tls
+        self._tls = None if tls is None else tls.with_http2(http2=False)  # Firefox would choose it
         self._handle = handle
         self._allowed = tuple(allowed_origins)
         self._origins_key = origins_key

@@ -253,9 +253,9 @@ class ServerTls:
             context.load_verify_locations(self.authority)
         return context
 
-    def with_http2(self) -> ServerTls:
-        """Return a copy of these settings for a port that serves gRPC."""
-        return replace(self, http2=True, _context=None)
+    def with_http2(self, *, http2: bool = True) -> ServerTls:
+        """Return a copy of these settings for a port that serves gRPC, or for one that does not."""
+        return replace(self, http2=http2, _context=None)
 
     async def open(self, stream: Stream, begun: bytes) -> TlsStream:
         """Complete the handshake with a client whose first bytes were `begun`. Raises `ConnectionError`."""

@@ -12,8 +12,10 @@ from broker.server.worker_pool import WorkerPool
 from tests.broker.helpers.transactions import COMMIT, ROLLBACK, UNKNOWN, be_producer, checks, end, send_half
 from tests.broker.machines import open_cluster, until
 from tests.broker.support import START_MS, World, drained, messages, open_local, open_user
+from trimq.message import properties
 from trimq.message.ids import offset_message_id, parse_offset_message_id
 from trimq.message.model import decode_messages
+from trimq.message.record import unpack_record
 from trimq.message.sysflag import TRANSACTION_COMMIT, TRANSACTION_MASK
 from trimq.wire.body.transactions import TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -177,6 +179,24 @@ async def test_immunity_delays_the_check_and_then_only_a_check_decides(autojump_
             refused = await user.send("T", b"x", props=props)
             assert refused.code == ResponseCode.MESSAGE_ILLEGAL
             assert "0 to 259200" in (refused.remark or "")
+
+
+async def test_a_short_immunity_allows_a_commit_until_the_transaction_timeout(autojump_clock: MockClock) -> None:
+    async with open_local(transaction_timeout_ms=6_000) as (_, user, _world):
+        half = await send_half(user, "T", b"x", CHECK_IMMUNITY_TIME_IN_SECONDS="1")
+        await trio.sleep(3)
+        assert (await end(user, half, COMMIT)).code == 0
+
+
+async def test_each_check_has_its_number(autojump_clock: MockClock) -> None:
+    async with open_local(transaction_timeout_ms=1_000, transaction_check_interval_ms=1_000) as (_, user, _world):
+        await be_producer(user, "pay")
+        await send_half(user, "T", b"x")
+        await trio.sleep(5)
+        numbers = [
+            properties.get(unpack_record(each.body).properties, b"TRANSACTION_CHECK_TIMES") for each in checks(user)
+        ]
+        assert numbers[:3] == [b"1", b"2", b"3"]
 
 
 async def test_an_immunity_of_minus_one_uses_the_broker_default(autojump_clock: MockClock) -> None:
