@@ -131,9 +131,9 @@ def test_a_page_sends_and_subscribes_while_leaders_are_killed(stage: tuple[Brows
             note=f"{len(received)} received, {again} of them again",
         )
     )
-    assert not lost
+    assert not lost, f"{lost} acknowledged messages are not stored"
     assert not unseen, f"{unseen} stored messages did not reach the page"
-    assert not twice
+    assert not twice, f"{twice} messages are stored twice"
     assert not errors, errors[:5]
 
 
