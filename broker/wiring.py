@@ -300,6 +300,7 @@ class Wiring:
                         config, state, store, admission, queues, peers, self._copier("transit to a logical queue")
                     )
                 ),
+                self.access,
             )
         )
         logical_routes = LogicalRoutes(

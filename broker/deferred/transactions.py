@@ -271,8 +271,8 @@ class TransactionChecks(Component):
         """The offset of the newest half message in the schedule."""
         self._nowhere: dict[Audience, float] = {}
         """Audience with no authorised member at any replica → when to search again. Ordered by that time."""
-        self._responded: dict[str, tuple[int, int]] = {}
-        """Producer group → the store time of the half message that it last responded about, and when it responded."""
+        self._responded: dict[Audience, tuple[int, int]] = {}
+        """The store time of the half message that each audience last responded about, and when it responded."""
         self._opaque = 0
         self._tick_s = min(
             TICK_MAX_S,
@@ -295,7 +295,7 @@ class TransactionChecks(Component):
     async def _pass(self) -> None:
         now, schedule = self._clock.wall_ms(), self._schedule
         longest_ms = self._config.transaction_check_max * self._config.transaction_check_interval_ms
-        self._responded = {group: last for group, last in self._responded.items() if now - last[1] < longest_ms}
+        self._responded = {each: last for each, last in self._responded.items() if now - last[1] < longest_ms}
         for audience in list(takewhile(lambda each: self._nowhere[each] <= trio.current_time(), self._nowhere)):
             del self._nowhere[audience]
         schedule.prune(self._state.transactions.open)
@@ -328,13 +328,13 @@ class TransactionChecks(Component):
 
     def responded(self, group: str, half: Record) -> None:
         """Record a producer's response to a check of this half message. It may be a duplicate."""
-        self._responded[group] = half.store_ms, self._clock.wall_ms()
+        self._responded[group, _real_topic(half)] = half.store_ms, self._clock.wall_ms()
 
-    def _is_queued(self, group: str, half: OpenHalf, now: int) -> bool:
+    def _is_queued(self, audience: Audience, half: OpenHalf, now: int) -> bool:
         """Return whether the producer group may still be working on checks sent before the last check of `half`."""
-        if not half.checks or group not in self._responded:
+        if not half.checks or audience not in self._responded:
             return False
-        stored_ms, responded_ms = self._responded[group]
+        stored_ms, responded_ms = self._responded[audience]
         patience_ms = half.checks * self._config.transaction_check_interval_ms
         return stored_ms <= half.checked_ms and now - responded_ms < patience_ms
 
@@ -358,16 +358,16 @@ class TransactionChecks(Component):
             if record is None:
                 schedule.add(offset, soon)  # unreadable for now, but a corrupt range is repaired from a peer
                 continue
-            group = _producer_group(record)
+            audience = _producer_group(record), _real_topic(record)
             too_old = self._store.ages.now_ms() - half.begun_ms > self._store.config.retention.reserved_ms
             if self._admission.view.tables.topics.is_orphan(record):
                 self._discard(offset)
-            elif not too_old and self._is_queued(group, half, now):
+            elif not too_old and self._is_queued(audience, half, now):
                 pass
             elif too_old or half.checks >= self._config.transaction_check_max or not self._can_check(record):
                 self._give_up(offset, half, record)
             else:
-                audiences.setdefault((group, _real_topic(record)), []).append(record)
+                audiences.setdefault(audience, []).append(record)
                 continue
             schedule.add(offset, soon)  # even if it was just ended, because that entry may be lost
         all_reached = True

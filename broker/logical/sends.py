@@ -28,10 +28,12 @@ from broker.metadata.topics import LogicalTopic
 from broker.producing.pipeline import is_deferred
 from broker.producing.send import SendProcessor
 from broker.replication.replicator import RaftReplicator
+from broker.server.access import Access
 from broker.server.request import Refused, Request, TypedRequest
 from broker.server.routes import Slow
 from broker.topics.resolver import Queues
 from trimq.env import Clock
+from trimq.message.names import TRANSIT_TOPIC
 from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.route import LogicalHeader
@@ -88,7 +90,9 @@ class LogicalSends(Component):
         queues: Queues,
         sends: SendProcessor,
         transit: TransitForwarder,
+        access: Access,
     ) -> None:
+        self._access = access
         self._config = config
         self._admission = admission
         self._replicator = replicator
@@ -122,8 +126,15 @@ class LogicalSends(Component):
             )
         self._relays.discard(connection)
 
+    def _is_from_broker(self, request: Request) -> bool:
+        """Return whether a request's account may be another replica group's. Without accounts, anyone may be."""
+        account, inner = self._access.account_of(request.command), self._config.inner_account
+        return account is None or account.admin or (inner is not None and account.name == inner.user)
+
     async def _send(self, header: SendHeader, placed: trio.Event, request: Request) -> bytes | None:
         logical, queue = LogicalHeader.from_ext(request.ext), header.queue_id
+        if header.producer_group == TRANSIT_TOPIC and not self._is_from_broker(request):
+            raise Refused(ResponseCode.NO_PERMISSION, f"the producer group {TRANSIT_TOPIC} is reserved for brokers")
         if not logical.lo:
             await self._replicator.barrier()
             self._sends.admit(_typed(request, header), _response(request), duplicate_only=True)

@@ -45,8 +45,8 @@ _TRANSIT = TRANSIT_TOPIC.encode()
 class TransitForwarder(Component):
     """Sends the messages in the transit topic to the owners of their queues, one at a time, and then trims them.
 
-    It acts like trimq's producer. The producer id is derived from the replica group's name and the sequence number from
-    the record, so the owner deduplicates a resend by any later leader.
+    It acts like trimq's producer. The producer id is derived from the replica group's name and the brokers' secret, and
+    the sequence number from the record, so the owner deduplicates a resend by any later leader.
     """
 
     def __init__(
@@ -69,7 +69,9 @@ class TransitForwarder(Component):
         self._changed = trio.Event()
         self._state.on_touched.append(self._touched)
         self._copier = copier
-        self._pid = hashlib.blake2b(self._config.broker_name.encode(), digest_size=8).hexdigest()
+        # An account that knew this id could use up its sequence numbers, and the messages would count as stored.
+        secret = "" if config.inner_account is None else config.inner_account.secret
+        self._pid = hashlib.blake2b((config.broker_name + secret).encode(), digest_size=8).hexdigest()
 
     def _touched(self, keys: Mapping[int, int]) -> None:
         topic = self._state.topics.get(_TRANSIT)

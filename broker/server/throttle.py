@@ -53,6 +53,7 @@ _SENDS: Final = frozenset(
         Code.SEND_BATCH_MESSAGE,
         Code.SEND_ATOMIC,
         Code.SEND_ONCE,
+        Code.PUT_SCHEDULE,
         Code.SEND_REPLY_MESSAGE,
         Code.SEND_REPLY_MESSAGE_V2,
     }

@@ -184,6 +184,25 @@ def test_a_backup_is_not_resumed_in_another_cluster(old, topic, tmp_path):
     assert "3 messages" in run("backup", tmp_path / "b", "-n", old, "-t", topic).stdout
 
 
+def test_a_topic_that_is_deleted_during_a_backup_is_left_out(new, tmp_path, caplog):
+    async def interrupted(namesrv):
+        async with trimq.connect(namesrv) as mq:
+            with pytest.raises(ZeroDivisionError):
+                await save.save(mq, tmp_path / "b", [], lambda _: lambda _: 1 // 0)
+            await mq.admin.delete_topic("deleted")
+
+    with another_cluster(tmp_path / "source") as source:
+        for topic in ("deleted", "kept"):
+            fill(source, topic)
+        trio.run(interrupted, source)
+        with another_cluster(tmp_path / "wrong") as wrong:
+            assert "none of the backup's topics" in run("backup", tmp_path / "b", "-n", wrong, status=1).stderr
+        assert "3 messages in 1 topic" in run("backup", tmp_path / "b", "-n", source).stdout
+    assert "deleted was deleted during the backup" in caplog.text
+    run("restore", tmp_path / "b", "-n", new)
+    assert bodies(new, "kept") == [b"0", b"1", b"2"]
+
+
 def test_a_changed_value_in_the_manifest_is_noticed_but_another_layout_is_not(old, topic, tmp_path):
     run("backup", tmp_path / "b", "-n", old, "-t", topic)
     path = tmp_path / "b" / "backup.json"

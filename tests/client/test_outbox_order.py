@@ -1,15 +1,16 @@
 """The outbox keeps a key's order, whichever way each row is sent and whatever happens to its topic."""
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster
-from tests.spec.deployment import Setup
+from tests.spec.deployment import SECRET, Setup
 from trimq import Message, outbox
-from trimq.errors import BadRequest
+from trimq.admin.accounts import rights_of
+from trimq.errors import BadRequest, TrimqError
 from trimq.message.keys import KEYED_S
 
 
@@ -131,5 +132,24 @@ def test_the_relay_follows_the_route_of_a_topic_that_its_first_row_has_created(t
                 await relay.drain()
             for numbers in await by_queue(other, "new"):
                 assert all(number + 1 in numbers for number in numbers if number % 2 == 0)
+
+    scenario()
+
+
+def test_rows_wait_while_their_account_is_disabled(tmp_path):
+    @in_cluster(Setup(accounts=True))
+    async def scenario(cluster, mq):
+        await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(send=["t"]))
+        async with cluster.connect("shop") as shop, outbox.open_relay(shop, path := tmp_path / "db") as relay:
+            put(path, [1], "t", every=3, order_key="k")
+            await relay.drain()
+            await mq.admin.enable_account("shop", False)
+            put(path, [2, 3, 4], "t", every=3, order_key="k")
+            with trio.move_on_after(3), suppress(TrimqError):
+                await relay.drain()
+            await mq.admin.enable_account("shop", True)
+            put(path, [5], "t", every=3, order_key="k")
+            await relay.drain()
+        assert await by_queue(mq, "t") == [[1, 2, 3, 4, 5]]
 
     scenario()

@@ -4,8 +4,9 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster, restart, stored
-from tests.spec.deployment import Setup
+from tests.spec.deployment import SECRET, Setup
 from trimq import Message, SendStatus
+from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement, remove_group
 from trimq.errors import BadRequest, NoRoute, NotStored
 from trimq.message.keys import KEYED_S
@@ -114,5 +115,27 @@ def test_a_logical_queue_stops_waiting_for_a_former_owner_that_is_removed_by_for
         removed = await remove_group(mq.admin.session, "broker-b", force=True)
         assert "moved: up to 1 message of queues now in broker-a" in removed[1]
         assert await stored(mq, "moved") == ["broker-a"]
+
+    scenario()
+
+
+def test_a_table_outlasts_a_connection_quota():
+    @in_cluster(Setup(accounts=True), groups=1)
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("table", queues=1, compacted=True)
+        await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(read=["table"]))
+        async with (
+            cluster.connect("shop") as a,
+            cluster.connect("shop") as b,
+            a.table("table") as one,
+            b.table("table") as two,
+        ):
+            await mq.admin.set_quotas("shop", {"connections": 1})
+            await restart(cluster)
+            await trio.sleep(10)
+            await mq.admin.set_quotas("shop", {"connections": None})
+            await mq.send("table", "new", keys=["k"])
+            await trio.sleep(10)
+            assert one.copy() == two.copy() == {"k": b"new"}
 
     scenario()

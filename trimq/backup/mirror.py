@@ -148,6 +148,7 @@ class Mirror:
         self._unsettled_pops = self._resumed = False
         self._last_activity = 0.0
         self._saving = anyio.Lock()
+        self._saves_wanted = self._saves_done = 0
 
     @property
     def _pairs(self) -> Mapping[str, str]:
@@ -488,8 +489,13 @@ class Mirror:
             await self._save()
 
     async def _save(self) -> None:
+        """Write the state file, unless a write that began after this call has done so."""
+        self._saves_wanted = wanted = self._saves_wanted + 1
         async with self._saving:
-            await anyio.to_thread.run_sync(write_tracks, self._file, msgspec.json.encode(self._tracks))
+            if self._saves_done < wanted:
+                covered = self._saves_wanted
+                await anyio.to_thread.run_sync(write_tracks, self._file, msgspec.json.encode(self._tracks))
+                self._saves_done = covered
 
 
 class _Recreated(BadInput):

@@ -9,18 +9,20 @@ A compacted topic is saved past the snapshot, because a key's value at that time
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import anyio
 import anyio.to_thread
 import msgspec
 
 import trimq
+from trimq.admin.topics import topic_table
 from trimq.admin.waiting import Waiting
 from trimq.backup.archive import (
     ACCOUNTS_FILE,
@@ -38,15 +40,28 @@ from trimq.backup.archive import (
     write_chunk,
 )
 from trimq.backup.catalog import SavedCatalog, read_accounts, read_saved
-from trimq.backup.cluster import BrokerLayout, QueueSpan, belongs_to, describe, replica_groups, require_topics, spans
+from trimq.backup.cluster import (
+    BrokerLayout,
+    QueueSpan,
+    belongs_to,
+    describe,
+    replica_groups,
+    replica_groups_of,
+    require_topics,
+    spans,
+)
 from trimq.backup.identity import is_same_queue, queue_identity
 from trimq.client.timing import map_concurrently
-from trimq.errors import BadInput, BadRequest
+from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import iter_records
 from trimq.plural import plural
 
 __all__ = ["Saved", "check", "save"]
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 QUEUES_AT_ONCE = 8
 READ_MAX = 4096
@@ -110,12 +125,29 @@ async def save(
     moved = begin(manifest)
     async with mq.pull() as reader:
         wanted = [span for span in manifest.queues if span.count]
-        check_source = partial(_check_source, reader, manifest)
-        await map_concurrently(check_source, wanted if again else [], most=QUEUES_AT_ONCE)
-        done = await map_concurrently(
-            partial(_save_queue, reader, folder, moved, manifest), wanted, most=QUEUES_AT_ONCE
-        )
-        await map_concurrently(check_source, wanted, most=QUEUES_AT_ONCE)
+        deleted: set[tuple[str, str]] = set()
+
+        async def for_each(work: Callable[[QueueSpan], Awaitable[T]]) -> list[T]:
+            """Do this for each queue whose topic still exists."""
+
+            async def one(span: QueueSpan) -> list[T]:
+                try:
+                    return [] if (span.broker, span.topic) in deleted else [await work(span)]
+                except TrimqError:
+                    if span.topic in topics or not await _is_deleted(mq, span):
+                        raise
+                    deleted.add((span.broker, span.topic))
+                    return []
+
+            return [each for found in await map_concurrently(one, wanted, most=QUEUES_AT_ONCE) for each in found]
+
+        if again:
+            await for_each(partial(_check_source, reader, manifest))
+        done = await for_each(partial(_save_queue, reader, folder, moved, manifest))
+        if not await for_each(partial(_check_source, reader, manifest)) and deleted:
+            raise NoRoute("none of the backup's topics exists any more", advice="check the name server's address")
+    done = [each for each in done if (each[0].broker, each[0].topic) not in deleted]
+    manifest = _without(folder, manifest, deleted)
     saved = {span.place: span for span, _, _ in done}
     finished = datetime.now(UTC).isoformat(timespec="seconds")
     manifest = msgspec.structs.replace(
@@ -127,6 +159,37 @@ async def save(
     )
     store(folder, manifest)
     return manifest, again
+
+
+async def _is_deleted(mq: trimq.Client, span: QueueSpan) -> bool:
+    await replica_groups(mq, [span.topic])
+    tables = [await topic_table(mq.admin.session, group) for group in await replica_groups_of(mq, span.broker)]
+    return not any(span.topic in table.topicConfigTable for table in tables)
+
+
+def _without(folder: Path, manifest: Manifest, deleted: Set[tuple[str, str]]) -> Manifest:
+    """Remove the (broker, topic) pairs that were deleted during the backup from its files and its manifest."""
+    if not deleted:
+        return manifest
+    for topic in sorted({topic for _, topic in deleted}):
+        log.warning("topic %s was deleted during the backup, and is left out", topic)
+    for span in manifest.queues:
+        if (span.broker, span.topic) in deleted:
+            queue_file(folder, span).unlink(missing_ok=True)
+
+    def kept(name: str, by_topic: Mapping[str, T]) -> dict[str, T]:
+        return {topic: each for topic, each in by_topic.items() if (name, topic) not in deleted}
+
+    brokers = {
+        name: msgspec.structs.replace(
+            broker,
+            topics=kept(name, broker.topics),
+            offsets={group: kept(name, read) for group, read in broker.offsets.items()},
+        )
+        for name, broker in manifest.brokers.items()
+    }
+    queues = [span for span in manifest.queues if (span.broker, span.topic) not in deleted]
+    return msgspec.structs.replace(manifest, brokers=brokers, queues=queues)
 
 
 async def _check_source(reader: trimq.PullConsumer, manifest: Manifest, span: QueueSpan) -> None:

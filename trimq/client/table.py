@@ -40,6 +40,8 @@ log = library_log(__name__)
 
 READ_COUNT = 1024
 HOLD_S = 15.0
+_PAUSES = (Reason.NOT_READABLE, Reason.WRITE_ONLY, Reason.OVER_QUOTA)
+"""The denials that an open table waits out."""
 
 
 class Table(Mapping[str, bytes]):
@@ -199,7 +201,7 @@ class Table(Mapping[str, bytes]):
                     backoff = Backoff(self._instance.rng)
                     continue
             except TrimqError as error:
-                is_paused = bool(self._uids) and error.reason in (Reason.NOT_READABLE, Reason.WRITE_ONLY)
+                is_paused = bool(self._uids) and error.reason in _PAUSES
                 if isinstance(error, Denied) and not is_paused:
                     self._fail(error)
                 elif queue not in self._errors:

@@ -7,7 +7,7 @@ or rollback is idempotent, so it is retried across failovers until the caller's 
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from enum import IntEnum
@@ -34,8 +34,9 @@ __all__ = ["Checker", "Checks", "Outcome", "Transaction"]
 
 log = library_log(__name__)
 
-CHECKS_MAX = 256
-"""The limit on running and waiting checks. Further ones are dropped, and the broker sends them again later."""
+CHECK_BYTES_MAX = 64 << 20
+"""The memory for running and waiting checks. Further ones are dropped, and the broker sends them again later."""
+CHECK_OVERHEAD_BYTES = 1024
 CHECKS_AT_ONCE = 16
 LEARN_S = 30.0
 """The interval for discovering brokers that this producer has never sent to, since they may send checks too."""
@@ -269,14 +270,17 @@ class Checks:
         self.in_block: Counter[str] = Counter()
         """The ids of the transactions whose block is running. A `check` cannot know yet that their work has failed."""
         self._checkers: dict[str, list[Checker]] = {}
-        self._running = 0
-        self._limiter: anyio.CapacityLimiter | None = None
+        self._waiting: deque[tuple[str, Command]] = deque()
+        self._known: set[tuple[str, str]] = set()  # membership only
+        """The waiting checks. After an outage a broker sends its whole backlog, and counts each."""
+        self._bytes = self._workers = 0
+        self._is_started = False
         instance.serve(RequestCode.CHECK_TRANSACTION_STATE, self._on_check)
 
     def add(self, producer_group: str, checker: Checker) -> Callable[[], None]:
         """Register a `check` callback for a producer group, and return a function that unregisters it."""
-        if self._limiter is None:
-            self._limiter = anyio.CapacityLimiter(CHECKS_AT_ONCE)
+        if not self._is_started:
+            self._is_started = True
             self._instance.tasks.start_soon(self._discover_brokers)
         self._checkers.setdefault(producer_group, []).append(checker)
         self._instance.heartbeat_soon()
@@ -299,20 +303,25 @@ class Checks:
             await anyio.sleep(pause)
 
     def _on_check(self, addr: str, command: Command) -> None:
-        if self._running >= CHECKS_MAX or self._limiter is None:
+        if not self._is_started or self._bytes >= CHECK_BYTES_MAX or _identity(addr, command) in self._known:
             return
-        self._running += 1
-        self._instance.tasks.start_soon(self._check, addr, command)
+        self._known.add(_identity(addr, command))
+        self._bytes += len(command.body) + CHECK_OVERHEAD_BYTES
+        self._waiting.append((addr, command))
+        if self._workers < CHECKS_AT_ONCE:
+            self._workers += 1
+            self._instance.tasks.start_soon(self._work)
 
-    async def _check(self, addr: str, command: Command) -> None:
-        try:
-            assert self._limiter is not None
-            async with self._limiter:
+    async def _work(self) -> None:
+        while self._waiting:
+            addr, command = self._waiting.popleft()
+            self._known.remove(_identity(addr, command))
+            try:
                 await self._decide(addr, command)
-        except TrimqError as error:
-            log.info("cannot send the result of a transaction check", extra={"addr": addr, "reason": error.message})
-        finally:
-            self._running -= 1
+            except TrimqError as error:
+                log.info("cannot send the result of a transaction check", extra={"addr": addr, "reason": error.message})
+            self._bytes -= len(command.body) + CHECK_OVERHEAD_BYTES
+        self._workers -= 1
 
     async def _decide(self, addr: str, command: Command) -> None:
         try:
@@ -354,6 +363,10 @@ class Checks:
             report_failure(error, message.id)
             log.warning("`check` failed, the broker will check again", extra={"id": message.id}, exc_info=error)
             return Outcome.UNKNOWN
+
+
+def _identity(addr: str, check: Command) -> tuple[str, str]:
+    return check.ext.get("bname") or addr, check.ext.get("commitLogOffset", "")
 
 
 def _check_half(receipt: Receipt) -> Receipt:

@@ -134,9 +134,9 @@ def _are_next(db: Connection, rows: Sequence[Row]) -> bool:
     free = run(
         db,
         f"SELECT fields FROM trimq_outbox WHERE (number IN ({marks}) OR (number < ? AND topic = ?))"  # noqa: S608
-        " AND batch IS NULL AND error IS NULL ORDER BY number",
+        " AND number <= ? AND batch IS NULL AND error IS NULL ORDER BY number",  # the bound ends the index scan
         *(row.number for row in rows),
-        *(rows[0].number, rows[0].message.topic),
+        *(rows[0].number, rows[0].message.topic, max(row.number for row in rows)),
     ).fetchall()
     (open_batches,) = run(db, "SELECT count(*) FROM trimq_outbox_batch").fetchone()
     return not open_batches and [json.loads(fields)["id"] for (fields,) in free] == [row.message.id for row in rows]

@@ -58,8 +58,8 @@ _REFUSED: Final = frozenset(
         ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
     }
 )
-_TEMPORARY: Final = frozenset({Reason.READ_ONLY, Reason.NO_SUCH_QUEUE})
-"""The refusals that a fresh route would have foreseen. Their rows wait, like those for a missing topic."""
+_TEMPORARY: Final = frozenset({Reason.READ_ONLY, Reason.NO_SUCH_QUEUE, Reason.OVER_QUOTA, Reason.LOGIN_FAILED})
+"""The refusals that are about the topic's or the account's present state. Their rows wait, as for a missing topic."""
 
 
 class Observer(Protocol):

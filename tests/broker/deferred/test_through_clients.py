@@ -8,11 +8,13 @@ import trio
 
 from broker.deferred.delay_routing import SLOT_MS, SLOTS
 from tests.client.helpers.clusters import in_cluster, restart
-from tests.spec.deployment import Setup
+from tests.spec.deployment import SECRET, Setup
 from trimq import Message, Outcome
+from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement
 from trimq.client.model import from_ms
-from trimq.errors import NoRoute, NotStored, TrimqError
+from trimq.errors import Denied, NoRoute, NotStored, TrimqError
+from trimq.message.names import TRANSIT_TOPIC
 from trimq.sim.cluster import CLIENT_IP, SimClock
 
 
@@ -117,6 +119,41 @@ def test_each_transaction_is_checked_with_every_producer():
                         transaction.unknown()
                 await trio.sleep(40)
         assert await texts(mq) == ["a", "d"]
+
+    scenario()
+
+
+def test_a_backlog_of_transactions_is_checked_before_any_is_given_up():
+    @in_cluster(groups=1, transaction_check_max=1)
+    async def scenario(cluster, mq):
+        async def slow_commit(_):
+            await trio.sleep(0.02)
+            return Outcome.COMMIT
+
+        async with (
+            cluster.connect() as dying,
+            dying.producer("g", check=answering(Outcome.UNKNOWN)) as producer,
+            trio.open_nursery() as nursery,
+        ):
+            for _ in range(600):
+                nursery.start_soon(producer.transaction(message("x")).begin)
+        await trio.sleep(5)
+        async with mq.producer("g", check=slow_commit):
+            await trio.sleep(15)
+        assert len(await texts(mq)) == 600
+
+    scenario()
+
+
+def test_only_brokers_send_as_the_transit_topic():
+    @in_cluster(Setup(accounts=True))
+    async def scenario(cluster, mq):
+        await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(send=["moving"]))
+        await (await Placement.of(mq.admin.session, "moving")).change({0: "broker-a"})
+        await trio.sleep(0.3)
+        async with cluster.connect("shop") as shop, shop.producer(TRANSIT_TOPIC) as producer:
+            with pytest.raises(Denied, match="reserved for brokers"):
+                await producer.send(message("x", "moving"))
 
     scenario()
 
