@@ -382,7 +382,7 @@ class SendScheduled(Sending):
 
 @step(4)
 class SendInTransaction(Sending):
-    ending: str = one_of("commit", "rollback", "commit by check")
+    ending: str = one_of("commit", "rollback", "commit by check", "commit after a rollback")
 
     def suits(self, topic: Topic, stage: Stage) -> bool:
         return topic.kind != "compacted" or self.ending != "commit by check"
@@ -390,11 +390,15 @@ class SendInTransaction(Sending):
     async def run(self, stage: Stage) -> None:
         await stage.sender()  # it stays connected, and answers the broker's checks
         producer = await self.producer(stage)
-        due = {"commit": trio.current_time(), "commit by check": trio.current_time() + 1}.get(self.ending, inf)
+        due = trio.current_time() + {"rollback": inf, "commit by check": 1}.get(self.ending, 0)
         message = self.message(stage, due=due, awaits_check=self.ending == "commit by check")
 
         async def send() -> None:
-            async with producer.transaction(encode(message)) as transaction:
+            encoded = encode(message)
+            if self.ending == "commit after a rollback":
+                async with producer.transaction(encoded) as transaction:
+                    await transaction.rollback()
+            async with producer.transaction(encoded) as transaction:
                 if self.ending == "rollback":
                     await transaction.rollback()
                     return
