@@ -28,7 +28,6 @@ from namesrv.kv_config import ORDER_TOPIC_CONFIG, KVConfig
 from namesrv.recoveries import Recoveries
 from namesrv.route_info import (
     HEARTBEAT_LIMIT_S,
-    PERM_WRITE,
     BrokerGroup,
     BrokerRegistration,
     DataVersion,
@@ -42,6 +41,7 @@ from namesrv.topic_kinds import KindsPoll, TopicKindTable
 from trimq.errors import ProtocolError
 from trimq.message.keys import KEYED_S, pins_keys, takes_keys
 from trimq.message.names import LOGICAL_GROUP
+from trimq.message.permissions import PERM_WRITE
 from trimq.remoting.listening import host_of, is_local
 from trimq.wire.body.base import UNSET, decode_body
 from trimq.wire.body.catalog import topic_kind

@@ -41,6 +41,7 @@ from typing import NoReturn
 import trio
 
 from namesrv.group_topics import GroupTopics, TopicQueues
+from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.route import DataVersion
 
 __all__ = [
@@ -64,7 +65,6 @@ log = logging.getLogger(__name__)
 HEARTBEAT_LIMIT_S = 120.0
 LEADER_ID = 0
 NO_VERSION = DataVersion()
-PERM_WRITE = 2
 
 GROUPS_MAX = 10_000
 """Maximum number of broker names. A cluster has tens; the limit keeps a faulty client from exhausting memory."""

@@ -41,6 +41,7 @@ from trimq.errors import BadName, ProtocolError
 from trimq.message import names
 from trimq.message.keys import COMPACTED_FLAG
 from trimq.message.lite import EXPIRATION, EXPIRATION_MAX_MINUTES
+from trimq.message.permissions import PERM_INHERIT
 from trimq.typed_values import ConfigError
 from trimq.wire.body.base import UNSET, decode_body, encode_body
 from trimq.wire.body.catalog import CLUSTER_WIDE, kind_conflict, topic_kind
@@ -94,8 +95,6 @@ TOTALS_BYTES = 48
 """The maximum size of one topic in a LIST_TOPIC_TOTALS response, excluding its name."""
 SIZES_S = 1.0
 """The time that one request may spend on summing the sizes of topics."""
-PERM_INHERIT = 1
-"""The permission bit of the template topic, from which auto-created topics inherit their permission."""
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
 ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     MESSAGE_TYPE: ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE", "MIXED"),

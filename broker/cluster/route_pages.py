@@ -18,6 +18,7 @@ from broker.metadata.topics import topic_of
 from broker.topics.keys import route_flags
 from broker.topics.mapping_forms import mapping_info
 from trimq.message.names import DEFAULT_TOPIC
+from trimq.message.permissions import PERM_INHERIT
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.route import DataVersion
 from trimq.wire.body.topic_config import TopicConfig
@@ -27,8 +28,6 @@ __all__ = ["TEMPLATE_PERM", "AdvertisedTopics", "RoutePage", "registration_body"
 PAGE_BYTES: Final = 128 << 10
 TEMPLATE_PERM: Final = 7
 """Read, write, and inherit (for the topics that are created from the template)."""
-PERM_INHERIT: Final = 1
-"""The permission bit that `brokerPermission` does not mask."""
 
 
 @dataclass(slots=True)

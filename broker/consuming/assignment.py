@@ -34,6 +34,7 @@ from broker.server.routes import Needs, route
 from broker.slices import Sliced
 from trimq.message.allocation import AllocationStrategy, Averagely, AveragelyByCircle
 from trimq.message.names import BadName, check_group, check_pattern
+from trimq.message.permissions import PERM_READ
 from trimq.message.pop import ANY_QUEUE
 from trimq.message.tags import EXPRESSION_MAX
 from trimq.wire.body.base import encode_body
@@ -56,7 +57,6 @@ from trimq.wire.paging import Page
 __all__ = ["AssignmentProcessor", "allocate_for_pop"]
 
 _STRATEGIES: Mapping[str, AllocationStrategy] = {each.name: each for each in (Averagely(), AveragelyByCircle())}
-_READABLE = 4
 _BROADCASTING = frozenset({"BROADCASTING", 0})
 MATCHES_MAX = 4_000
 
@@ -195,7 +195,7 @@ class AssignmentProcessor(Component):
         return sorted(
             _Queue(topic, data.brokerName, number)
             for data in route.queueDatas
-            if data.perm & _READABLE
+            if data.perm & PERM_READ
             for number in range(data.readQueueNums)
         )
 

@@ -46,6 +46,7 @@ from broker.store.errors import StoreError, is_disk_error
 from broker.store.message_store import Found, MessageStore
 from broker.topics.owners import FORWARDED_HOLD_MS
 from broker.topics.resolver import Queues
+from trimq.message.permissions import PERM_READ
 from trimq.message.tags import TagFilter
 from trimq.remoting.listening import BACKPRESSURE_BYTES
 from trimq.remoting.server import Connection, ReplyTo
@@ -242,7 +243,7 @@ class PullProcessor(Component):
                 ResponseCode.TOPIC_NOT_EXIST,
                 f"topic {header.topic} does not exist on this broker: create it or refresh the route",
             )
-        if not topic.perm & 4 and not header.inspect:
+        if not topic.perm & PERM_READ and not header.inspect:
             raise Refused(
                 ResponseCode.NO_PERMISSION,
                 f"topic {header.topic} is not readable (perm {topic.perm})",
@@ -251,7 +252,7 @@ class PullProcessor(Component):
         return topic
 
     def check_broker_is_readable(self) -> None:
-        if not self._config.permission & 4:
+        if not self._config.permission & PERM_READ:
             raise Refused(
                 ResponseCode.NO_PERMISSION,
                 f"broker {self._config.broker_name} is write-only (brokerPermission)",
@@ -393,7 +394,7 @@ class PullProcessor(Component):
         group = self._state.groups.get(pull.group)
         if group is not None and not settings_of(group.settings).consume_enable:
             return True
-        return not self._config.permission & 4 or not (pull.queue.topic.perm & 4 or pull.inspect)
+        return not self._config.permission & PERM_READ or not (pull.queue.topic.perm & PERM_READ or pull.inspect)
 
     def _is_served(self, pull: HeldPull) -> bool:
         """Look up the queue again. If it has moved or was deleted, make the client retry and return False."""

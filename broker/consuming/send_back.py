@@ -43,6 +43,7 @@ from trimq.env import Clock
 from trimq.errors import RecordError
 from trimq.message import names, properties
 from trimq.message.ids import offset_message_id
+from trimq.message.permissions import PERM_WRITE
 from trimq.message.pop import Handle
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.message.retry import Failure
@@ -211,7 +212,7 @@ class SendBackProcessor(Component):
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
                 f"consumer group {header.group} does not exist on this broker: send a heartbeat to create it",
             )
-        if not self._config.permission & 2:
+        if not self._config.permission & PERM_WRITE:
             raise Refused(ResponseCode.NO_PERMISSION, f"broker {self._config.broker_name} is read-only")
         return info
 

@@ -21,6 +21,7 @@ from trimq.grpc.lite import change_request
 from trimq.grpc.relay import relayed
 from trimq.grpc.route import route_request
 from trimq.grpc.status import Code, Refusal
+from trimq.message.permissions import PERM_READ
 from trimq.wire.body.lite import LiteSubscription
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -123,7 +124,7 @@ class LiteCalls:
             (response,) = yield [route_request(topic)]
             if response.code == ResponseCode.SUCCESS:
                 queues = TopicRouteData.from_json(response.body).queueDatas
-                groups = sorted({own, *(each.brokerName for each in queues if each.perm & 4)})
+                groups = sorted({own, *(each.brokerName for each in queues if each.perm & PERM_READ)})
             self._routes[topic] = trio.current_time() + ROUTE_S, groups
         return groups
 

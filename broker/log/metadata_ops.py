@@ -32,6 +32,7 @@ from broker.metadata.topic_kinds import kinds_elsewhere
 from broker.metadata.topic_rules import change_conflict
 from broker.metadata.topics import Topics, op_for, topic_of
 from trimq.message.names import QUARANTINE_GROUP, retry_topic
+from trimq.message.permissions import PERM_INHERIT, PERM_READ_WRITE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -52,8 +53,6 @@ TOPICS_MAX: Final = 250_000
 """Beyond this, only the retry and dead-letter topics of consumer groups are created, so that consuming continues."""
 GROUPS_MAX: Final = 100_000
 _DEAD: Final = "%DLQ%"
-_INHERIT: Final = 1
-_READ_WRITE: Final = 6
 UNIT: Final = 1
 UNIT_RETRY: Final = 2
 """Bits of a topic's sys flag (RocketMQ's TopicSysFlag) for topics created in unit mode. Name servers list them apart.
@@ -87,16 +86,16 @@ def create_topic(
             raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
         if topic and tables.topics.get(topic.encode()) is None:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic!r} does not exist, so it has no retries")
-        return _new(tables, text, 1, _READ_WRITE, UNIT_RETRY if unit else 0)
+        return _new(tables, text, 1, PERM_READ_WRITE, UNIT_RETRY if unit else 0)
     if text.startswith(_DEAD):
         group = text.removeprefix(_DEAD)
         if tables.groups.get(group) is None and group != QUARANTINE_GROUP:
             if not rules.auto_create_group:
                 raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group!r} does not exist")
             _check_topic_room(tables.topics, text)
-        return _new(tables, text, 1, _READ_WRITE)
+        return _new(tables, text, 1, PERM_READ_WRITE)
     template = tables.topics.get(default_topic or TEMPLATE_TOPIC)
-    usable = default_topic in (b"", TEMPLATE_TOPIC) if template is None else bool(template.perm & _INHERIT)
+    usable = default_topic in (b"", TEMPLATE_TOPIC) if template is None else bool(template.perm & PERM_INHERIT)
     if not rules.auto_create_topic or not usable:
         raise Refused(
             ResponseCode.TOPIC_NOT_EXIST,
@@ -110,14 +109,14 @@ def create_topic(
             "that replica group if it is down, or create the topic here (updateTopic)",
         )
     _check_topic_room(tables.topics, text)
-    most, perm = (rules.default_queues, _READ_WRITE | _INHERIT) if template is None else (
+    most, perm = (rules.default_queues, PERM_READ_WRITE | PERM_INHERIT) if template is None else (
         template.write_queues, template.perm,
     )  # fmt: skip
     log.info(
         "creating a topic automatically for a send (set autoCreateTopicEnable=false to prevent this)",
         extra={"topic": text},
     )
-    return _new(tables, text, max(1, min(default_queues, most)), perm & ~_INHERIT, UNIT if unit else 0)
+    return _new(tables, text, max(1, min(default_queues, most)), perm & ~PERM_INHERIT, UNIT if unit else 0)
 
 
 def topic_change(
@@ -126,7 +125,7 @@ def topic_change(
     *,
     read_queues: int,
     write_queues: int,
-    perm: int = _READ_WRITE,
+    perm: int = PERM_READ_WRITE,
     filter_type: int = 0,
     sys_flag: int = 0,
     order: bool = False,
@@ -177,7 +176,7 @@ def create_group(
     ops: list[Op] = [GroupPut(gid, name, dict(settings or {}))]
     retry = retry_topic(name)
     if retry_queues and tables.topics.get(retry.encode()) is None:
-        ops.append(_new(tables, retry, retry_queues, _READ_WRITE, UNIT_RETRY if unit else 0))
+        ops.append(_new(tables, retry, retry_queues, PERM_READ_WRITE, UNIT_RETRY if unit else 0))
     return ops
 
 

@@ -26,6 +26,7 @@ from broker.metadata.retention_limits import RetentionLimits
 from broker.metadata.snapshot_encoding import Rows
 from trimq.message import names, properties
 from trimq.message.lite import EXPIRATION
+from trimq.message.permissions import PERM_WRITE
 from trimq.message.record import Record, RecordHead
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_UNTIL_DONE
 from trimq.wire.sorted_names import SortedNames
@@ -44,7 +45,6 @@ RECENT_MIN = 1_024
 DELETED_MAX = 16_384
 """The limit on remembered names that were deleted and not recreated. The oldest are dropped first."""
 
-_WRITE = 2
 _RETRY = names.RETRY_PREFIX.encode()
 _BY_FIELD_COUNT: Mapping[int, type[TopicPut]] = {1: CompactedTopicPut, 2: LogicalTopicPut}
 
@@ -249,7 +249,7 @@ def topic_of(op: TopicPut) -> Topic:
         read_count=op.read_queues,
         write_count=op.write_queues,
         writable_queues=range(op.write_queues),
-        plain_sends=bool(op.perm & _WRITE) and not special,
+        plain_sends=bool(op.perm & PERM_WRITE) and not special,
         **common,
     )
 

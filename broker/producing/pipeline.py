@@ -29,6 +29,7 @@ from trimq.errors import BadName
 from trimq.message import imports, names, properties
 from trimq.message.batch import BatchElement
 from trimq.message.lite import check_lite_topic
+from trimq.message.permissions import PERM_WRITE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -48,7 +49,6 @@ __all__ = [
 
 _EXPIRES: Final = properties.EXPIRES.encode()
 _CANCEL: Final = "TIMER_DEL_UNIQKEY"
-_WRITE: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ class Pipeline:
 
     def idle(self) -> bool:
         """Return whether no step has work to do, as far as the broker's state is concerned."""
-        writable = self._config.permission & _WRITE and not self._store.closed_to_producers
+        writable = self._config.permission & PERM_WRITE and not self._store.closed_to_producers
         return bool(writable) and self._before_store is None
 
     def defer_all(self, sends: Iterable[tuple[bytes, int, bytes, int, int]]) -> list[PutMessage]:
@@ -159,7 +159,7 @@ class Pipeline:
 
     def _writable(self, entrance: RequestKind, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         config = self._config
-        if not config.permission & _WRITE:
+        if not config.permission & PERM_WRITE:
             remark = f"broker {config.broker_name} is read-only (brokerPermission)"
             raise Refused(ResponseCode.NO_PERMISSION, remark, Reason.READ_ONLY.ext)
         if self._store.closed_to_producers and not names.is_derived(message.topic.decode()):

@@ -23,6 +23,7 @@ from broker.metadata.topics import LogicalTopic, Topic
 from trimq.errors import keys_are_unplaced
 from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, takes_keys
 from trimq.message.names import DEFAULT_TOPIC
+from trimq.message.permissions import PERM_WRITE
 from trimq.wire.body.route import TopicRouteData
 
 __all__ = [
@@ -42,8 +43,6 @@ EXPIRED_S: Final = 5.0
 REMEMBERED_S: Final = 30.0
 """A replica group in an older route may have been drained and removed since. The name server lists it if it is down."""
 ROUTES_MAX: Final = 4_096
-
-_WRITE: Final = 2
 
 
 def mark_old_topics(tables: Tables) -> list[Op]:
@@ -174,7 +173,9 @@ class KeyRouter:
         unknown = [down for down in template.missingQueues or () if not down.writeQueueNums]
         self.learn(name, TopicRouteData(missingQueues=unknown), now)
         placement = self._placements[name]
-        creators = sorted((each.brokerName, each.writeQueueNums) for each in template.queueDatas if each.perm & _WRITE)
+        creators = sorted(
+            (each.brokerName, each.writeQueueNums) for each in template.queueDatas if each.perm & PERM_WRITE
+        )
         if creators and not (placement.groups or placement.tid or unknown):
             group, count = pick_by_key(creators, name)
             placement.groups[group] = min(count, self._queues_of_new), math.inf

@@ -14,6 +14,7 @@ from broker.metadata.ops import Op
 from broker.metadata.row_kinds import WRITABLE_UNTIL
 from broker.metadata.topics import Topic
 from trimq.message import names
+from trimq.message.permissions import PERM_WRITE
 from trimq.wire.codes import LanguageCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.reasons import Reason
@@ -30,14 +31,14 @@ GRACE_MS: Final = 35_000
 def grace_period(admission: Admission, request: Command, topic: Topic | None, perm: int) -> list[Op]:
     """Return the op that lets a topic accept sends for another `GRACE_MS`, if `perm` takes its write permission."""
     is_drain = request.language != LanguageCode.PYTHON or request.ext.get("grace") == "true"
-    if not is_drain or topic is None or not topic.perm & 2 or perm & 2:
+    if not is_drain or topic is None or not topic.perm & PERM_WRITE or perm & PERM_WRITE:
         return []
     return [WRITABLE_UNTIL.put(topic.tid, admission.steady_time() + GRACE_MS)]
 
 
 def is_read_only(admission: Admission, topic: Topic | None) -> bool:
     """Return whether a topic rejects new messages. Retry and dead-letter topics never do, or consumers would stall."""
-    if topic is None or topic.perm & 2 or names.is_derived(topic.name):
+    if topic is None or topic.perm & PERM_WRITE or names.is_derived(topic.name):
         return False
     return admission.steady_time() >= (admission.view.tables.rows.get(WRITABLE_UNTIL, topic.tid) or 0)
 

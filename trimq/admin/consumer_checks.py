@@ -23,10 +23,10 @@ from trimq.admin.dead_letters import open_since
 from trimq.admin.findings import Finding, unchecked
 from trimq.admin.session import Session, in_parallel
 from trimq.admin.topics import counted
-from trimq.client.routes import PERM_READ
 from trimq.env import Clock
 from trimq.errors import TrimqError
 from trimq.message.names import is_derived
+from trimq.message.permissions import PERM_READ
 from trimq.plural import plural
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import ConsumerRunningInfo

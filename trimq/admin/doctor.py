@@ -31,9 +31,9 @@ from trimq.admin.placement import reopened_topics, unclear_owners
 from trimq.admin.replica_groups import LAG_BYTES, statuses
 from trimq.admin.rules import group_overlaps, namespace_overlaps
 from trimq.admin.session import Session, all_groups, in_parallel, leader_of, open_session, read_config
-from trimq.client.routes import PERM_WRITE
 from trimq.env import Clock
 from trimq.errors import NoRoute, TrimqError, first_cause
+from trimq.message.permissions import PERM_WRITE
 from trimq.remoting.listening import host_of
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.route import BrokerData, ClusterInfo

@@ -20,6 +20,7 @@ from trimq.admin.topics import not_drained, queue_offsets, topic_table
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
+from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import BrokerData, ClusterInfo, MappingDetail, MappingItem
@@ -49,7 +50,6 @@ __all__ = [
 log = library_log(__name__)
 
 
-_READ, _WRITE = 4, 2
 POLL_S = 0.25
 UNREGISTER_S = 30.0
 QUIET_S = 35.0
@@ -79,12 +79,15 @@ async def _leaders(session: Session) -> dict[str, str]:
 def reopened_topics(table: TopicConfigTable, cluster: str, group: str) -> list[str]:
     """Return the plain topics that are still writable in a drained replica group, or none if it is not drained."""
     own, logical = table.topicConfigTable.get(group), table.topicQueueMappingInfoMap or ()
-    if own is None or own.perm & (_READ | _WRITE) != _READ:
+    if own is None or own.perm & (PERM_READ | PERM_WRITE) != PERM_READ:
         return []
     return [
         name
         for name, config in sorted(table.topicConfigTable.items())
-        if config.perm & _WRITE and holds_work(name, cluster, group) and not is_derived(name) and name not in logical
+        if config.perm & PERM_WRITE
+        and holds_work(name, cluster, group)
+        and not is_derived(name)
+        and name not in logical
     ]
 
 
@@ -310,14 +313,14 @@ class Drain:
             if not preview and wanted != placement.owners:
                 await placement.change(wanted)
         leaders = await _leaders(self.session)
-        for config in [config for config in self.plain if config.perm & _WRITE]:
+        for config in [config for config in self.plain if config.perm & PERM_WRITE]:
             if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
                 continue  # its keys cannot move, which `left` reports
-            name, perms = config.topicName, {self.group: config.perm & ~_WRITE}
+            name, perms = config.topicName, {self.group: config.perm & ~PERM_WRITE}
             route = await self.session.route(name)
             having = {each.brokerName: each.perm for each in route.queueDatas} if route else {}
             if name not in (DEFAULT_TOPIC, self.group) and not any(
-                having.get(other, 0) & _WRITE for other in self.others
+                having.get(other, 0) & PERM_WRITE for other in self.others
             ):
                 heir = next((other for other in self.others if other not in having), None)
                 if heir is None:

@@ -16,9 +16,10 @@ from trimq.admin.base import AdminBase
 from trimq.admin.session import Changes, Outcome, Session, in_parallel, leader_of, leaders, strict
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import PERM_READ, PERM_WRITE, Route
+from trimq.client.routes import Route
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic
+from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.plural import plural
 from trimq.wire.body import catalog
 from trimq.wire.body.base import decode_body

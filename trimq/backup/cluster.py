@@ -21,7 +21,6 @@ from trimq.admin.replica_groups import ClusterGroup, is_trimq
 from trimq.admin.session import Session
 from trimq.admin.topics import put_config, queue_offsets, system_topics, topic_table
 from trimq.client.requests import BrokerApi
-from trimq.client.routes import PERM_READ, PERM_WRITE
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadRequest, NoRoute, group_is_down
 from trimq.message.names import (
@@ -33,6 +32,7 @@ from trimq.message.names import (
     is_system_topic,
     retry_topic,
 )
+from trimq.message.permissions import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from trimq.wire.body.base import UNSET
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
@@ -68,7 +68,6 @@ log = logging.getLogger(__name__)
 
 AT_ONCE = 32
 """The maximum number of concurrent requests."""
-WRITABLE = 6
 _LIMITS = (KEEP_TIME, KEEP_BYTES)
 GroupQueue = tuple[str, trimq.Queue]
 """A consumer group and one of the queues that it reads."""
@@ -249,7 +248,7 @@ def _while_copying(config: TopicConfig) -> TopicConfig:
     """Return a topic's settings during a copy, which writes to all its queues and reads them back."""
     count = queue_count(config)
     return msgspec.structs.replace(
-        config, readQueueNums=count, writeQueueNums=config.writeQueueNums or count, perm=WRITABLE
+        config, readQueueNums=count, writeQueueNums=config.writeQueueNums or count, perm=PERM_READ_WRITE
     )
 
 
@@ -271,12 +270,12 @@ async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
 
     async def topic(config: TopicConfig) -> None:
         there = table.get(config.topicName)
-        if there is None or there.perm != WRITABLE or _has_fewer_queues(there, config):
-            await _put_topic(session, name, config, WRITABLE)
+        if there is None or there.perm != PERM_READ_WRITE or _has_fewer_queues(there, config):
+            await _put_topic(session, name, config, PERM_READ_WRITE)
         elif _differs(there, config) and await _is_empty(session, name, config.topicName):
             # A client has created it. With other queues than the original, new messages would overtake the copies.
             log.warning("%s exists already, and gets the settings of the original", config.topicName)
-            await _put_topic(session, name, config, WRITABLE)
+            await _put_topic(session, name, config, PERM_READ_WRITE)
 
     if there := next((table[each] for each in broker.topics if each in table), None):
         # A no-op write acts as a barrier: afterwards, everything sent by an interrupted copy is readable.
@@ -327,12 +326,12 @@ async def copy_topic_changes(
 async def reopen(mq: trimq.Client, name: str, original: TopicConfig) -> bool:
     """Undo the permission that `restrict` gave a topic, unless it was changed since. Return whether it did."""
     perm = _after_copying(original).perm
-    return perm != WRITABLE and await _change_permission(mq, name, original.topicName, perm, WRITABLE)
+    return perm != PERM_READ_WRITE and await _change_permission(mq, name, original.topicName, perm, PERM_READ_WRITE)
 
 
 async def close_again(mq: trimq.Client, name: str, original: TopicConfig) -> None:
     """Undo `reopen`."""
-    await _change_permission(mq, name, original.topicName, WRITABLE, _after_copying(original).perm)
+    await _change_permission(mq, name, original.topicName, PERM_READ_WRITE, _after_copying(original).perm)
 
 
 async def _change_permission(mq: trimq.Client, name: str, topic: str, before: int, after: int) -> bool:
@@ -370,7 +369,7 @@ async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
     for topic, config in broker.topics.items():
         await _spread(mq, topic, config.writeQueueNums)
         for group, own in (await _by_group(mq, config)).items():
-            await _put_topic(mq.admin.session, group, own, WRITABLE)
+            await _put_topic(mq.admin.session, group, own, PERM_READ_WRITE)
         await mq.instance.routes.refresh(topic)
     for group in groups:
         await define(mq, group, BrokerLayout(cluster=broker.cluster, groups=broker.groups))

@@ -14,10 +14,11 @@ import anyio.abc
 
 from trimq.client.connection import Instance
 from trimq.client.refusals import FailureStreak
-from trimq.client.routes import PERM_READ, Route
+from trimq.client.routes import Route
 from trimq.client.timing import Backoff
 from trimq.errors import Disconnected, TrimqError
 from trimq.logs import library_log
+from trimq.message.permissions import PERM_READ
 
 __all__ = ["Pollers", "Source", "readable_groups"]
 

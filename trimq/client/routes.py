@@ -45,6 +45,7 @@ from trimq.errors import (
 )
 from trimq.message.keys import COMPACTED_FLAG, pick_by_key, pins_keys
 from trimq.message.names import LOGICAL_GROUP
+from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.remoting.client import SCHEMES, RemotingClient
 from trimq.typed_values import name_servers
 from trimq.wire.body.route import ClusterInfo, TopicList, TopicRouteData
@@ -72,8 +73,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-PERM_WRITE = 2
-PERM_READ = 4
 
 LEADER_ID = 0
 """The broker id under which a master, or the ready leader of a Raft group, is registered."""

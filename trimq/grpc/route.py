@@ -21,6 +21,7 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import NODE, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.status import OK, Code, Refusal, status_of, validate_name
 from trimq.message.names import DEFAULT_TOPIC, check_topic
+from trimq.message.permissions import PERM_READ, PERM_WRITE
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -35,7 +36,6 @@ _NODE_JOINS: Final = frozenset({"1.0.8"})
 
 gRPC treats it as one host name unless it starts with `ipv4:`. A later version may add that prefix itself.
 """
-_READ, _WRITE = 4, 2
 QUEUES_OF_NEW: Final = 4
 """The number of queues of an auto-created topic, if the template topic has at least that many."""
 
@@ -160,7 +160,7 @@ def _logical_queues(route: TopicRouteData, brokers: Container[str]) -> list[_Row
         return []
     at = [owners[n] if owners.get(n) in groups else groups[n % len(groups)] for n in range(route.logical_queues)]
     rows = [(name, number, _permission(perms[name], True, True)) for number, name in enumerate(at)]
-    return rows + [(name, ANY_QUEUE, pb.READ) for name in groups if name not in at and perms[name] & _READ]
+    return rows + [(name, ANY_QUEUE, pb.READ) for name in groups if name not in at and perms[name] & PERM_READ]
 
 
 def assignment(route: pb.QueryRouteResponse, *, by_queue: bool) -> pb.QueryAssignmentResponse:
@@ -195,7 +195,7 @@ def route_request(topic: str) -> Command:
 
 
 def _permission(perm: int, readable: bool, writable: bool) -> pb.Permission:
-    read, write = bool(perm & _READ) and readable, bool(perm & _WRITE) and writable
+    read, write = bool(perm & PERM_READ) and readable, bool(perm & PERM_WRITE) and writable
     if read and write:
         return pb.READ_WRITE
     return pb.READ if read else pb.WRITE if write else pb.NONE

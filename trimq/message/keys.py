@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, TypeVar
 
+from trimq.message.permissions import PERM_WRITE
 from trimq.message.tags import java_hash
 
 __all__ = ["COMPACTED_FLAG", "KEYED_S", "OLD_KEYS_FLAG", "pick_by_key", "pins_keys", "takes_keys"]
@@ -20,7 +21,6 @@ COMPACTED_FLAG: Final = 1 << 16
 OLD_KEYS_FLAG: Final = 1 << 17
 """Set with `COMPACTED_FLAG` if the topic predates that rule. Atomic sends without an order key keep their old queue."""
 
-_PERM_WRITE: Final = 2
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ def pins_keys(sys_flag: int) -> bool:
 
 def takes_keys(perm: int, sys_flag: int) -> bool:
     """Return whether keys are mapped to a replica group in which the topic has this permission and these flags."""
-    return bool(perm & _PERM_WRITE) or pins_keys(sys_flag)
+    return bool(perm & PERM_WRITE) or pins_keys(sys_flag)
 
 
 def pick_by_key(queues: Sequence[T], key: str) -> T:

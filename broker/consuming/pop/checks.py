@@ -9,6 +9,7 @@ from broker.metadata.groups import settings_of
 from broker.metadata.topics import Topic
 from broker.server.request import Refused
 from trimq.message.names import BadName, check_group
+from trimq.message.permissions import PERM_READ
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import COUNT_MAX, LARGE_COUNT_MAX, PopHeader
@@ -79,9 +80,9 @@ def check_permissions(config: BrokerConfig, view: LeaderView, subscription: Subs
 
 def check_readable(config: BrokerConfig, view: LeaderView, topic: str) -> None:
     """Raise `Refused` unless the topic exists, and neither it nor the broker is closed to consumers."""
-    if not config.permission & 4:
+    if not config.permission & PERM_READ:
         raise Refused(ResponseCode.NO_PERMISSION, f"the broker[{config.broker_name}] pop message is forbidden")
-    if not topic_of(view, topic).perm & 4:
+    if not topic_of(view, topic).perm & PERM_READ:
         raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{topic}] pop message is forbidden (perm)")
 
 

@@ -51,10 +51,8 @@ if TYPE_CHECKING:
     from broker.replication.diverged import DivergedMessages
     from broker.replication.master_slave.rules import GroupRules
     from broker.store.commit_log import CommitLog
-    from broker.store.entry import StoredEntryId
     from broker.store.fs import FileSystem
     from raft.core.types import EntryId as CoreEntryId
-    from raft.group import RaftGroup
 
 __all__ = ["Rewinding", "Trust", "TrustRefused", "advice", "rewind_store", "trust_log"]
 

@@ -24,6 +24,7 @@ from trimq.cli.nouns.common import (
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
 from trimq.cli.shared import topics as shared
 from trimq.errors import BadRequest
+from trimq.message.permissions import PERM_READ_WRITE
 from trimq.plural import plural
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def _summary(info: TopicInfo) -> dict[str, Any]:
         "topic": info.name,
         "kind": ", ".join(filter(None, traits)) or "plain",
         "queues": info.queues,
-        "permission": next((name for name, bits in PERMISSIONS.items() if bits == info.perm & 6), "none"),
+        "permission": next((name for name, bits in PERMISSIONS.items() if bits == info.perm & PERM_READ_WRITE), "none"),
         "retention": asdict(info.retention),
         "brokers": sorted(info.brokers),
     }
