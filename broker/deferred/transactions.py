@@ -29,15 +29,16 @@ transactions, so a half message stays in place and END_TRANSACTION always finds 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from itertools import groupby, islice, takewhile
+from typing import NamedTuple
 
 import trio
 from msgspec import Struct
 
-from broker.accounts import PUB
+from broker.accounts import PUB, TOPIC
 from broker.auth.rights import INSPECT, LOGIN
 from broker.config import BrokerConfig
 from broker.deferred.check_schedule import Audience, CheckSchedule
@@ -242,6 +243,14 @@ def _producer_group(record: Record) -> str:
     return (properties.get(record.properties, b"PGROUP") or b"").decode(errors="replace")
 
 
+class _Response(NamedTuple):
+    stored_ms: int
+    """The store time of the half message that it was about."""
+    at_ms: int
+    may_send: Callable[[str], bool]
+    """Returns whether its account may send to a topic, and so gets the checks of its transactions."""
+
+
 class TransactionChecks(Component):
     """Checks undecided transactions with their producers, and gives up on them. Runs on the ready leader."""
 
@@ -271,8 +280,8 @@ class TransactionChecks(Component):
         """The offset of the newest half message in the schedule."""
         self._nowhere: dict[Audience, float] = {}
         """Audience with no authorised member at any replica → when to search again. Ordered by that time."""
-        self._responded: dict[Audience, tuple[int, int]] = {}
-        """The store time of the half message that each audience last responded about, and when it responded."""
+        self._responded: dict[str, dict[str, _Response]] = {}
+        """Producer group → account → its last response to a check. No right protects a producer group's name."""
         self._opaque = 0
         self._tick_s = min(
             TICK_MAX_S,
@@ -295,7 +304,11 @@ class TransactionChecks(Component):
     async def _pass(self) -> None:
         now, schedule = self._clock.wall_ms(), self._schedule
         longest_ms = self._config.transaction_check_max * self._config.transaction_check_interval_ms
-        self._responded = {each: last for each, last in self._responded.items() if now - last[1] < longest_ms}
+        self._responded = {
+            group: recent
+            for group, responses in self._responded.items()
+            if (recent := {account: last for account, last in responses.items() if now - last.at_ms < longest_ms})
+        }
         for audience in list(takewhile(lambda each: self._nowhere[each] <= trio.current_time(), self._nowhere)):
             del self._nowhere[audience]
         schedule.prune(self._state.transactions.open)
@@ -326,17 +339,18 @@ class TransactionChecks(Component):
             return since_ms + self._config.transaction_check_interval_ms
         return since_ms + (half.immunity_ms or self._config.transaction_timeout_ms)
 
-    def responded(self, group: str, half: Record) -> None:
+    def responded(self, group: str, account: str, half: Record, may_send: Callable[[str], bool]) -> None:
         """Record a producer's response to a check of this half message. It may be a duplicate."""
-        self._responded[group, _real_topic(half)] = half.store_ms, self._clock.wall_ms()
+        self._responded.setdefault(group, {})[account] = _Response(half.store_ms, self._clock.wall_ms(), may_send)
 
     def _is_queued(self, audience: Audience, half: OpenHalf, now: int) -> bool:
         """Return whether the producer group may still be working on checks sent before the last check of `half`."""
-        if not half.checks or audience not in self._responded:
-            return False
-        stored_ms, responded_ms = self._responded[audience]
+        group, topic = audience
         patience_ms = half.checks * self._config.transaction_check_interval_ms
-        return stored_ms <= half.checked_ms and now - responded_ms < patience_ms
+        return bool(half.checks) and any(
+            last.stored_ms <= half.checked_ms and now - last.at_ms < patience_ms and last.may_send(topic)
+            for last in self._responded.get(group, {}).values()
+        )
 
     async def _visit(self, offsets: Sequence[int], now: int) -> bool:
         """Check or give up these half messages, and reschedule those that stay undecided.
@@ -587,7 +601,9 @@ class TransactionProcessor(Component):
         self._access.require(request, PUB, _real_topic(half))
         self._check(half, header)
         if header.from_transaction_check:
-            self._checks.responded(header.producer_group, half)
+            account = self._access.account_of(request.command)
+            may_send = partial(self._access.sees, request, TOPIC, actions=(PUB,))
+            self._checks.responded(header.producer_group, "" if account is None else account.name, half, may_send)
 
     async def identify(self, position: int) -> tuple[str, tuple[str, ...]]:
         """Return the real topic and the ids of the half message at a log position, or empty values if there is none."""

@@ -38,7 +38,7 @@ from broker.replication.base import Overloaded
 from broker.store.errors import StoreError
 from trimq.errors import RecordError
 from trimq.message.ids import unique_id_time_ms
-from trimq.message.names import HALF_TOPIC, TIMER_TOPIC
+from trimq.message.names import HALF_TOPIC
 from trimq.message.properties import MAX_BYTES, STAMPS, TIMER_SHIFT, append, without
 from trimq.message.properties import format as format_properties
 from trimq.message.properties import get as get_property
@@ -141,13 +141,9 @@ def same_id(raw: Buffer, topic: bytes, uniq_key: bytes) -> Record | None:
 
 
 def is_void(tables: Overlaid, record: Record) -> bool:
-    """Return whether a stored copy can never be delivered, so that a resend is no duplicate of it."""
-    if tables.topics.is_orphan(record):
-        return True
-    if record.topic == TIMER_TOPIC.encode():
-        return (record.queue_id, record.queue_offset) in tables.timers.cancelled
+    """Return whether a stored copy was rolled back or its topic deleted, so that a resend is no duplicate of it."""
     ended = tables.transactions.ended.get(record.queue_offset) if record.topic == HALF_TOPIC.encode() else None
-    return ended is not None and ended.end is not End.COMMIT
+    return (ended is not None and ended.end is not End.COMMIT) or tables.topics.is_orphan(record)
 
 
 def stamps(region: str, cluster: str, *, trace_on: bool) -> bytes:

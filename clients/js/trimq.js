@@ -304,8 +304,9 @@ class Client {
    * the message, or if `timeout` expires, in which case the message may have been stored.
    */
   async send(topic, body, { tag, keys = [], orderKey, delayLevel, properties = {}, timeout = this.timeout } = {}) {
-    const bytes = toBytes(body instanceof Blob ? await body.arrayBuffer() : body);
-    if (bytes.length > BODY_MAX_BYTES) throw new TrimqError(`the body has ${bytes.length} bytes, more than 4 MiB`);
+    let bytes = body instanceof Blob ? null : toBytes(body);
+    const size = bytes ? bytes.length : body.size;
+    if (size > BODY_MAX_BYTES) throw new TrimqError(`the body has ${size} bytes, more than 4 MiB`);
     const pairs = { WAIT: "true", ...properties };
     for (const name of TRANSACTION_PROPERTIES) delete pairs[name]; // nobody would commit it
     const id = pairs.UNIQ_KEY ||= this.#nextId();
@@ -317,6 +318,11 @@ class Client {
       if (/[\x01\x02]/.test(name + value)) throw new TrimqError(`property ${name}: the characters U+0001 and U+0002 are reserved as separators`);
     }
     const until = Date.now() + timeout;
+    if (!bytes) {
+      this.blobsRead = Promise.allSettled([this.blobsRead, body.arrayBuffer().then((read) => { bytes = toBytes(read); })]).then(() => {});
+    }
+    await this.blobsRead; // so that no later send overtakes a Blob
+    if (!bytes) throw new TrimqError("cannot read the Blob");
     const queue = await this.#queueFor(topic, pairs);
     const ext = {
       a: "BROWSER_PRODUCER", b: topic, c: TEMPLATE_TOPIC, d: "4", e: String(queue.id), f: "0", g: String(Date.now()),

@@ -185,6 +185,16 @@ async def test_a_gateway_speaks_tls_as_well(files: Path) -> None:
             await requested(f"ws://{host}:{int(port) + PORT_OFFSET}", None)
 
 
+async def test_a_gateway_serves_its_first_client_while_a_certificate_is_half_replaced(
+    files: Path, tmp_path: Path
+) -> None:
+    for name in ("127.0.0.1.pem", "127.0.0.1.key"):
+        shutil.copy(files / name, tmp_path)
+    async with name_server(tmp_path, port=(port := free_port())):
+        shutil.copy(files / "other/127.0.0.1.pem", tmp_path)
+        assert await requested(f"wss://127.0.0.1:{port + PORT_OFFSET}", f"{files}/ca.pem") == 0
+
+
 async def test_a_gateway_does_not_agree_to_http2(files: Path) -> None:
     def negotiated(port: int) -> str | None:
         context = client_context(f"{files}/ca.pem")

@@ -10,7 +10,7 @@ from tests.client.helpers.clusters import in_cluster
 from tests.spec.deployment import SECRET, Setup
 from trimq import Message, outbox
 from trimq.admin.accounts import rights_of
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.message.keys import KEYED_S
 
 
@@ -151,5 +151,31 @@ def test_rows_wait_while_their_account_is_disabled(tmp_path):
             put(path, [5], "t", every=3, order_key="k")
             await relay.drain()
         assert await by_queue(mq, "t") == [[1, 2, 3, 4, 5]]
+
+    scenario()
+
+
+def test_a_batch_whose_response_is_lost_and_whose_retry_is_denied_is_stored_once(tmp_path, monkeypatch):
+    @in_cluster(Setup(accounts=True), groups=1)
+    async def scenario(cluster, mq):
+        await mq.admin.create_account("shop", secret=SECRET, rights=rights_of(send=["t"]))
+        async with cluster.connect("shop") as shop, outbox.open_relay(shop, path := tmp_path / "db") as relay:
+            request, losses = relay._request, []
+
+            async def losing(*arguments, **options):
+                response = await request(*arguments, **options)
+                if losses and not response.code:
+                    await mq.admin.enable_account("shop", False)
+                    raise losses.pop()
+                return response
+
+            monkeypatch.setattr(relay, "_request", losing)
+            for first in range(1, 19, 3):
+                losses.append(Disconnected("the response was lost"))
+                put(path, range(first, first + 3), "t", every=100, order_key="k")
+                await trio.sleep(3)
+                await mq.admin.enable_account("shop", True)
+                await relay.drain()
+        assert await by_queue(mq, "t") == [[*range(1, 19)]]
 
     scenario()

@@ -139,3 +139,20 @@ def test_a_table_outlasts_a_connection_quota():
             assert one.copy() == two.copy() == {"k": b"new"}
 
     scenario()
+
+
+@pytest.mark.parametrize("groups", [["broker-a"], ["broker-b"]])
+def test_a_running_producer_maps_the_keys_of_a_recreated_compacted_topic_like_a_new_one(groups):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("table", queues=1, compacted=True, groups=["broker-a"])
+        await mq.send("table", "old", keys=["a"])
+        await mq.admin.delete_topic("table")
+        await mq.admin.create_topic("table", queues=2, compacted=True, groups=groups)
+        await trio.sleep(35)
+        async with cluster.connect() as new:
+            for key in KEYS:
+                running, fresh = [await client.send("table", "x", keys=[key]) for client in (mq, new)]
+                assert running.queue == fresh.queue
+
+    scenario()

@@ -300,6 +300,15 @@ def test_every_kind_of_bytes_is_sent_as_it_is_and_never_as_a_transaction(page):
     assert page(script) == ["abc"] * 4
 
 
+def test_no_send_overtakes_a_blob(page):
+    script = """
+    await mq.send(topic, "first", { orderKey: "k" });
+    const sends = [new Blob(["a"]), "b", new Blob(["c"]), "d"].map((body) => mq.send(topic, body, { orderKey: "k" }));
+    return (await Promise.all(sends)).map((receipt) => receipt.offset);
+    """
+    assert page(script) == [1, 2, 3, 4]
+
+
 def test_a_body_that_cannot_be_inflated_blocks_no_other_message(page):
     script = """
     const call = mq.call.bind(mq);

@@ -8,10 +8,12 @@ own replica groups.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+import anyio
 import msgspec
 
 import trimq
@@ -48,13 +50,13 @@ __all__ = [
     "GroupQueue",
     "QueueSpan",
     "belongs_to",
-    "close_again",
     "copy_topic_changes",
     "define",
     "describe",
+    "final_permission",
     "has_members",
     "queue_count",
-    "reopen",
+    "reopened",
     "replica_groups",
     "replica_groups_of",
     "require_topics",
@@ -68,6 +70,7 @@ log = logging.getLogger(__name__)
 
 AT_ONCE = 32
 """The maximum number of concurrent requests."""
+CLOSE_S = 10.0
 _LIMITS = (KEEP_TIME, KEEP_BYTES)
 GroupQueue = tuple[str, trimq.Queue]
 """A consumer group and one of the queues that it reads."""
@@ -323,15 +326,21 @@ async def copy_topic_changes(
         await put_config(session, group, own, queues=queues, attributes=",".join(edits))
 
 
-async def reopen(mq: trimq.Client, name: str, original: TopicConfig) -> bool:
-    """Undo the permission that `restrict` gave a topic, unless it was changed since. Return whether it did."""
-    perm = _after_copying(original).perm
-    return perm != PERM_READ_WRITE and await _change_permission(mq, name, original.topicName, perm, PERM_READ_WRITE)
+def final_permission(original: TopicConfig) -> int:
+    """Return the permission that `restrict` gives a topic."""
+    return _after_copying(original).perm
 
 
-async def close_again(mq: trimq.Client, name: str, original: TopicConfig) -> None:
-    """Undo `reopen`."""
-    await _change_permission(mq, name, original.topicName, PERM_READ_WRITE, _after_copying(original).perm)
+@asynccontextmanager
+async def reopened(mq: trimq.Client, name: str, topic: str, perm: int) -> AsyncIterator[None]:
+    """Make a topic writable for the duration of the block, if it still has this permission from `restrict`."""
+    is_opened = await _change_permission(mq, name, topic, perm, PERM_READ_WRITE)
+    try:
+        yield
+    finally:
+        if is_opened:
+            with anyio.move_on_after(CLOSE_S, shield=True):
+                await _change_permission(mq, name, topic, PERM_READ_WRITE, perm)
 
 
 async def _change_permission(mq: trimq.Client, name: str, topic: str, before: int, after: int) -> bool:
@@ -353,7 +362,7 @@ async def warn_of_other_queues(mq: trimq.Client, layouts: Mapping[str, BrokerLay
         for topic in sorted(topics & table.keys()):
             if not is_derived(topic) and (group not in layouts or topic not in layouts[group].topics):
                 log.warning(
-                    "%s exists in %s too, so its keys map to other queues than their copies: delete it there",
+                    "%s exists in %s too, so its keys map to other queues than their copies",
                     topic,
                     group,
                 )

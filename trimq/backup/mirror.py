@@ -15,8 +15,8 @@ that the state file's offsets belong to.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -46,12 +46,12 @@ from trimq.backup.cluster import (
     BrokerLayout,
     GroupQueue,
     QueueSpan,
-    close_again,
     copy_topic_changes,
     define,
     describe,
+    final_permission,
     has_members,
-    reopen,
+    reopened,
     replica_groups,
     replica_groups_of,
     require_topics,
@@ -68,6 +68,7 @@ from trimq.backup.tracks import MirroredQueue, Tracks, load_tracks, write_tracks
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_derived
+from trimq.message.permissions import PERM_WRITE
 from trimq.message.properties import get
 from trimq.message.record import Record, unpack_records
 from trimq.wire.body.catalog import CatalogEntry
@@ -148,6 +149,7 @@ class Mirror:
         self._unsettled_pops = self._resumed = False
         self._last_activity = 0.0
         self._saving = anyio.Lock()
+        self._reopening = anyio.Lock()
         self._saves_wanted = self._saves_done = 0
 
     @property
@@ -223,11 +225,8 @@ class Mirror:
         if new:
             if not self._tracks.released:
                 await warn_of_other_queues(self._target, self._destination.layouts)
-            for name, layout in self._destination.layouts.items():
+            for name in self._destination.layouts:
                 await define(self._target, name, self._unreleased(name))
-                for topic, config in layout.topics.items():
-                    if (name, topic) in self._tracks.released and await reopen(self._target, name, config):
-                        self._tracks.reopened.add((name, topic))
             self._merged.clear()  # a broker accepts a subscription only if it has the topic
         await self._merge([*entries, *self._destination.subscriptions])
         for span in new:
@@ -364,10 +363,9 @@ class Mirror:
         for name in self._destination.layouts:
             await restrict(self._target, name, layout := self._unreleased(name))
             given.released.update((name, topic) for topic in layout.topics)
-            for topic, config in self._destination.layouts[name].topics.items():
-                if (name, topic) in given.reopened:
-                    await close_again(self._target, name, config)
-                    given.reopened.remove((name, topic))
+            for topic, config in layout.topics.items():
+                if not (perm := final_permission(config)) & PERM_WRITE:
+                    given.restricted.setdefault(name, {})[topic] = perm
 
     async def _follow(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, copy: QueueCopier, span: QueueSpan
@@ -418,7 +416,8 @@ class Mirror:
                 at, (_, scanned) = scanned, await there.bounds(target)
                 arrived = await ids_from(there, target, at, is_scheduled) | arrived
             try:
-                copied = await _copied(copy, records, arrived, after_failure=track.failed)
+                async with self._writable(target):
+                    copied = await _copied(copy, records, arrived, after_failure=track.failed)
             except TrimqError:
                 track.failed = True
                 await self._save()
@@ -432,6 +431,15 @@ class Mirror:
             self._copied += len(records)
             if not records or not all(map(is_scheduled, records)):  # schedules never fall silent
                 self._last_activity = anyio.current_time()
+
+    @asynccontextmanager
+    async def _writable(self, target: trimq.Queue) -> AsyncIterator[None]:
+        """Open a topic that an earlier run made read-only like its original, for one batch."""
+        if (perm := self._tracks.restricted.get(target.group, {}).get(target.topic)) is None:
+            yield
+            return
+        async with self._reopening, reopened(self._target, target.group, target.topic, perm):
+            yield
 
     async def _wait_for_own(self, topic: str, occurrences: Sequence[Record]) -> None:
         """Wait until the destination's schedules have passed these occurrences, since its clock may be behind."""

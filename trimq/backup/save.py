@@ -144,8 +144,15 @@ async def save(
         if again:
             await for_each(partial(_check_source, reader, manifest))
         done = await for_each(partial(_save_queue, reader, folder, moved, manifest))
-        if not await for_each(partial(_check_source, reader, manifest)) and deleted:
-            raise NoRoute("none of the backup's topics exists any more", advice="check the name server's address")
+        if not await for_each(partial(_check_source, reader, manifest)) and deleted and again:
+            raise NoRoute(  # nothing shows that this is the same cluster
+                "none of the backup's topics that had messages exists any more",
+                advice="check the name server's address, or start again in an empty directory",
+            )
+    names = {topic for _, topic in deleted}
+    deleted |= {
+        (span.broker, span.topic) for span in manifest.queues if span.topic in names and await _is_deleted(mq, span)
+    }
     done = [each for each in done if (each[0].broker, each[0].topic) not in deleted]
     manifest = _without(folder, manifest, deleted)
     saved = {span.place: span for span, _, _ in done}
@@ -189,7 +196,10 @@ def _without(folder: Path, manifest: Manifest, deleted: Set[tuple[str, str]]) ->
         for name, broker in manifest.brokers.items()
     }
     queues = [span for span in manifest.queues if (span.broker, span.topic) not in deleted]
-    return msgspec.structs.replace(manifest, brokers=brokers, queues=queues)
+    catalog = manifest.catalog or SavedCatalog()
+    schedules = [each for each in catalog.schedules if (each.broker, each.topic) not in deleted]
+    catalog = msgspec.structs.replace(catalog, schedules=schedules)
+    return msgspec.structs.replace(manifest, brokers=brokers, queues=queues, catalog=manifest.catalog and catalog)
 
 
 async def _check_source(reader: trimq.PullConsumer, manifest: Manifest, span: QueueSpan) -> None:

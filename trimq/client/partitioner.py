@@ -190,8 +190,8 @@ class Partitioner:
         queues = route.write_queues
         used = self.keyed if self.keyed == queues else self.for_keys()  # if no key has moved yet, none needs to
         keyed = tuple(queue for queue in used if queue in queues or queue.group not in there)
-        if pins_keys(route.sys_flag):  # its queues change only when it is recreated
-            keyed = tuple(sorted({*keyed, *route.key_queues}))
+        if pins_keys(route.sys_flag) and not set(queues) <= set(used):  # it gets new queues only when it is recreated
+            keyed = tuple(sorted({*queues, *self.missing_in(route)}))
         until = anyio.current_time() + KEYED_S
         if self.keyed_until and set(queues) <= set(self.sorted):
             until = self.keyed_until  # no queue is new, so a missing group gets no extra time

@@ -30,7 +30,7 @@ from trimq.client.timing import Backoff, deadline_for, open_background
 from trimq.errors import BadRequest, Denied, Disconnected, NoRoute, TrimqError, group_is_down, keys_are_unplaced
 from trimq.logs import library_log
 from trimq.message.imports import first_stored_ms
-from trimq.message.keys import pick_by_key
+from trimq.message.keys import pick_by_key, pins_keys
 from trimq.wire.codes import ResponseCode
 from trimq.wire.reasons import Reason
 
@@ -145,8 +145,11 @@ class Table(Mapping[str, bytes]):
         route = self._instance.routes.known(self.topic) or Route(self.topic, ())
         if unknown := set(route.unknown) - {queue.group for queue in self._read}:
             raise keys_are_unplaced(self.topic, *sorted(unknown))
-        if (queue := pick_by_key(sorted({*self._read, *route.missing}), key)) not in self._read:
-            raise group_is_down(queue.group)
+        written = route.write_queues if pins_keys(route.sys_flag) else ()
+        queue = pick_by_key(sorted({*self._read, *written, *route.missing}), key)
+        if queue not in self._read:
+            unreadable = NoRoute(f"the key belongs to {queue}, which is not readable", advice="check its permission")
+            raise group_is_down(queue.group) if queue in route.missing else unreadable
         return [queue]
 
     async def _store(self, key: str, body: bytes, queue: Queue) -> Receipt:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from enum import IntEnum
 from types import TracebackType
@@ -22,8 +23,10 @@ from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Received, SendStatus, from_ms
 from trimq.errors import BadRequest, NotStored, ProtocolError, SendUnknown, TrimqError
 from trimq.logs import library_log
+from trimq.message import properties
 from trimq.message.ids import host_text, parse_offset_message_id
 from trimq.message.names import LOGICAL_GROUP
+from trimq.message.record import unpack_record
 from trimq.message.retry import Failure
 from trimq.wire.codes import STORED_CODES, RequestCode
 from trimq.wire.command import Command
@@ -270,7 +273,8 @@ class Checks:
         self.in_block: Counter[str] = Counter()
         """The ids of the transactions whose block is running. A `check` cannot know yet that their work has failed."""
         self._checkers: dict[str, list[Checker]] = {}
-        self._waiting: deque[tuple[str, Command]] = deque()
+        self._waiting: dict[bytes, deque[tuple[str, Command]]] = {}
+        """By producer group. They take turns, because a broker is patient only with a group that is responding."""
         self._known: set[tuple[str, str]] = set()  # membership only
         """The waiting checks. After an outage a broker sends its whole backlog, and counts each."""
         self._bytes = self._workers = 0
@@ -307,14 +311,18 @@ class Checks:
             return
         self._known.add(_identity(addr, command))
         self._bytes += len(command.body) + CHECK_OVERHEAD_BYTES
-        self._waiting.append((addr, command))
+        self._waiting.setdefault(_group_of(command), deque()).append((addr, command))
         if self._workers < CHECKS_AT_ONCE:
             self._workers += 1
             self._instance.tasks.start_soon(self._work)
 
     async def _work(self) -> None:
         while self._waiting:
-            addr, command = self._waiting.popleft()
+            group = next(iter(self._waiting))
+            checks = self._waiting.pop(group)
+            addr, command = checks.popleft()
+            if checks:
+                self._waiting[group] = checks
             self._known.remove(_identity(addr, command))
             try:
                 await self._decide(addr, command)
@@ -340,8 +348,10 @@ class Checks:
                 extra={"group": producer_group, "addr": addr},
             )
             return
+        was_in_block = message.id in self.in_block
         outcome = await self._request(checkers[0], message)
-        if outcome is Outcome.UNKNOWN or (outcome is Outcome.ROLLBACK and message.id in self.in_block):
+        is_premature = outcome is Outcome.ROLLBACK and (was_in_block or message.id in self.in_block)
+        if outcome is Outcome.UNKNOWN or is_premature:
             return
         at = from_ms(self._instance.clock.wall_ms())
         half = Receipt(
@@ -363,6 +373,12 @@ class Checks:
             report_failure(error, message.id)
             log.warning("`check` failed, the broker will check again", extra={"id": message.id}, exc_info=error)
             return Outcome.UNKNOWN
+
+
+def _group_of(check: Command) -> bytes:
+    with suppress(ProtocolError):  # reported when its turn comes
+        return properties.get(unpack_record(check.body, check_body=False).properties, b"PGROUP") or b""
+    return b""
 
 
 def _identity(addr: str, check: Command) -> tuple[str, str]:

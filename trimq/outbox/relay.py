@@ -356,7 +356,8 @@ class Relay:
             await self._with_db(batches.settle, batch)
             self._refused_by.pop(batch.rows[0].number, None)
         elif response.code in _REFUSED:
-            # The batch was definitely not stored, so its sequences can be reused.
+            # An attempt whose response was lost may have been stored. The next offer finds that out.
+            self._confirmed.pop(stream, None)
             await self._with_db(batches.refused, batch, await self._final_error(batch, response, group))
         else:
             raise refusal(response, group)

@@ -13,6 +13,7 @@ import logging
 import os
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -255,11 +256,18 @@ class ServerTls:
 
     def with_http2(self, *, http2: bool = True) -> ServerTls:
         """Return a copy of these settings for a port that serves gRPC, or for one that does not."""
-        return replace(self, http2=http2, _context=None)
+        copy = replace(self, http2=http2, _context=None)
+        with suppress(OSError, ValueError):  # load it now, to have a context to keep while the files are replaced
+            copy.context()
+        return copy
 
     async def open(self, stream: Stream, begun: bytes) -> TlsStream:
         """Complete the handshake with a client whose first bytes were `begun`. Raises `ConnectionError`."""
-        opened = TlsStream(stream, self.context(), server_side=True, begun=begun)
+        try:
+            context = self.context()
+        except (OSError, ValueError) as error:
+            raise ConnectionError(f"TLS: cannot load the certificate: {error}") from None
+        opened = TlsStream(stream, context, server_side=True, begun=begun)
         try:
             with anyio.fail_after(HANDSHAKE_S):
                 await opened.handshake()

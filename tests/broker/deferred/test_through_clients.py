@@ -75,14 +75,36 @@ def test_a_running_block_can_leave_the_outcome_to_its_check():
     scenario()
 
 
-def test_a_recalled_message_can_be_sent_again():
+def test_a_late_resend_does_not_undo_a_recall():
     @in_cluster()
     async def scenario(cluster, mq):
         async with mq.producer() as producer:
             same = message("x", delay=timedelta(seconds=5))
             assert await producer.recall(await producer.send(same))
-            await producer.send(same)
+            assert (await producer.send(same)).duplicate
         await trio.sleep(10)
+        assert await texts(mq) == []
+
+    scenario()
+
+
+def test_a_check_that_began_during_the_block_does_not_roll_back_after_it():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        booked, checking = [], trio.Event()
+
+        async def slow(_):
+            outcome = Outcome.COMMIT if booked else Outcome.ROLLBACK
+            checking.set()
+            await trio.sleep(0.5)
+            return outcome
+
+        async with mq.producer("g", check=slow) as producer:
+            async with producer.transaction(message("x")) as transaction:
+                await checking.wait()
+                booked.append("x")
+                transaction.unknown()
+            await trio.sleep(10)
         assert await texts(mq) == ["x"]
 
     scenario()
@@ -127,9 +149,10 @@ def test_a_backlog_of_transactions_is_checked_before_any_is_given_up():
     @in_cluster(groups=1, transaction_check_max=1)
     async def scenario(cluster, mq):
         async def slow_commit(_):
-            await trio.sleep(0.02)
+            await trio.sleep(0.2)
             return Outcome.COMMIT
 
+        await mq.admin.create_topic("later", queues=1)
         async with (
             cluster.connect() as dying,
             dying.producer("g", check=answering(Outcome.UNKNOWN)) as producer,
@@ -137,10 +160,12 @@ def test_a_backlog_of_transactions_is_checked_before_any_is_given_up():
         ):
             for _ in range(600):
                 nursery.start_soon(producer.transaction(message("x")).begin)
+            await trio.sleep(0.1)
+            await producer.transaction(message("x", "later")).begin()
         await trio.sleep(5)
         async with mq.producer("g", check=slow_commit):
             await trio.sleep(15)
-        assert len(await texts(mq)) == 600
+        assert (len(await texts(mq)), await texts(mq, "later")) == (600, ["x"])
 
     scenario()
 
