@@ -291,6 +291,7 @@ class Client {
     this.links = new Map();
     this.leaders = new Map(); // broker name → { addr, term }, from responses
     this.routes = new Map(); // topic → { at, groups }
+    this.blobsRead = new Map(); // topic → a promise for when its Blobs have been read
     this.subscriptions = new Set();
     this.turn = Math.floor(Math.random() * 1024);
     this.count = 0;
@@ -319,9 +320,10 @@ class Client {
     }
     const until = Date.now() + timeout;
     if (!bytes) {
-      this.blobsRead = Promise.allSettled([this.blobsRead, body.arrayBuffer().then((read) => { bytes = toBytes(read); })]).then(() => {});
+      const reading = body.arrayBuffer().then((read) => { bytes = toBytes(read); });
+      this.blobsRead.set(topic, Promise.allSettled([this.blobsRead.get(topic), reading]).then(() => {}));
     }
-    await this.blobsRead; // so that no later send overtakes a Blob
+    await this.blobsRead.get(topic); // so that no later send overtakes a Blob
     if (!bytes) throw new TrimqError("cannot read the Blob");
     const queue = await this.#queueFor(topic, pairs);
     const ext = {

@@ -107,14 +107,16 @@ def test_a_later_run_keeps_what_was_changed_at_the_destination(mirror, old, new,
     assert found.attributes == {"reserve.time": "60", "idempotency.window": "1d"}
 
 
-def test_a_later_run_copies_into_a_topic_that_is_read_only_like_its_original(mirror, old, new, topic):
+def test_a_later_run_resumes_once_the_operator_has_opened_a_read_only_copy(mirror, old, new, topic):
     update(old, topic, perm=4)
     mirror()
     update(old, topic, perm=6)
     fill(old, topic, 1)
     update(old, topic, perm=4)
+    assert "run the command again to resume" in mirror(status=1).stderr
+    update(new, topic, perm=6)
     mirror()
-    assert (bodies(new, topic), config(new, topic).perm) == ([b"0", b"1", b"2", b"0"], 4)
+    assert (bodies(new, topic), config(new, topic).perm) == ([b"0", b"1", b"2", b"0"], 6)
 
 
 def test_a_group_that_was_tried_at_the_destination_still_follows_the_source(mirror, old, new, topic, fresh, tmp_path):

@@ -1,5 +1,7 @@
 """What clients are told while a slave or one of a topic's replica groups is out of service."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -137,6 +139,20 @@ def test_a_table_outlasts_a_connection_quota():
             await mq.send("table", "new", keys=["k"])
             await trio.sleep(10)
             assert one.copy() == two.copy() == {"k": b"new"}
+
+    scenario()
+
+
+def test_a_table_neither_syncs_nor_misplaces_keys_that_it_cannot_read():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("table", queues=1, compacted=True)
+        groups = {(await mq.send("table", "old", keys=[key])).queue.group: key for key in KEYS}
+        await mq.admin.update_topic("table", perm=2, broker="broker-b")
+        async with cluster.connect() as late, late.table("table") as table:
+            for call in (table.sync, partial(table.put, groups["broker-b"], "new")):
+                with pytest.raises(NoRoute, match="not readable"):
+                    await call()
 
     scenario()
 

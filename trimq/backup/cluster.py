@@ -8,12 +8,10 @@ own replica groups.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-import anyio
 import msgspec
 
 import trimq
@@ -53,10 +51,8 @@ __all__ = [
     "copy_topic_changes",
     "define",
     "describe",
-    "final_permission",
     "has_members",
     "queue_count",
-    "reopened",
     "replica_groups",
     "replica_groups_of",
     "require_topics",
@@ -70,7 +66,6 @@ log = logging.getLogger(__name__)
 
 AT_ONCE = 32
 """The maximum number of concurrent requests."""
-CLOSE_S = 10.0
 _LIMITS = (KEEP_TIME, KEEP_BYTES)
 GroupQueue = tuple[str, trimq.Queue]
 """A consumer group and one of the queues that it reads."""
@@ -324,34 +319,6 @@ async def copy_topic_changes(
         ]
         queues = max(queue_count(own), queue_count(after)) if grows else None
         await put_config(session, group, own, queues=queues, attributes=",".join(edits))
-
-
-def final_permission(original: TopicConfig) -> int:
-    """Return the permission that `restrict` gives a topic."""
-    return _after_copying(original).perm
-
-
-@asynccontextmanager
-async def reopened(mq: trimq.Client, name: str, topic: str, perm: int) -> AsyncIterator[None]:
-    """Make a topic writable for the duration of the block, if it still has this permission from `restrict`."""
-    is_opened = await _change_permission(mq, name, topic, perm, PERM_READ_WRITE)
-    try:
-        yield
-    finally:
-        if is_opened:
-            with anyio.move_on_after(CLOSE_S, shield=True):
-                await _change_permission(mq, name, topic, PERM_READ_WRITE, perm)
-
-
-async def _change_permission(mq: trimq.Client, name: str, topic: str, before: int, after: int) -> bool:
-    changed = False
-    for group in await replica_groups_of(mq, name):
-        own = (await topic_table(mq.admin.session, group)).topicConfigTable.get(topic)
-        if own is not None and own.perm == before:
-            await put_config(mq.admin.session, group, own, perm=after)
-            changed = True
-    await mq.instance.routes.refresh(topic)
-    return changed
 
 
 async def warn_of_other_queues(mq: trimq.Client, layouts: Mapping[str, BrokerLayout]) -> None:

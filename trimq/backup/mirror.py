@@ -15,8 +15,8 @@ that the state file's offsets belong to.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -49,9 +49,7 @@ from trimq.backup.cluster import (
     copy_topic_changes,
     define,
     describe,
-    final_permission,
     has_members,
-    reopened,
     replica_groups,
     replica_groups_of,
     require_topics,
@@ -68,7 +66,6 @@ from trimq.backup.tracks import MirroredQueue, Tracks, load_tracks, write_tracks
 from trimq.client.timing import map_concurrently
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_derived
-from trimq.message.permissions import PERM_WRITE
 from trimq.message.properties import get
 from trimq.message.record import Record, unpack_records
 from trimq.wire.body.catalog import CatalogEntry
@@ -149,7 +146,6 @@ class Mirror:
         self._unsettled_pops = self._resumed = False
         self._last_activity = 0.0
         self._saving = anyio.Lock()
-        self._reopening = anyio.Lock()
         self._saves_wanted = self._saves_done = 0
 
     @property
@@ -363,9 +359,6 @@ class Mirror:
         for name in self._destination.layouts:
             await restrict(self._target, name, layout := self._unreleased(name))
             given.released.update((name, topic) for topic in layout.topics)
-            for topic, config in layout.topics.items():
-                if not (perm := final_permission(config)) & PERM_WRITE:
-                    given.restricted.setdefault(name, {})[topic] = perm
 
     async def _follow(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, copy: QueueCopier, span: QueueSpan
@@ -416,8 +409,7 @@ class Mirror:
                 at, (_, scanned) = scanned, await there.bounds(target)
                 arrived = await ids_from(there, target, at, is_scheduled) | arrived
             try:
-                async with self._writable(target):
-                    copied = await _copied(copy, records, arrived, after_failure=track.failed)
+                copied = await _copied(copy, records, arrived, after_failure=track.failed)
             except TrimqError:
                 track.failed = True
                 await self._save()
@@ -431,15 +423,6 @@ class Mirror:
             self._copied += len(records)
             if not records or not all(map(is_scheduled, records)):  # schedules never fall silent
                 self._last_activity = anyio.current_time()
-
-    @asynccontextmanager
-    async def _writable(self, target: trimq.Queue) -> AsyncIterator[None]:
-        """Open a topic that an earlier run made read-only like its original, for one batch."""
-        if (perm := self._tracks.restricted.get(target.group, {}).get(target.topic)) is None:
-            yield
-            return
-        async with self._reopening, reopened(self._target, target.group, target.topic, perm):
-            yield
 
     async def _wait_for_own(self, topic: str, occurrences: Sequence[Record]) -> None:
         """Wait until the destination's schedules have passed these occurrences, since its clock may be behind."""

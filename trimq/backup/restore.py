@@ -197,9 +197,12 @@ class QueueCopier:
                         id=unique_id(record),
                         advice="run the command again to resume when the cluster is healthy",
                     ) from receipt
+                has_gap = any(isinstance(each, trimq.Receipt | SendUnknown) for each in sent[number:])
                 raise BadRequest(
                     f"{self.queue} rejected message {unique_id(record)}: {receipt.message}",
-                    advice="fix the cause, and delete the topic at the destination before you retry",
+                    advice="fix the cause, and delete the topic at the destination before you retry"
+                    if has_gap
+                    else "fix the cause, and run the command again to resume",
                 ) from receipt
         return [receipt.offset for receipt in sent if isinstance(receipt, trimq.Receipt)]
 

@@ -73,8 +73,6 @@ class Tracks(msgspec.Struct, kw_only=True):
     """Destination broker → topic → the original's settings when they were last copied."""
     released: set[tuple[str, str]] = set()
     """The (destination broker, topic) pairs that a run has finished. Applications may be using them."""
-    restricted: dict[str, dict[str, int]] = {}
-    """Destination broker → topic → the permission that it was given then, if that allows no further copies."""
     schedules: set[tuple[str, str]] = set()
     """The (topic, name) of each schedule that the destination was given, and may have deleted since."""
     savepoints: set[tuple[str, int, tuple[str, ...]]] = set()
@@ -85,7 +83,6 @@ class Tracks(msgspec.Struct, kw_only=True):
         del self.queues[queue]
         self.topics.get(broker, {}).pop(topic, None)
         self.released.discard((broker, topic))
-        self.restricted.get(broker, {}).pop(topic, None)
         self.schedules = {each for each in self.schedules if each[0] != topic}
 
 

@@ -102,15 +102,15 @@ class Table(Mapping[str, bytes]):
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
         If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
-        `NoRoute` while one of the topic's replica groups is down.
+        `NoRoute` while one of the topic's replica groups is down or not readable.
         """
         self._check()
         route = await self._instance.routes.route(self.topic)
         if route.missing or route.unknown:
             route = await self._instance.routes.refresh(self.topic) or route
-        if down := {queue.group for queue in route.missing if queue not in self._read}.union(route.unknown):
-            raise group_is_down(*sorted(down))
         await self._catch_up()
+        for queue in self._key_queues(route):
+            self._require_readable(queue, route)
 
     async def _catch_up(self) -> None:
         api = BrokerApi(self._instance)
@@ -143,14 +143,22 @@ class Table(Mapping[str, bytes]):
         if holding := [queue for _, queue, _ in self._values.get(key, ())]:
             return holding
         route = self._instance.routes.known(self.topic) or Route(self.topic, ())
+        queue = pick_by_key(self._key_queues(route), key)
+        self._require_readable(queue, route)
+        return [queue]
+
+    def _key_queues(self, route: Route) -> list[Queue]:
+        """Return all queues that may hold keys, sorted. Raises `NoRoute` if some are unknown."""
         if unknown := set(route.unknown) - {queue.group for queue in self._read}:
             raise keys_are_unplaced(self.topic, *sorted(unknown))
-        written = route.write_queues if pins_keys(route.sys_flag) else ()
-        queue = pick_by_key(sorted({*self._read, *written, *route.missing}), key)
-        if queue not in self._read:
-            unreadable = NoRoute(f"the key belongs to {queue}, which is not readable", advice="check its permission")
-            raise group_is_down(queue.group) if queue in route.missing else unreadable
-        return [queue]
+        return sorted({*self._read, *route.missing, *(route.write_queues if pins_keys(route.sys_flag) else ())})
+
+    def _require_readable(self, queue: Queue, route: Route) -> None:
+        if queue in self._read:
+            return
+        if queue in route.missing:
+            raise group_is_down(queue.group)
+        raise NoRoute(f"{queue} has keys of the table, but is not readable", advice="check its permission")
 
     async def _store(self, key: str, body: bytes, queue: Queue) -> Receipt:
         self._check()

@@ -273,8 +273,8 @@ class Checks:
         self.in_block: Counter[str] = Counter()
         """The ids of the transactions whose block is running. A `check` cannot know yet that their work has failed."""
         self._checkers: dict[str, list[Checker]] = {}
-        self._waiting: dict[bytes, deque[tuple[str, Command]]] = {}
-        """By producer group. They take turns, because a broker is patient only with a group that is responding."""
+        self._waiting: dict[tuple[str, bytes], deque[tuple[str, Command]]] = {}
+        """By replica group and producer group. They take turns, because a broker waits only for one that responds."""
         self._known: set[tuple[str, str]] = set()  # membership only
         """The waiting checks. After an outage a broker sends its whole backlog, and counts each."""
         self._bytes = self._workers = 0
@@ -307,22 +307,23 @@ class Checks:
             await anyio.sleep(pause)
 
     def _on_check(self, addr: str, command: Command) -> None:
-        if not self._is_started or self._bytes >= CHECK_BYTES_MAX or _identity(addr, command) in self._known:
+        identity = broker, _ = _identity(addr, command)
+        if not self._is_started or self._bytes >= CHECK_BYTES_MAX or identity in self._known:
             return
-        self._known.add(_identity(addr, command))
+        self._known.add(identity)
         self._bytes += len(command.body) + CHECK_OVERHEAD_BYTES
-        self._waiting.setdefault(_group_of(command), deque()).append((addr, command))
+        self._waiting.setdefault((broker, _group_of(command)), deque()).append((addr, command))
         if self._workers < CHECKS_AT_ONCE:
             self._workers += 1
             self._instance.tasks.start_soon(self._work)
 
     async def _work(self) -> None:
         while self._waiting:
-            group = next(iter(self._waiting))
-            checks = self._waiting.pop(group)
+            turn = next(iter(self._waiting))
+            checks = self._waiting.pop(turn)
             addr, command = checks.popleft()
             if checks:
-                self._waiting[group] = checks
+                self._waiting[turn] = checks
             self._known.remove(_identity(addr, command))
             try:
                 await self._decide(addr, command)

@@ -368,7 +368,9 @@ class Relay:
             return None
         is_temporary = response.code == ResponseCode.TOPIC_NOT_EXIST or reason_of(response) in _TEMPORARY
         is_local = is_temporary or response.code == ResponseCode.NO_PERMISSION
-        if is_local and await self._another_may_take(batch.rows[0], batch.queue):
+        # These come before the broker looks for an earlier copy, so this replica group may have the row.
+        is_unread = reason_of(response) in (Reason.LOGIN_FAILED, Reason.OVER_QUOTA)
+        if is_local and not is_unread and await self._another_may_take(batch.rows[0], batch.queue):
             return None
         if is_temporary:
             self._postpone(batch.queue.topic, refusal(response, group))

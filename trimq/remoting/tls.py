@@ -257,8 +257,8 @@ class ServerTls:
     def with_http2(self, *, http2: bool = True) -> ServerTls:
         """Return a copy of these settings for a port that serves gRPC, or for one that does not."""
         copy = replace(self, http2=http2, _context=None)
-        with suppress(OSError, ValueError):  # load it now, to have a context to keep while the files are replaced
-            copy.context()
+        with suppress(OSError, ValueError):
+            copy.expiry()  # loads a configured certificate now, to have one to keep while the files are replaced
         return copy
 
     async def open(self, stream: Stream, begun: bytes) -> TlsStream:

@@ -170,6 +170,31 @@ def test_a_backlog_of_transactions_is_checked_before_any_is_given_up():
     scenario()
 
 
+@pytest.mark.parametrize(("replica_group", "producer_group"), [("broker-b", "busy"), ("broker-a", "other")])
+def test_one_backlog_of_checks_does_not_use_up_the_checks_of_another(replica_group, producer_group):
+    @in_cluster(transaction_check_max=3)
+    async def scenario(cluster, mq):
+        async def slow_commit(_):
+            await trio.sleep(1)
+            return Outcome.COMMIT
+
+        await mq.admin.create_topic("backlog", queues=1, groups=["broker-a"])
+        await mq.admin.create_topic("single", queues=1, groups=[replica_group])
+        async with (
+            mq.producer("busy", check=slow_commit) as busy,
+            mq.producer(producer_group, check=slow_commit) as one,
+        ):
+            async with trio.open_nursery() as nursery:
+                for _ in range(300):
+                    nursery.start_soon(busy.transaction(message("x", "backlog")).begin)
+            await trio.sleep(2)
+            await one.transaction(message("x", "single")).begin()
+            await trio.sleep(25)
+        assert await texts(mq, "single") == ["x"]
+
+    scenario()
+
+
 def test_only_brokers_send_as_the_transit_topic():
     @in_cluster(Setup(accounts=True))
     async def scenario(cluster, mq):

@@ -25,6 +25,7 @@ from trimq.cli.shared.topics import print_retention
 from trimq.client.model import Queue, to_ms
 from trimq.message.allocation import Averagely
 from trimq.message.names import LOGICAL_GROUP
+from trimq.message.permissions import PERM_WRITE
 from trimq.plural import plural
 
 __all__ = [
@@ -122,7 +123,7 @@ async def update_topic(
     By default, the change applies to every replica group in the cluster.
     """
     targets = await leaders(admin.session, cluster, broker)
-    writable = [name for name in targets if int(perm) & 2 and ":" not in name and name != topic]
+    writable = [name for name in targets if int(perm) & PERM_WRITE and ":" not in name and name != topic]
     for name in sorted(set(writable) - set(await not_drained(admin.session, writable))):
         advice = f"run trimq broker drain {name} again before you stop it"
         echo(f"warning: {name} is drained, but will accept messages for {topic}: {advice}", err=True)
