@@ -1,13 +1,14 @@
-"""A topic that a send creates exists in every replica group at once, so all producers agree on its keys."""
+"""A client's first use of a topic: all producers agree on the queues of its keys, and mistakes are reported."""
 
 import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster
 from tests.spec.deployment import SECRET, Setup
+from trimq import Message, Tag
 from trimq.admin.accounts import rights_of
 from trimq.client.requests import BrokerApi
-from trimq.errors import Denied, NoRoute
+from trimq.errors import BadRequest, Denied, NoRoute
 from trimq.message.keys import KEYED_S
 
 
@@ -67,5 +68,27 @@ def test_the_right_to_send_configures_no_topic():
             with pytest.raises(Denied):
                 await shop.send("other", "")
         assert {"new", "other"}.isdisjoint(topic.name for topic in await mq.admin.topics())
+
+    scenario()
+
+
+def test_an_atomic_send_warns_once_of_a_key_that_it_takes_from_its_replica_group(caplog):
+    @in_cluster()
+    async def scenario(cluster, mq):
+        keys = {(await mq.send("t", "", order_key=key)).queue.group: key for key in "abcd"}
+        async with mq.producer() as producer:
+            for _ in range(2):
+                await producer.send_atomic([Message.of("t", "", order_key=key) for key in keys.values()])
+
+    scenario()
+    assert caplog.text.count("is not in order with its plain sends") == 1
+
+
+def test_an_oversized_tag_filter_is_refused_before_it_reaches_a_heartbeat():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        with pytest.raises(BadRequest, match="at most 32,768 characters"):
+            async with mq.subscribe("t", group="g", filter=Tag("x" * 40_000)):
+                pass
 
     scenario()

@@ -121,6 +121,18 @@ def test_a_logical_queue_stops_waiting_for_a_former_owner_that_is_removed_by_for
     scenario()
 
 
+def test_a_forced_removal_names_the_logical_queues_that_are_lost_and_their_topic_can_be_deleted():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await (await Placement.of(mq.admin.session, "spread")).change({0: "broker-a", 1: "broker-b"})
+        await restart(cluster, groups=["broker-a"])
+        removed = await remove_group(mq.admin.session, "broker-b", force=True)
+        assert "spread: no other replica group owns queue 1" in removed[1]
+        assert [outcome.error for outcome in await mq.admin.delete_topic("spread")] == [None]
+
+    scenario()
+
+
 def test_a_table_outlasts_a_connection_quota():
     @in_cluster(Setup(accounts=True), groups=1)
     async def scenario(cluster, mq):

@@ -88,11 +88,17 @@ EXPECTED: dict[str, Sequence[str]] = {
     "heartbeat": (body(Code.HEART_BEAT),),
     "lock or unlock": (body(Code.LOCK_BATCH_MQ), f"{LOCKS_MAX:,}"),
     "batch acknowledgement": (body(Code.BATCH_ACK_MESSAGE), f"{ACKS_MAX:,}"),
-    "list of topics, consumer groups or policies": (
+    "list of topics, consumer groups, policies or lite subscriptions; relayed gRPC request": (
+        body(Code.LITE_SUBSCRIPTION_CTL),
+        body(Code.RELAY_GRPC_REQUEST),
         body(Code.UPDATE_AND_CREATE_TOPIC_LIST),
         body(Code.AUTH_CREATE_ACL),
     ),
-    "consumer group, account, subscription check, queue move, topic registration": (body(Code.AUTH_CREATE_USER),),
+    "consumer group, account, subscription check, queue move, topic registration, holds, redrive marks, catalog query, "
+    "handover of keys": tuple(
+        map(body, (Code.AUTH_CREATE_USER, Code.HOLD_QUEUES, Code.MARK_REDRIVEN, Code.GET_CATALOG))
+    ),
+    "catalog merge, restored savepoint": (body(Code.MERGE_CATALOG), body(Code.RESTORE_CUT)),
     "static topic": (body(Code.UPDATE_AND_CREATE_STATIC_TOPIC),),
     "broker registration, queue handover": (f"{BODY_LIMITS[Code.REGISTER_BROKER].values:,}",),
     "broker configuration": (size(BODY_LIMITS[Code.UPDATE_BROKER_CONFIG].size),),

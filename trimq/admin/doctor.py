@@ -283,7 +283,7 @@ async def _of_logical_queues(session: Session, leaders: Mapping[str, str]) -> li
                     f"{topic} has logical queues without an owner",
                     f"no replica group serves queue {', '.join(unowned[:NAMED_MAX])}",
                     "start any replica group that is stopped. After a recovery, wait 15 s; the recovered group logs "
-                    "what it waits for",
+                    "what it waits for. If the owner is gone for good, delete the topic",
                 )
             )
         if shared := [f"queue {queue} in {' and '.join(owners)}" for queue, owners in lasting.items() if owners]:

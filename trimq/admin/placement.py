@@ -144,7 +144,8 @@ class Placement:
         if unclear := [str(queue) for queue in range(total) if claims[queue] != 1]:
             raise NoRoute(
                 f"cannot locate queue {', '.join(unclear)} of {topic}: a move is in progress, or the owner is down",
-                advice="try again; a move completes automatically while both replica groups are up",
+                advice="try again; a move completes automatically while both replica groups are up. If the owner is "
+                "gone for good, delete the topic",
             )
         chains = {queue: chain for detail in details for queue, chain in detail.hostedQueues.items()}
         epoch = max((detail.epoch for detail in details), default=0)
@@ -470,14 +471,15 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
 
 async def _give_up_items(session: Session, group: str, *, preview: bool) -> list[str]:
     """Drop what moved logical queues have left in a replica group, or their consumers would wait for it forever."""
-    lines = []
+    lines, tables = [], {}
     for name, brokers in sorted((await session.cluster()).brokerAddrTable.items()):
         if name == group:
             continue
         try:
             if (leader := leader_of(brokers)) is None:
                 raise NoRoute("it has no leader")
-            for topic in sorted((await topic_table(session, leader)).topicQueueMappingInfoMap or ()):
+            tables[name] = await topic_table(session, leader)
+            for topic in sorted(tables[name].topicQueueMappingInfoMap or ()):
                 ext = {"topic": topic, "group": group, "preview": str(preview).lower(), "force": "true"}
                 dropped = (await session.request(leader, RequestCode.RELEASE_ITEMS, ext)).ext.get("dropped", "0")
                 if int(dropped):
@@ -488,6 +490,9 @@ async def _give_up_items(session: Session, group: str, *, preview: bool) -> list
             lines.append(
                 f"logical queues in {name} may still wait for {group}, so repeat this command: {error.message}"
             )
+    for topic, queues in unclear_owners(tables).items():
+        if lost := ", ".join(str(queue) for queue, owners in queues.items() if not owners):
+            lines.append(f"{topic}: no other replica group owns queue {lost}: consume the others, and delete the topic")
     return lines
 
 

@@ -451,6 +451,8 @@ class Instance:
                 is_denied = joining is None or joining in refused.split(",")
             if is_denied:
                 raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
+            if refused is None and response.code == ResponseCode.SYSTEM_ERROR and "leaderTerm" not in response.ext:
+                log.warning("a broker rejected this client's heartbeat", extra={"addr": addr, "error": response.remark})
             conflicts = response.ext.get("conflicts")
             reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
         self._conflicts.note(reports)

@@ -40,6 +40,7 @@ from trimq.logs import library_log
 from trimq.message.ids import IdSource, host_text, new_message_id, set_default_source
 from trimq.message.properties import CORRELATION_ID, REPLY_TO_CLIENT
 from trimq.message.retry import Failure
+from trimq.message.tags import tags_in
 from trimq.remoting.system import SystemClock
 
 __all__ = [
@@ -332,9 +333,7 @@ class Tag:
     @property
     def names(self) -> frozenset[str]:
         """The tags in the expression. Empty if it matches all messages."""
-        if self.expression.strip() in ("", "*"):
-            return frozenset()
-        return frozenset(part.strip() for part in self.expression.split("||") if part.strip())
+        return frozenset(tags_in(self.expression))
 
 
 @dataclass(frozen=True, slots=True)

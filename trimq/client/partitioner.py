@@ -20,10 +20,13 @@ from trimq.client.requests import BrokerApi
 from trimq.client.routes import LEADER_ID, Route, interleave
 from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, NoRoute, keys_are_unplaced
+from trimq.logs import library_log
 from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, pins_keys
 from trimq.message.names import LOGICAL_GROUP, check_topic
 
 __all__ = ["Partitioner", "Partitioners", "queue_key"]
+
+log = library_log(__name__)
 
 ROUTE_WAIT_S = 2.0
 """How long a send waits for a route, which is enough for brokers that are registering. If no broker is a leader at all,
@@ -57,6 +60,7 @@ class Partitioner:
     """The queues of one topic, and the current queue for messages without a key."""
 
     __slots__ = (
+        "_has_warned",
         "compacted",
         "current",
         "given",
@@ -85,6 +89,7 @@ class Partitioner:
     ) -> None:
         self.unknown = unknown
         """The replica groups whose queues no route has listed yet. Without those, no key can be placed."""
+        self._has_warned = False
         self.sys_flag = sys_flag
         self.compacted = bool(sys_flag & COMPACTED_FLAG)
         self.sorted = queues
@@ -166,6 +171,12 @@ class Partitioner:
                     f"the key {key!r} of the compacted topic {message.topic!r} belongs to the replica"
                     f" group {queue.group}, and this atomic send goes to {group}",
                     advice="put the topics of an atomic send into one replica group, or give them the same key",
+                )
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning(
+                    "a key of another replica group in an atomic send is not in order with its plain sends",
+                    extra={"topic": message.topic, "group": group},
                 )
         queues = [queue for queue in self.for_keys() if queue.group == group]
         queues = queues or [queue for queue in self.sorted if queue.group == group]  # it has just joined the route
