@@ -1,5 +1,7 @@
 """A client's first use of a topic: all producers agree on the queues of its keys, and mistakes are reported."""
 
+from contextlib import AsyncExitStack
+
 import pytest
 import trio
 
@@ -90,5 +92,18 @@ def test_an_oversized_tag_filter_is_refused_before_it_reaches_a_heartbeat():
         with pytest.raises(BadRequest, match="at most 32,768 characters"):
             async with mq.subscribe("t", group="g", filter=Tag("x" * 40_000)):
                 pass
+
+    scenario()
+
+
+def test_a_rejected_heartbeat_is_logged_once_per_broker(caplog):
+    @in_cluster(groups=1)
+    async def scenario(cluster, mq):
+        await mq.send("t", "")
+        async with AsyncExitStack() as stack:
+            for number in range(9):
+                await stack.enter_async_context(mq.subscribe("t", group=f"g{number}", filter=Tag("x" * 32_000)))
+            await trio.sleep(60)
+            assert caplog.text.count("rejected this client's heartbeat") == len(cluster.sim.nodes)
 
     scenario()

@@ -133,6 +133,48 @@ def test_a_forced_removal_names_the_logical_queues_that_are_lost_and_their_topic
     scenario()
 
 
+def test_a_forced_removal_blames_no_queue_of_another_stopped_replica_group():
+    @in_cluster(groups=3)
+    async def scenario(cluster, mq):
+        await (await Placement.of(mq.admin.session, "spread")).change({0: "broker-a", 1: "broker-c"})
+        await restart(cluster, groups=["broker-a"])
+        with pytest.raises(NoRoute, match="does not exist"):
+            await remove_group(mq.admin.session, "mistyped", force=True)
+        report = "\n".join(await remove_group(mq.admin.session, "broker-b", force=True))
+        assert "cannot locate queue 1, which may be in broker-c" in report
+        assert "delete" not in report
+
+    scenario()
+
+
+def test_a_sync_does_not_succeed_without_a_replica_group_that_returns_while_it_waits():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        async def start_all():
+            await trio.sleep(2)
+            cluster.sim.groups = ["broker-a", "broker-b"]
+            for node in cluster.sim.nodes:
+                await node.start()
+
+        await mq.admin.create_topic("table", queues=1, compacted=True)
+        for key in KEYS:
+            await mq.send("table", "v", keys=[key])
+        await restart(cluster, groups=["broker-a"])
+        await trio.sleep(5)
+        async with cluster.connect() as late, late.table("table") as table:
+            for node in cluster.sim.nodes:
+                await node.stop()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(start_all)
+                with pytest.raises(NoRoute):
+                    await table.sync()
+            await cluster.wait_ready(cluster.sim.groups)
+            await table.sync()
+            assert sorted(table) == list(KEYS)
+
+    scenario()
+
+
 def test_a_table_outlasts_a_connection_quota():
     @in_cluster(Setup(accounts=True), groups=1)
     async def scenario(cluster, mq):

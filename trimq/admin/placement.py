@@ -429,7 +429,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         if not preview:
             await forget_group(session, group)
         lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
-        lines += await _give_up_items(session, group, preview=preview)
+        lines += await _give_up_items(session, group, preview=preview) + await _lost_queues(session, group)
         if others := ", ".join(sorted(info.missing.keys() - {group})):
             lines.append(f"{others} is down too: if a name server restarts before it returns, repeat this command")
         return lines
@@ -453,7 +453,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         if left or (not preview and (left := await work.finish(QUIET_S + 5))):
             raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq broker drain {group}")
     else:
-        stays += await _give_up_items(session, group, preview=preview)
+        stays += await _give_up_items(session, group, preview=preview) + await _lost_queues(session, group)
     if preview:
         return stays
     for address in addresses:
@@ -471,15 +471,14 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
 
 async def _give_up_items(session: Session, group: str, *, preview: bool) -> list[str]:
     """Drop what moved logical queues have left in a replica group, or their consumers would wait for it forever."""
-    lines, tables = [], {}
+    lines = []
     for name, brokers in sorted((await session.cluster()).brokerAddrTable.items()):
         if name == group:
             continue
         try:
             if (leader := leader_of(brokers)) is None:
                 raise NoRoute("it has no leader")
-            tables[name] = await topic_table(session, leader)
-            for topic in sorted(tables[name].topicQueueMappingInfoMap or ()):
+            for topic in sorted((await topic_table(session, leader)).topicQueueMappingInfoMap or ()):
                 ext = {"topic": topic, "group": group, "preview": str(preview).lower(), "force": "true"}
                 dropped = (await session.request(leader, RequestCode.RELEASE_ITEMS, ext)).ext.get("dropped", "0")
                 if int(dropped):
@@ -490,9 +489,27 @@ async def _give_up_items(session: Session, group: str, *, preview: bool) -> list
             lines.append(
                 f"logical queues in {name} may still wait for {group}, so repeat this command: {error.message}"
             )
+    return lines
+
+
+async def _lost_queues(session: Session, group: str) -> list[str]:
+    """Report the logical queues that no other replica group is seen to own."""
+    info, tables = await session.cluster(), {}
+    others = {*info.brokerAddrTable, *info.missing} - {group}
+    for name, brokers in info.brokerAddrTable.items():
+        if name != group and (leader := leader_of(brokers)):
+            with suppress(TrimqError):
+                tables[name] = await topic_table(session, leader)
+    silent = ", ".join(sorted(others - tables.keys()))
+    lines = []
     for topic, queues in unclear_owners(tables).items():
         if lost := ", ".join(str(queue) for queue, owners in queues.items() if not owners):
-            lines.append(f"{topic}: no other replica group owns queue {lost}: consume the others, and delete the topic")
+            lines.append(
+                f"{topic}: cannot locate queue {lost}, which may be in {silent}: run trimq doctor once that is back"
+                if silent
+                else f"{topic}: no other replica group owns queue {lost}. If trimq doctor still reports that in a "
+                "minute, consume the other queues and delete the topic"
+            )
     return lines
 
 

@@ -1164,7 +1164,7 @@ class Table(Mapping[str, bytes]):
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
         If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
-        `NoRoute` while one of the topic's replica groups is down.
+        `NoRoute` if a replica group of the topic has been down or not readable since the table was opened.
         """
         self._portal.call(self._inner.sync, timeout)
 

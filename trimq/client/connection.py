@@ -246,6 +246,8 @@ class Instance:
         self._consumers: list[Consuming] = []
         self._heartbeat_due = anyio.Event()
         self._conflicts = FilterConflicts()
+        self._rejections: dict[str, str | None] = {}
+        """For each broker that rejects the heartbeats, the reason that has been logged."""
         self._served: dict[int, Callable[[str, Command], Command | None]] = {}
         self._features: dict[object, Any] = {}  # Any: maps each feature class to its single instance
 
@@ -451,7 +453,10 @@ class Instance:
                 is_denied = joining is None or joining in refused.split(",")
             if is_denied:
                 raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
-            if refused is None and response.code == ResponseCode.SYSTEM_ERROR and "leaderTerm" not in response.ext:
+            if refused is not None or response.code != ResponseCode.SYSTEM_ERROR or "leaderTerm" in response.ext:
+                self._rejections.pop(addr, None)
+            elif self._rejections.get(addr) != response.remark:
+                self._rejections[addr] = response.remark
                 log.warning("a broker rejected this client's heartbeat", extra={"addr": addr, "error": response.remark})
             conflicts = response.ext.get("conflicts")
             reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))

@@ -102,15 +102,16 @@ class Table(Mapping[str, bytes]):
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
         If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
-        `NoRoute` while one of the topic's replica groups is down or not readable.
+        `NoRoute` if a replica group of the topic has been down or not readable since the table was opened.
         """
         self._check()
         route = await self._instance.routes.route(self.topic)
-        if route.missing or route.unknown:
+        if route.missing or route.unknown or not self._read.keys() >= set(route.write_queues):
             route = await self._instance.routes.refresh(self.topic) or route
-        await self._catch_up()
-        for queue in self._key_queues(route):
+        self._add_queues(route.read_queues)
+        for queue in self._key_queues(route):  # first, because a queue that returns later is not waited for
             self._require_readable(queue, route)
+        await self._catch_up()
 
     async def _catch_up(self) -> None:
         api = BrokerApi(self._instance)
