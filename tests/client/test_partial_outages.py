@@ -147,6 +147,18 @@ def test_a_forced_removal_blames_no_queue_of_another_stopped_replica_group():
     scenario()
 
 
+def test_a_forced_removal_of_a_mistyped_name_fails_while_a_replica_group_has_no_leader():
+    @in_cluster(Setup(nodes=3), groups=1)
+    async def scenario(cluster, mq):
+        for node in cluster.sim.nodes[1:]:
+            await node.stop()
+        await trio.sleep(8)
+        with pytest.raises(NoRoute, match="does not exist"):
+            await remove_group(mq.admin.session, "mistyped", force=True)
+
+    scenario()
+
+
 def test_a_sync_does_not_succeed_without_a_replica_group_that_returns_while_it_waits():
     @in_cluster()
     async def scenario(cluster, mq):
@@ -171,6 +183,21 @@ def test_a_sync_does_not_succeed_without_a_replica_group_that_returns_while_it_w
             await cluster.wait_ready(cluster.sim.groups)
             await table.sync()
             assert sorted(table) == list(KEYS)
+
+    scenario()
+
+
+def test_a_sync_notices_a_replica_group_that_joined_the_topic_and_stopped():
+    @in_cluster()
+    async def scenario(cluster, mq):
+        await mq.admin.create_topic("table", queues=1, groups=["broker-a"])
+        async with cluster.connect() as reader, reader.table("table") as table:
+            await trio.sleep(70)
+            await mq.admin.create_topic("table", queues=1, groups=["broker-b"])
+            await trio.sleep(1)
+            await restart(cluster, groups=["broker-a"])
+            with pytest.raises(NoRoute, match="broker-b"):
+                await table.sync()
 
     scenario()
 

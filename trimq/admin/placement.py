@@ -429,14 +429,16 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         if not preview:
             await forget_group(session, group)
         lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
-        lines += await _give_up_items(session, group, preview=preview) + await _lost_queues(session, group)
+        lines += await _give_up(session, group, preview=preview)
         if others := ", ".join(sorted(info.missing.keys() - {group})):
             lines.append(f"{others} is down too: if a name server restarts before it returns, repeat this command")
         return lines
     if group not in known:
-        if force and (lines := await _give_up_items(session, group, preview=preview)):  # an earlier run left them
-            return lines
-        raise NoRoute(f"replica group {group} does not exist", advice=f"available: {', '.join(known)}")
+        dropped, unreached = await _drop_items(session, group, preview=preview) if force else ([], [])
+        if dropped:  # an earlier run left them
+            return dropped + unreached
+        advice = "; ".join([f"available: {', '.join(known)}", *unreached])
+        raise NoRoute(f"replica group {group} does not exist", advice=advice)
     if force and _reports(await _tables(session, of_all=False), group):
         advice = f"run trimq broker forget {group}, which leaves its brokers running"
         raise BadRequest(f"{group} is running, although a name server reports it as down", advice=advice)
@@ -453,7 +455,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         if left or (not preview and (left := await work.finish(QUIET_S + 5))):
             raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq broker drain {group}")
     else:
-        stays += await _give_up_items(session, group, preview=preview) + await _lost_queues(session, group)
+        stays += await _give_up(session, group, preview=preview)
     if preview:
         return stays
     for address in addresses:
@@ -469,9 +471,18 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
 
 
-async def _give_up_items(session: Session, group: str, *, preview: bool) -> list[str]:
-    """Drop what moved logical queues have left in a replica group, or their consumers would wait for it forever."""
-    lines = []
+async def _give_up(session: Session, group: str, *, preview: bool) -> list[str]:
+    """Give up a replica group's part in logical queues, and report what that loses."""
+    dropped, unreached = await _drop_items(session, group, preview=preview)
+    return dropped + unreached + await _lost_queues(session, group)
+
+
+async def _drop_items(session: Session, group: str, *, preview: bool) -> tuple[list[str], list[str]]:
+    """Drop what moved logical queues have left in a replica group, or their consumers would wait for it forever.
+
+    Returns lines on what was dropped, and on the replica groups that could not be asked.
+    """
+    lines, unreached = [], []
     for name, brokers in sorted((await session.cluster()).brokerAddrTable.items()):
         if name == group:
             continue
@@ -486,10 +497,10 @@ async def _give_up_items(session: Session, group: str, *, preview: bool) -> list
                         f"{topic}: up to {plural(int(dropped), 'message')} of queues now in {name} are given up"
                     )
         except TrimqError as error:
-            lines.append(
+            unreached.append(
                 f"logical queues in {name} may still wait for {group}, so repeat this command: {error.message}"
             )
-    return lines
+    return lines, unreached
 
 
 async def _lost_queues(session: Session, group: str) -> list[str]:

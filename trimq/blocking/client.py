@@ -1164,7 +1164,7 @@ class Table(Mapping[str, bytes]):
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
         If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
-        `NoRoute` if a replica group of the topic has been down or not readable since the table was opened.
+        `NoRoute` while a replica group that the table has not read yet is down or not readable.
         """
         self._portal.call(self._inner.sync, timeout)
 

@@ -455,7 +455,7 @@ class Instance:
                 raise Denied(f"{addr} denied the heartbeat: {response.remark}", reason=reason_of(response))
             if refused is not None or response.code != ResponseCode.SYSTEM_ERROR or "leaderTerm" in response.ext:
                 self._rejections.pop(addr, None)
-            elif self._rejections.get(addr) != response.remark:
+            elif (addr, response.remark) not in self._rejections.items():
                 self._rejections[addr] = response.remark
                 log.warning("a broker rejected this client's heartbeat", extra={"addr": addr, "error": response.remark})
             conflicts = response.ext.get("conflicts")

@@ -102,12 +102,10 @@ class Table(Mapping[str, bytes]):
         """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
         If reading makes no progress for the client's default timeout, raises the error that is blocking it. Raises
-        `NoRoute` if a replica group of the topic has been down or not readable since the table was opened.
+        `NoRoute` while a replica group that the table has not read yet is down or not readable.
         """
         self._check()
-        route = await self._instance.routes.route(self.topic)
-        if route.missing or route.unknown or not self._read.keys() >= set(route.write_queues):
-            route = await self._instance.routes.refresh(self.topic) or route
+        route = await self._instance.routes.whole(self.topic)
         self._add_queues(route.read_queues)
         for queue in self._key_queues(route):  # first, because a queue that returns later is not waited for
             self._require_readable(queue, route)
@@ -115,7 +113,6 @@ class Table(Mapping[str, bytes]):
 
     async def _catch_up(self) -> None:
         api = BrokerApi(self._instance)
-        self._add_queues(await self._reader.queues(self.topic))
         if not self._read:
             raise NoRoute(
                 f"topic {self.topic!r} has no readable queue",
@@ -302,6 +299,7 @@ async def open_table(instance: Instance, sender: Producer, topic: str) -> AsyncI
         stop_watching = instance.routes.watch(table._route_changed)
         instance.routes.want(topic)
         try:
+            table._add_queues(await table._reader.queues(topic))
             await table._catch_up()
             yield table
         finally:
