@@ -121,6 +121,22 @@ def test_a_logical_queue_stops_waiting_for_a_former_owner_that_is_removed_by_for
     scenario()
 
 
+def test_a_forced_removal_asks_to_be_repeated_for_an_owner_that_is_down():
+    @in_cluster(groups=3)
+    async def scenario(cluster, mq):
+        remove = partial(remove_group, mq.admin.session, "broker-b", force=True)
+        await move_from_b_to_a(mq)
+        await restart(cluster, groups=["broker-c"])
+        assert "repeat this command once broker-a is back" in (await remove())[1]
+        with pytest.raises(NoRoute, match="repeat this command once broker-a is back"):
+            await remove()
+        await restart(cluster, groups=["broker-a", "broker-c"])
+        await remove()
+        assert await stored(mq, "moved") == ["broker-a"]
+
+    scenario()
+
+
 def test_a_forced_removal_names_the_logical_queues_that_are_lost_and_their_topic_can_be_deleted():
     @in_cluster()
     async def scenario(cluster, mq):

@@ -434,10 +434,12 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
             lines.append(f"{others} is down too: if a name server restarts before it returns, repeat this command")
         return lines
     if group not in known:
-        dropped, unreached = await _drop_items(session, group, preview=preview) if force else ([], [])
+        dropped, unreached = await _drop_items(session, group, preview=preview) if force else ([], {})
         if dropped:  # an earlier run left them
-            return dropped + unreached
-        advice = "; ".join([f"available: {', '.join(known)}", *unreached])
+            return dropped + _reminders(group, unreached)
+        advice = f"available: {', '.join(known)}"
+        if unreached:
+            advice += f". If you removed {group} earlier, repeat this command once {', '.join(unreached)} is back"
         raise NoRoute(f"replica group {group} does not exist", advice=advice)
     if force and _reports(await _tables(session, of_all=False), group):
         advice = f"run trimq broker forget {group}, which leaves its brokers running"
@@ -474,16 +476,24 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
 async def _give_up(session: Session, group: str, *, preview: bool) -> list[str]:
     """Give up a replica group's part in logical queues, and report what that loses."""
     dropped, unreached = await _drop_items(session, group, preview=preview)
-    return dropped + unreached + await _lost_queues(session, group)
+    return dropped + _reminders(group, unreached) + await _lost_queues(session, group)
 
 
-async def _drop_items(session: Session, group: str, *, preview: bool) -> tuple[list[str], list[str]]:
+def _reminders(group: str, unreached: Mapping[str, str]) -> list[str]:
+    return [
+        f"logical queues in {name} may still wait for {group}: repeat this command once {name} is back ({cause})"
+        for name, cause in unreached.items()
+    ]
+
+
+async def _drop_items(session: Session, group: str, *, preview: bool) -> tuple[list[str], dict[str, str]]:
     """Drop what moved logical queues have left in a replica group, or their consumers would wait for it forever.
 
-    Returns lines on what was dropped, and on the replica groups that could not be asked.
+    Returns lines on what was dropped, and the replica groups that could not be asked, each with the cause.
     """
-    lines, unreached = [], []
-    for name, brokers in sorted((await session.cluster()).brokerAddrTable.items()):
+    info = await session.cluster()
+    lines, unreached = [], dict.fromkeys(sorted(info.missing.keys() - {group}), "it is down")
+    for name, brokers in sorted(info.brokerAddrTable.items()):
         if name == group:
             continue
         try:
@@ -497,9 +507,7 @@ async def _drop_items(session: Session, group: str, *, preview: bool) -> tuple[l
                         f"{topic}: up to {plural(int(dropped), 'message')} of queues now in {name} are given up"
                     )
         except TrimqError as error:
-            unreached.append(
-                f"logical queues in {name} may still wait for {group}, so repeat this command: {error.message}"
-            )
+            unreached[name] = error.message
     return lines, unreached
 
 
