@@ -127,8 +127,8 @@ def test_a_forced_removal_asks_to_be_repeated_for_an_owner_that_is_down():
         remove = partial(remove_group, mq.admin.session, "broker-b", force=True)
         await move_from_b_to_a(mq)
         await restart(cluster, groups=["broker-c"])
-        assert "repeat this command once broker-a is back" in (await remove())[1]
-        with pytest.raises(NoRoute, match="repeat this command once broker-a is back"):
+        assert (await remove())[1].startswith("broker-a cannot be asked (it is down)")
+        with pytest.raises(NoRoute, match="repeat this command once these can be asked: broker-a"):
             await remove()
         await restart(cluster, groups=["broker-a", "broker-c"])
         await remove()

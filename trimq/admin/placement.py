@@ -431,15 +431,17 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         lines = [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
         lines += await _give_up(session, group, preview=preview)
         if others := ", ".join(sorted(info.missing.keys() - {group})):
-            lines.append(f"{others} is down too: if a name server restarts before it returns, repeat this command")
+            lines.append(f"{others} is down too: a name server that restarts before it returns reports {group} again")
         return lines
     if group not in known:
         dropped, unreached = await _drop_items(session, group, preview=preview) if force else ([], {})
         if dropped:  # an earlier run left them
             return dropped + _reminders(group, unreached)
         advice = f"available: {', '.join(known)}"
-        if unreached:
-            advice += f". If you removed {group} earlier, repeat this command once {', '.join(unreached)} is back"
+        if causes := ", ".join(f"{name} ({cause})" for name, cause in unreached.items()):
+            advice += f". If you removed {group} earlier, repeat this command once these can be asked: {causes}"
+        elif force and not preview:
+            advice += f". If you removed {group} earlier, nothing is left to do"
         raise NoRoute(f"replica group {group} does not exist", advice=advice)
     if force and _reports(await _tables(session, of_all=False), group):
         advice = f"run trimq broker forget {group}, which leaves its brokers running"
@@ -481,7 +483,7 @@ async def _give_up(session: Session, group: str, *, preview: bool) -> list[str]:
 
 def _reminders(group: str, unreached: Mapping[str, str]) -> list[str]:
     return [
-        f"logical queues in {name} may still wait for {group}: repeat this command once {name} is back ({cause})"
+        f"{name} cannot be asked ({cause}), so its logical queues may wait for {group}: repeat this command once it can"
         for name, cause in unreached.items()
     ]
 
