@@ -27,6 +27,7 @@ ROOT = Path(__file__).resolve().parents[1]
 DIST = ROOT / "dist"
 VERSIONS = [f"3.{minor}" for minor in range(11, 20)]
 COMPILED = ("trimq.message._fast", "broker.auth.fast_login", "broker.log.fast_path", "broker.store.disk_thread")
+README_OUTPUT = "order 42: 9.90 billed\n"
 NO_COMPILER = "/no/compiler"
 ARM_COMPILER = "aarch64-linux-gnu-gcc"
 ARM_EMULATOR = "qemu-aarch64-static"
@@ -118,7 +119,7 @@ class Builder:
             finally:
                 server.terminate()
         logged = (directory / "log").read_text()
-        if "stored at" not in printed or "billing" not in printed or ("modules are missing" in logged) == compiled:
+        if printed != README_OUTPUT or ("modules are missing" in logged) == compiled:
             sys.exit(f"README's example printed {printed!r}, and trimq standalone {logged!r}")
         return f"standalone ready in {ready - started:.1f} s, README's example {ended - ready:.1f} s"
 
