@@ -60,6 +60,10 @@ class Outcome(IntEnum):
 Checker: TypeAlias = Callable[[Received], Awaitable[Outcome] | Outcome]
 
 
+class _RolledBack(NotStored, SendUnknown):
+    """A commit that came after the rollback. It is also a `SendUnknown`, which programs for 0.3 catch there."""
+
+
 class Transaction:
     """A transactional message. Create one with `Producer.transaction`, and use it as a context manager.
 
@@ -147,8 +151,9 @@ class Transaction:
         except TrimqError as error:
             has_ended = error.reason == Reason.ALREADY_ENDED
             if has_ended and outcome is Outcome.COMMIT:
-                raise NotStored(
+                raise _RolledBack(
                     f"message {self.id} will not be delivered: {error.message}",
+                    id=self.id,
                     advice="send it again; a `check` must return Outcome.UNKNOWN while the work may still be running",
                     reason=error.reason,
                 ) from error

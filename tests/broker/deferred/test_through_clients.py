@@ -13,7 +13,7 @@ from trimq import Message, Outcome
 from trimq.admin.accounts import rights_of
 from trimq.admin.placement import Placement
 from trimq.client.model import from_ms
-from trimq.errors import Denied, NoRoute, NotStored, TrimqError
+from trimq.errors import Denied, NoRoute, NotStored, SendUnknown, TrimqError
 from trimq.message.names import TRANSIT_TOPIC
 from trimq.sim.cluster import CLIENT_IP, SimClock
 
@@ -116,8 +116,10 @@ def test_a_commit_after_a_check_has_rolled_back_says_that_nothing_is_stored():
         async with mq.producer("g", check=answering(Outcome.ROLLBACK)) as producer:
             await (late := producer.transaction(message("x"))).begin()
             await trio.sleep(10)
-            with pytest.raises(NotStored, match="will not be delivered"):
+            with pytest.raises(NotStored, match="will not be delivered") as raised:
                 await late.commit()
+            assert isinstance(raised.value, SendUnknown)  # as programs for 0.3 expect
+            assert raised.value.id == late.id
         assert await texts(mq) == []
 
     scenario()
