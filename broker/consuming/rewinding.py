@@ -17,8 +17,8 @@ from broker.log.admission import Admission
 from broker.metadata.groups import GroupInfo
 from broker.metadata.holds import HOLDS
 from broker.metadata.lite import bound_topic
-from broker.metadata.ops import Reset, key_of
-from broker.metadata.row_kinds import DOUBTED_FOR, REWOUND_AT, REWOUND_FOR
+from broker.metadata.ops import Op, Reset, key_of
+from broker.metadata.row_kinds import DOUBTED_FOR, REWOUND, REWOUND_FOR
 from broker.metadata.topics import Topic
 from broker.replication.replicator import RaftReplicator
 from broker.slices import Sliced
@@ -27,7 +27,11 @@ from broker.topics.resolver import Queues
 
 __all__ = ["RecoveryRewind"]
 
-ROWS_MAX: Final = 1_000
+ROWS_MAX: Final = 250
+
+
+def _rewind_ops(gid: int, rows: list[tuple[int, int, int]]) -> list[Op]:
+    return [Reset(gid, rows, "recovered"), *(REWOUND.put((gid, key_of(tid, queue)), True) for tid, queue, _ in rows)]
 
 
 class RecoveryRewind(Component):
@@ -60,14 +64,14 @@ class RecoveryRewind(Component):
                     queues = range(topic.queue_count)
                     await self._reset(group, self._positions(group, topic, queues, offsets.get(group.gid, {})))
         await self._admission.settle()
-        await self._admission.apply([REWOUND_FOR.put(recovered), REWOUND_AT.put(self._admission.log_time())])
+        await self._admission.apply([REWOUND_FOR.put(recovered)])
 
     async def rewind_queues(self, topic: Topic, queues: Sequence[int]) -> None:
         """Do the same for logical queues in doubt, before they resume."""
         self.ends.restart_wait()
         async for group in Sliced(self._state.groups.all(), 64):
             await self._reset(group, self._positions(group, topic, queues, self._state.offsets.of_group(group.gid)))
-        await self._admission.apply([REWOUND_AT.put(self._admission.log_time())])
+        await self._admission.settle()
 
     def rewind_unknown(
         self, place: tuple[str, str, int], offset: int, *, pulled_from: int | None = None, is_commit: bool = True
@@ -92,7 +96,7 @@ class RecoveryRewind(Component):
         if not is_commit:
             offset = self._start_of(group, queue, default=end)  # it may have finished none of what it has pulled
         target = max(queue.bounds()[0], min(offset, end))
-        self._admission.put_ops([Reset(gid, [(info.tid, number, target)], "recovered")])
+        self._admission.put_ops(_rewind_ops(gid, [(info.tid, number, target)]))
 
     def _start_of(self, group: str, queue: Queue, default: int) -> int:
         if queue.young():
@@ -104,7 +108,7 @@ class RecoveryRewind(Component):
         for at in range(0, len(rows), ROWS_MAX):
             await self._replicator.capacity()
             if group.gid in self._admission.view.tables.groups.by_id:
-                self._admission.put_ops([Reset(group.gid, rows[at : at + ROWS_MAX], "recovered")])
+                self._admission.put_ops(_rewind_ops(group.gid, rows[at : at + ROWS_MAX]))
 
     def _positions(
         self, group: GroupInfo, topic: Topic, queues: Iterable[int], offsets: Mapping[int, int]

@@ -23,10 +23,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from broker.log.requests import Refused, Response, failure_frame, plain_ok
-from broker.metadata.holds import HOLDS
 from broker.metadata.offsets import FENCE_MS
 from broker.metadata.ops import GroupDel, OffsetsPut, Op, Reset, TopicDel, encode_op, key_of, queue_of, tid_of
-from broker.metadata.row_kinds import REWOUND_AT
 from broker.replication.base import OK, Settled, WriteOutcome
 from broker.replication.base import EntryFate as Fate
 from trimq.remoting.server import Replies
@@ -174,17 +172,10 @@ class CommitBuffer:
         return None if fence is None or now_ms - fence[1] >= FENCE_MS else fence[0]
 
     def _fence(self, gid: int, key: int) -> tuple[int, int] | None:
-        fence = self._view.tables.offsets.fence(gid, key)
+        fence = self._view.tables.pending_fence(gid, key)
         if fence is None or (gid, key) in self._lifted:
             return None
-        hold = self._view.tables.rows.get(HOLDS, (gid, key))
-        if hold is not None and not hold.reset_pending:
-            return None
-        # No commit passes a fence, so a different stored offset means that an earlier leader lifted it.
-        if self._view.offset(gid, key) not in (None, fence[0]):
-            return None
-        is_lasting = fence[1] <= (self._view.tables.rows.single(REWOUND_AT) or -1)
-        return (fence[0], sys.maxsize) if is_lasting else fence
+        return (fence[0], sys.maxsize) if self._view.tables.is_rewound(gid, key) else fence
 
     # --- writing to entries
 

@@ -52,7 +52,7 @@ from broker.metadata.queue_mapping import (
     read_chain,
     with_uid,
 )
-from broker.metadata.row_kinds import DOUBTED_FOR, EXPIRING_RETRIES, EXPIRING_TOPICS, RESOLVED_FOR
+from broker.metadata.row_kinds import DOUBTED_FOR, EXPIRING_RETRIES, EXPIRING_TOPICS, RESOLVED_FOR, REWOUND
 from broker.metadata.state import GroupState
 from broker.metadata.topic_rules import Use, change_conflict, conflict
 from broker.metadata.topics import LogicalTopic, topic_of
@@ -106,6 +106,8 @@ class _Reader(Body, frozen=True, kw_only=True):
     owner: str
     inFlight: MovedInFlight | None = None
     hold: Hold | None = None
+    rewound: bool = False
+    """Whether that reset follows a loss, and so does not expire."""
 
 
 class HandOver(Body, frozen=True, kw_only=True):
@@ -447,7 +449,12 @@ class Moves(Component):
                         in_flight = None
                     capacity -= in_flight.op_bytes if in_flight is not None else 0
                     body.readers.setdefault(queue, {})[consumers.name] = _Reader(
-                        offset=offset, reset=reset, owner=owner, inFlight=in_flight, hold=hold
+                        offset=offset,
+                        reset=reset,
+                        owner=owner,
+                        inFlight=in_flight,
+                        hold=hold,
+                        rewound=reset and tables.is_rewound(consumers.gid, key),
                     )
                     body.settings[consumers.name] = {
                         name: value for name, value in consumers.settings.items() if not isinstance(value, bytes)
@@ -537,6 +544,7 @@ class Moves(Component):
             gid = self._admission.ensure_group(name).gid
             if reader.offset is not None and reader.reset:
                 ops.append(Reset(gid, [(info.tid, queue, reader.offset)]))
+                ops += [REWOUND.put((gid, key_of(info.tid, queue)), True)] if reader.rewound else []
             elif reader.offset is not None:
                 ops.append(OffsetsPut([(gid, info.tid, queue, reader.offset)]))
             if reader.inFlight is not None and self._admission.view.tables.settings.feature_level >= LEVEL_5:

@@ -6,7 +6,7 @@ applied unchecked. Offsets are stored per consumer group, so that listing one gr
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from broker.index import Index
@@ -27,7 +27,7 @@ class OffsetsView(Protocol):
     def reset(self, gid: int, key: int, offset: int, log_time: int) -> None: ...
     def fence(self, gid: int, key: int) -> tuple[int, int] | None: ...
     def readers(self, tid: int) -> set[int]: ...
-    def expire(self, log_time: int, keep_through: int = -1) -> None: ...
+    def expire(self, log_time: int, is_lasting: Callable[[int, int], bool]) -> None: ...
     def drop_topic(self, tid: int) -> None: ...
     def drop_group(self, gid: int) -> None: ...
 
@@ -79,10 +79,11 @@ class Offsets:
         self.put(gid, key, offset)
         self._fences[gid, key] = (offset, log_time)
 
-    def expire(self, log_time: int, keep_through: int = -1) -> None:
-        """Drop the fences that have expired, except those up to the time `keep_through`."""
-        for old in [each for each, (_, since) in self._fences.items() if keep_through < since <= log_time - FENCE_MS]:
-            del self._fences[old]
+    def expire(self, log_time: int, is_lasting: Callable[[int, int], bool]) -> None:
+        """Drop the fences that have expired, unless `is_lasting(gid, key)`."""
+        for old in [each for each, (_, since) in self._fences.items() if since <= log_time - FENCE_MS]:
+            if not is_lasting(*old):
+                del self._fences[old]
 
     def fence(self, gid: int, key: int) -> tuple[int, int] | None:
         """Return the last reset of this queue as (offset, log time), or None if its fence was dropped."""
@@ -167,7 +168,7 @@ class OffsetsOverlay:
         """Whether any reset may still be in effect."""
         return self._fences.own_count > 0 or self._base.any_fence
 
-    def expire(self, log_time: int, keep_through: int = -1) -> None:
+    def expire(self, log_time: int, is_lasting: Callable[[int, int], bool]) -> None:
         """Do nothing: old fences are already applied, and expire in the base."""
 
     def drop_topic(self, tid: int) -> None:

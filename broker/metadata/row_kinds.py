@@ -45,7 +45,7 @@ __all__ = [
     "RECOVERED_TO",
     "REDRIVEN",
     "RESOLVED_FOR",
-    "REWOUND_AT",
+    "REWOUND",
     "REWOUND_FOR",
     "SAVEPOINTS",
     "SAVEPOINT_ENDS",
@@ -184,8 +184,9 @@ KINDS_ELSEWHERE: Final = RowKind[str, dict[str, str]]("topic kind", (Part.TEXT,)
 
 REWOUND_FOR: Final = SingleRow("recovery", "rewound", NUMBER)
 """The term of the last accepted loss after which the consumers were sent back to their committed offsets."""
-REWOUND_AT: Final = SingleRow("recovery", "rewound at", NUMBER)
-"""The log time by which that was done. Fences up to then do not expire, because an old position would skip messages."""
+REWOUND: Final = RowKind[tuple[int, int], bool]("rewound", (Part.GROUP_OFFSETS, Part.QUEUE), FLAG)
+"""The consumer groups and queues for which that was done. Their fences do not expire, because an old position would
+skip messages. The row outlasts further resets until the group has followed one."""
 DOUBTED_FOR: Final = SingleRow("recovery", "doubted", NUMBER)
 """The term of the last accepted loss. Its leader writes this first, after it has put the logical queues in doubt."""
 RECOVERED_TO: Final = SingleRow("recovery", "recovered to", NUMBER)
@@ -223,6 +224,7 @@ KINDS: Final[Sequence[RowKind[Any, Any]]] = (  # Any: the key and value types di
     MEMBER_SILENCE,
     PLACEMENTS,
     REDRIVEN,
+    REWOUND,
     SAVEPOINTS,
     SAVEPOINT_ENDS,
     SCHEDULES,
@@ -243,7 +245,6 @@ SINGLE_ROWS: Final = (
     KEY_TIME,
     RECOVERED_TO,
     RESOLVED_FOR,
-    REWOUND_AT,
     REWOUND_FOR,
 )
 

@@ -47,7 +47,7 @@ from broker.metadata.ops import (
 from broker.metadata.overlay import OverlayDict, Stamp
 from broker.metadata.pop import PopOverlay, PopTable, PopView
 from broker.metadata.progress import Progress, ProgressOverlay, ProgressTable
-from broker.metadata.row_kinds import LITE_DELETED, LITE_FAILURES, REWOUND_AT, owners_of
+from broker.metadata.row_kinds import LITE_DELETED, LITE_FAILURES, REWOUND, owners_of
 from broker.metadata.rows import Rows
 from broker.metadata.settings import SettingsTable
 from broker.metadata.subscriptions import SubscriptionTable
@@ -121,12 +121,9 @@ class Tables:
                 if drop:
                     self.offsets.drop_group(gid)
             case Reset(gid=gid, offsets=resets):
-                self.offsets.expire(log_time, self.rows.single(REWOUND_AT) or -1)
+                self.offsets.expire(log_time, self.is_rewound)
                 for tid, queue, offset in resets:
-                    self.offsets.reset(gid, key_of(tid, queue), offset, log_time)
-                    self.pop.drop(gid, key_of(tid, queue))
-                    if (hold := self.rows.get(HOLDS, (gid, key_of(tid, queue)))) is not None:
-                        self.apply(HOLDS.put((gid, key_of(tid, queue)), hold.after_reset()), log_time)
+                    self._reset(gid, key_of(tid, queue), offset, log_time)
             case MembersPut(gid=gid, clients=clients):
                 self.members.put(gid, clients)
             case LocksPut(gid=gid, client=client, queues=queues):
@@ -157,6 +154,27 @@ class Tables:
                 pass  # applied with the entry's records
             case Trim() | Compacted():
                 pass  # the queue index holds the bounds (`GroupState.on_trimmed`)
+
+    def _reset(self, gid: int, key: int, offset: int, log_time: int) -> None:
+        if self.is_rewound(gid, key) and self.pending_fence(gid, key) is None:
+            self.apply(REWOUND.delete((gid, key)), log_time)
+        self.offsets.reset(gid, key, offset, log_time)
+        self.pop.drop(gid, key)
+        if (hold := self.rows.get(HOLDS, (gid, key))) is not None:
+            self.apply(HOLDS.put((gid, key), hold.after_reset()), log_time)
+
+    def is_rewound(self, gid: int, key: int) -> bool:
+        """Return whether this queue's fence, if it is pending, protects against a position from before a loss."""
+        return self.rows.get(REWOUND, (gid, key)) is not None
+
+    def pending_fence(self, gid: int, key: int) -> tuple[int, int] | None:
+        """Return the last reset as (offset, log time), unless the log shows that the group has followed it."""
+        fence = self.offsets.fence(gid, key)
+        # No commit passes a fence, so a different stored offset means that a leader has lifted it.
+        if fence is None or self.offsets.get(gid, key) not in (None, fence[0]):
+            return None
+        hold = self.rows.get(HOLDS, (gid, key))
+        return fence if hold is None or hold.reset_pending else None
 
     def _convert_to_level_7(self, log_time: int) -> None:
         self.rows.drop_orphans(self.topics, self.groups)

@@ -215,9 +215,11 @@ def test_a_deleted_groups_id_is_reserved_only_when_offsets_are_kept() -> None:
 def test_old_resets_are_forgotten() -> None:
     offsets = Offsets()
     offsets.reset(1, 5, 3, 1000)
-    offsets.expire(60_999)
+    offsets.expire(60_999, lambda *_: False)
     assert offsets.fence(1, 5) == (3, 1000)
-    offsets.expire(61_000)
+    offsets.expire(61_000, lambda *_: True)
+    assert offsets.fence(1, 5) == (3, 1000)
+    offsets.expire(61_000, lambda *_: False)
     assert offsets.fence(1, 5) is None
     assert not offsets.any_fence
 

@@ -381,10 +381,13 @@ async def test_a_consumer_that_is_ahead_is_sent_back_however_late_it_returns(sim
         assert response.ext["nextBeginOffset"] == "1"
 
 
-async def outdated_store(sim, mq):
-    """Stop a follower that has one message, and return it."""
+async def outdated_store(sim, mq, committed=None):
+    """Stop a follower that has one message, and perhaps an offset of group g, and return it."""
     await mq.admin.create_topic("jobs", queues=1)
-    await mq.send("jobs", "before")
+    sent = await mq.send("jobs", "before")
+    if committed is not None:
+        async with mq.pull(group="g") as reader:
+            await reader.commit({sent.queue: committed})
     await trio.sleep(1)
     survivor = next(node for node in sim.nodes if node is not sim.leader(GROUP))
     await survivor.kill()
@@ -544,6 +547,38 @@ async def test_a_restore_moves_a_group_that_has_not_pulled_since(sim, after, off
         assert await reader.committed(queue) == offset, "a consumer must still follow first"
 
 
+async def read_on(reader, queue, offset):
+    texts = []
+    for _ in range(3):
+        batch = await reader.read(queue, offset)
+        offset = batch.next_offset
+        texts += [message.text for message in batch.messages]
+    return texts
+
+
+@pytest.mark.parametrize("then", ["restore", "reset", "reset of another group"])
+@in_cluster
+async def test_a_consumer_that_returns_long_after_a_recovery_and_a_reset_misses_nothing(sim, then):
+    async with sim.client() as mq, mq.pull(group="g") as reader:
+        survivor = await outdated_store(sim, mq, committed=0)
+        await lose_three_messages(sim, mq, survivor)
+        await survivor.start()
+        await trio.sleep(100)
+        queue, *_ = [(await mq.send("jobs", "new")).queue for _ in range(4)]
+        if then == "restore":
+            await set_offsets(mq, {("g", queue): 1}, lambda *_: False)
+        else:
+            await mq.admin.update_group("other")
+            await mq.admin.reset("g" if then == "reset" else "other", "jobs", queue=queue, to=1)
+        await trio.sleep(70)
+        assert (await read_on(reader, queue, 4)).count("new") == 4
+
+        await reader.commit({queue: 5})
+        await mq.admin.reset("g", "jobs", queue=queue, to=1)
+        await trio.sleep(70)
+        assert await read_on(reader, queue, 4) == ["new"], "once the group has followed, resets expire as usual"
+
+
 @in_cluster
 async def test_a_restore_reports_a_commit_that_an_older_broker_ignores(sim, caplog):
     async with sim.client() as mq, mq.pull(group="g") as reader:
@@ -701,6 +736,21 @@ async def test_consumers_of_logical_queues_whose_subscriptions_are_lost_twice_mi
             await trio.sleep(70)
             nursery.cancel_scope.cancel()
     assert received == {mode: ["lost", "new", "new", "new"] for mode in received}
+
+
+@with_logical_queues
+async def test_a_consumer_that_returns_long_after_a_recovery_and_a_move_misses_nothing(cluster, mq, place):
+    async with mq.pull(group="g") as reader:
+        await reader.commit({(await mq.send("t", "kept")).queue: 1})
+        await trio.sleep(1)
+        copy = lost_moves.copy_of(cluster.sim, "broker-a")
+        await mq.send("t", "lost")
+        await lost_moves.recover_from(cluster.sim, {"broker-a": copy})
+        await trio.sleep(30)
+        await mq.send("t", "new")
+        await place("broker-b")
+        await trio.sleep(70)
+        assert await read_on(reader, (await mq.send("t", "moved")).queue, 2) == ["new", "moved"]
 
 
 @with_logical_queues
