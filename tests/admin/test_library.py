@@ -14,10 +14,12 @@ import trio
 import trimq
 from tests.cli.site import open_site
 from tests.client.conftest import broker
+from tests.client.helpers.clusters import in_cluster
+from tests.spec.deployment import Setup
 from trimq.admin.accounts import rights_of
 from trimq.admin.session import ChangeFailed
 from trimq.admin.topics import Retention
-from trimq.errors import BadRequest, Denied, NoRoute
+from trimq.errors import BadRequest, Denied, Disconnected, NoRoute
 
 __all__ = ["broker"]
 
@@ -149,6 +151,24 @@ async def test_partial_results_name_the_gap_and_changes_still_fail(monkeypatch, 
             with pytest.raises(ChangeFailed, match="applied in broker-b, but not in broker-a"):
                 await mq.admin.update_group("g", enabled=False)
         assert "broker-a" in gaps
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_lists_come_from_the_leader_and_not_from_a_follower_that_lags(cluster, mq):
+    await mq.admin.create_topic("old")
+    follower = next(node for node in cluster.sim.nodes if node is not cluster.sim.leader("broker-a"))
+    await follower.kill()
+    await mq.admin.create_topic("new")
+    for node in cluster.sim.nodes:
+        if node.up:
+            await node.kill()
+    await follower.start()
+    await trio.sleep(15)
+    async with cluster.connect(timeout=5) as fresh:
+        for read in mq.admin.list_topics, mq.admin.list_groups, fresh.admin.list_topics:
+            with pytest.raises(NoRoute, match="broker-a has no leader") as raised:
+                await read()
+            assert isinstance(raised.value, Disconnected)
 
 
 def test_a_send_does_not_load_the_library_and_asyncio_can_use_it(broker):

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 from trimq.admin.session import Session, leaders, optional
 from trimq.client.connection import Instance, refusal
-from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, group_is_down
+from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, group_is_down
 from trimq.wire.body.route import ClusterInfo
-from trimq.wire.codes import ResponseCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.paging import all_pages, starts_paging
 from trimq.wire.reasons import reason_of
@@ -25,6 +25,24 @@ class InvalidParameter(BrokerError, BadRequest):
     def __init__(self, code: int, remark: str, *, address: str, reason: str = "") -> None:
         super().__init__(code, remark, address=address, reason=reason)
         self.message = remark
+
+
+class _NoLeader(NoRoute, Disconnected):
+    """Also a `Disconnected`, because programs written for 0.3 catch that."""
+
+
+_LISTS = frozenset(
+    {
+        RequestCode.GET_ALL_TOPIC_CONFIG,
+        RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER,
+        RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
+        RequestCode.GET_ALL_MESSAGE_REQUEST_MODE,
+        RequestCode.QUERY_TOPICS_BY_CONSUMER,
+        RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER,
+        RequestCode.QUERY_MESSAGE,
+    }
+)
+"""The reads that every replica answers itself. A follower's answer may lack what the group has acknowledged."""
 
 
 class ClientSession(Session):
@@ -51,7 +69,12 @@ class ClientSession(Session):
             unknown = group in self._down or not self._instance.targets(group)
             if unknown and group in (await self.cluster()).missing:
                 raise group_is_down(group)
-            response = await self._instance.call(group, command)
+            try:
+                response = await self._instance.call(group, command, leader_only=command.code in _LISTS)
+            except Disconnected as error:
+                if error._is_unconfirmed or self._instance.routes.group(group).leader:
+                    raise
+                raise _NoLeader(f"replica group {group} has no leader") from error
         if response.code in ok:
             return response
         if response.code == ResponseCode.INVALID_PARAMETER:
