@@ -544,9 +544,10 @@ class Moves(Component):
             gid = self._admission.ensure_group(name).gid
             if reader.offset is not None and reader.reset:
                 ops.append(Reset(gid, [(info.tid, queue, reader.offset)]))
-                ops += [REWOUND.put((gid, key_of(info.tid, queue)), True)] if reader.rewound else []
             elif reader.offset is not None:
                 ops.append(OffsetsPut([(gid, info.tid, queue, reader.offset)]))
+            if reader.rewound or self._admission.view.tables.is_rewound(gid, key_of(info.tid, queue)):
+                ops.append(REWOUND.put((gid, key_of(info.tid, queue)), reader.rewound))
             if reader.inFlight is not None and self._admission.view.tables.settings.feature_level >= LEVEL_5:
                 leases = reader.inFlight.table(self._admission.steady_time())
                 ops += self._cursors.at(gid, key_of(info.tid, queue)).restore_ops(leases)

@@ -6,6 +6,7 @@ applied unchecked. Offsets are stored per consumer group, so that listing one gr
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
@@ -35,7 +36,7 @@ class OffsetsView(Protocol):
 class Offsets:
     """The applied offsets: consumer group id → queue key → next offset to consume."""
 
-    __slots__ = ("_fences", "_groups", "_readers", "_shared")
+    __slots__ = ("_expiring", "_fences", "_groups", "_readers", "_shared")
 
     def __init__(self) -> None:
         self._groups: dict[int, dict[int, int]] = {}
@@ -44,6 +45,8 @@ class Offsets:
         self._shared: set[int] = set()
         """Groups whose dict a snapshot may be reading. It is copied before the next change."""
         self._fences: dict[tuple[int, int], tuple[int, int]] = {}
+        self._expiring: deque[tuple[int, int, int]] = deque()
+        """(log time, gid, key) of the resets that `expire` has yet to look at, oldest first."""
 
     def get(self, gid: int, key: int) -> int | None:
         queues = self._groups.get(gid)
@@ -78,12 +81,15 @@ class Offsets:
         """Set an offset and record the log time, so that late commits of the old offset can be fenced."""
         self.put(gid, key, offset)
         self._fences[gid, key] = (offset, log_time)
+        self._expiring.append((log_time, gid, key))
 
     def expire(self, log_time: int, is_lasting: Callable[[int, int], bool]) -> None:
         """Drop the fences that have expired, unless `is_lasting(gid, key)`."""
-        for old in [each for each, (_, since) in self._fences.items() if since <= log_time - FENCE_MS]:
-            if not is_lasting(*old):
-                del self._fences[old]
+        while self._expiring and self._expiring[0][0] <= log_time - FENCE_MS:
+            since, gid, key = self._expiring.popleft()
+            fence = self._fences.get((gid, key))
+            if fence is not None and fence[1] == since and not is_lasting(gid, key):
+                del self._fences[gid, key]
 
     def fence(self, gid: int, key: int) -> tuple[int, int] | None:
         """Return the last reset of this queue as (offset, log time), or None if its fence was dropped."""
@@ -129,6 +135,7 @@ class Offsets:
             for key in queues:
                 self._readers.add(tid_of(key), gid)
         self._fences = {(gid, key): (offset, since) for gid, key, offset, since in data["fences"]}
+        self._expiring = deque(sorted((since, gid, key) for gid, key, _, since in data["fences"]))
 
 
 class OffsetsOverlay:

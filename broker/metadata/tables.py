@@ -165,7 +165,7 @@ class Tables:
 
     def is_rewound(self, gid: int, key: int) -> bool:
         """Return whether this queue's fence, if it is pending, protects against a position from before a loss."""
-        return self.rows.get(REWOUND, (gid, key)) is not None
+        return bool(self.rows.get(REWOUND, (gid, key)))
 
     def pending_fence(self, gid: int, key: int) -> tuple[int, int] | None:
         """Return the last reset as (offset, log time), unless the log shows that the group has followed it."""

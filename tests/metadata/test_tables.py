@@ -217,11 +217,18 @@ def test_old_resets_are_forgotten() -> None:
     offsets.reset(1, 5, 3, 1000)
     offsets.expire(60_999, lambda *_: False)
     assert offsets.fence(1, 5) == (3, 1000)
-    offsets.expire(61_000, lambda *_: True)
-    assert offsets.fence(1, 5) == (3, 1000)
     offsets.expire(61_000, lambda *_: False)
     assert offsets.fence(1, 5) is None
     assert not offsets.any_fence
+
+
+def test_a_lasting_fence_is_looked_at_once():
+    offsets, asked = Offsets(), []
+    offsets.reset(1, 5, 3, 1000)
+    offsets.reset(1, 5, 2, 2000)
+    for now in 61_000, 62_000, 200_000:
+        offsets.expire(now, lambda *place: asked.append(place) or True)
+    assert (offsets.fence(1, 5), asked) == ((2, 2000), [(1, 5)])
 
 
 def test_offsets_are_listed_by_group_and_by_topic() -> None:

@@ -752,6 +752,12 @@ async def test_a_consumer_that_returns_long_after_a_recovery_and_a_move_misses_n
         await trio.sleep(70)
         assert await read_on(reader, (await mq.send("t", "moved")).queue, 2) == ["new", "moved"]
 
+        await reader.commit({(await mq.send("t", "last")).queue: 3})
+        await mq.admin.reset("g", "t", to=Start.FIRST)
+        await place("broker-a")
+        await trio.sleep(70)
+        assert await read_on(reader, (await mq.send("t", "back")).queue, 4) == ["back"], "an ordinary reset expires"
+
 
 @with_logical_queues
 async def test_doctor_names_the_queues_that_wait_after_a_recovery(cluster, mq, place):
