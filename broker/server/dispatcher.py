@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 from typing import Protocol
@@ -52,6 +53,7 @@ from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command, decode, encode, encode_response, response_to
+from trimq.wire.leader_reads import AT_LEADER, LEADER_READS
 from trimq.wire.requests import peek_code
 from trimq.wire.signature import SIGNATURE
 
@@ -241,6 +243,8 @@ class Dispatcher(Component):
             if number < served:
                 continue
             route = routes.get(code := peek_code(frame))
+            if code in LEADER_READS and route is not None and AT_LEADER in decode(frame).ext:
+                route = replace(route, needs=Needs.READY_OR_SLAVE)
             if route is None:
                 self._unknown(frame, reply)
             elif route.at_once is not None and self._replicator.is_ready and self._may_serve(route):

@@ -165,10 +165,30 @@ async def test_lists_come_from_the_leader_and_not_from_a_follower_that_lags(clus
     await follower.start()
     await trio.sleep(15)
     async with cluster.connect(timeout=5) as fresh:
-        for read in mq.admin.list_topics, mq.admin.list_groups, fresh.admin.list_topics:
-            with pytest.raises(NoRoute, match="broker-a has no leader") as raised:
+        for read in mq.admin.list_topics, mq.admin.list_groups:
+            with pytest.raises(NoRoute, match="no leader"):
                 await read()
-            assert isinstance(raised.value, Disconnected)
+        with pytest.raises(NoRoute, match="broker-a has no leader") as raised:
+            await fresh.admin.list_topics()
+        assert isinstance(raised.value, Disconnected)
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_lists_do_not_come_from_a_deposed_leader(cluster, mq):
+    await mq.admin.create_topic("old")
+    deposed = cluster.sim.leader("broker-a")
+    others = [node for node in cluster.sim.nodes if node is not deposed]
+    for node in others:
+        cluster.sim.net.partition(node.ip, deposed.ip)
+    await trio.sleep(5)
+    async with cluster.connect() as other:
+        await other.admin.create_topic("new")
+    for node in others:
+        await node.kill()
+    await trio.sleep(15)
+    for read in mq.admin.list_topics, lambda: mq.admin.find("old", "key"):
+        with pytest.raises(NoRoute, match="no leader"):
+            await read()
 
 
 def test_a_send_does_not_load_the_library_and_asyncio_can_use_it(broker):

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from trimq.admin.session import Session, leaders, optional
 from trimq.client.connection import Instance, refusal
 from trimq.errors import BadRequest, BrokerError, Denied, Disconnected, NoRoute, group_is_down
 from trimq.wire.body.route import ClusterInfo
-from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.leader_reads import AT_LEADER, LISTS
 from trimq.wire.paging import all_pages, starts_paging
 from trimq.wire.reasons import reason_of
 
@@ -29,20 +32,6 @@ class InvalidParameter(BrokerError, BadRequest):
 
 class _NoLeader(NoRoute, Disconnected):
     """Also a `Disconnected`, because programs written for 0.3 catch that."""
-
-
-_LISTS = frozenset(
-    {
-        RequestCode.GET_ALL_TOPIC_CONFIG,
-        RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER,
-        RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
-        RequestCode.GET_ALL_MESSAGE_REQUEST_MODE,
-        RequestCode.QUERY_TOPICS_BY_CONSUMER,
-        RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER,
-        RequestCode.QUERY_MESSAGE,
-    }
-)
-"""The reads that every replica answers itself. A follower's answer may lack what the group has acknowledged."""
 
 
 class ClientSession(Session):
@@ -65,12 +54,14 @@ class ClientSession(Session):
         return list(self._instance.namesrv.addresses)
 
     async def _at_leader(self, group: str, command: Command, ok: Iterable[int]) -> Command:
+        if command.code in LISTS:
+            command = replace(command, ext={**command.ext, AT_LEADER: "true"})
         with self._noting_outage(group):
             unknown = group in self._down or not self._instance.targets(group)
             if unknown and group in (await self.cluster()).missing:
                 raise group_is_down(group)
             try:
-                response = await self._instance.call(group, command, leader_only=command.code in _LISTS)
+                response = await self._instance.call(group, command)
             except Disconnected as error:
                 if error._is_unconfirmed or self._instance.routes.group(group).leader:
                     raise

@@ -40,6 +40,7 @@ from trimq.wire.body.transactions import TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pull import QueryMessageHeader, ViewMessageHeader, ViewMessageResponse
+from trimq.wire.leader_reads import AT_LEADER
 
 __all__ = [
     "UNTRACKABLE",
@@ -277,11 +278,13 @@ class MessageAdmin(AdminBase):
             unique_key=unique,
         )
         found: list[Received] = []
+        ext = header.to_ext()
         if not unique:  # for a unique id, one match is a complete result
             await self._instance.namesrv.require_all(topic)
+            ext[AT_LEADER] = "true"
         for group in (await self._instance.routes.whole(topic)).groups:
             ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)
-            response = await self._routed.request(group.name, RequestCode.QUERY_MESSAGE, header.to_ext(), ok=ok)
+            response = await self._routed.request(group.name, RequestCode.QUERY_MESSAGE, ext, ok=ok)
             if response.code == ResponseCode.SUCCESS:
                 found += _messages(response.body, group.name)
         exact = [message for message in found if key == message.id or (not unique and key in message.keys)]
@@ -297,10 +300,10 @@ class MessageAdmin(AdminBase):
     async def _track_of(self, group: str, message: Received) -> Track:
         try:
             found = await self._by_key(dlq_topic(group), message.id, unique=True)
-        except NoRoute:
-            found = ()
         except TrimqError as error:
             track = await self._progress_of(group, message)
+            if isinstance(error, NoRoute) and await self._routed.route(dlq_topic(group)) is None:
+                return track  # the group has never had a dead letter
             unchecked = f"may be a dead letter instead: {error.message}"
             return Track(group, track.kind, unchecked) if track.kind is TrackKind.CONSUMED else track
         for letter in found:

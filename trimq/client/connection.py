@@ -257,23 +257,16 @@ class Instance:
     # Calls
 
     async def call(
-        self,
-        group: str,
-        command: Command,
-        *,
-        deadline: float | None = None,
-        repeated: Callable[[], None] | None = None,
-        leader_only: bool = False,
+        self, group: str, command: Command, *, deadline: float | None = None, repeated: Callable[[], None] | None = None
     ) -> Command:
         """Send an idempotent request to a replica group's current leader, and return the response.
 
         Transient errors and unknown outcomes are retried. At the deadline, the last error is raised, usually
         `Disconnected`, `NoRoute` or `Busy`. The pages of a long list are returned as one response, and the default
         timeout applies to each page. `repeated` is called if an earlier attempt may have taken effect too.
-        `leader_only` is for a request that a follower would answer from its own state instead of forwarding it.
         """
         if starts_paging(command):
-            return await all_pages(partial(self.call, group, deadline=deadline, leader_only=leader_only), command)
+            return await all_pages(partial(self.call, group, deadline=deadline), command)
         if deadline is None:
             deadline = deadline_for(self.default_timeout)
         view = self.routes.group(group)
@@ -284,8 +277,7 @@ class Instance:
             while True:
                 tried: set[str] = set()
                 while len(tried) < HOPS_MAX:
-                    targets = view.targets(replicas=False) if leader_only else self._targets(view)
-                    addr = next((addr for addr in targets if addr not in tried), None)
+                    addr = next((addr for addr in self._targets(view) if addr not in tried), None)
                     if addr is None:
                         break
                     tried.add(addr)
