@@ -157,9 +157,7 @@ async def test_a_partial_result_is_marked(
         await site.add_accounts()
         await outage(site)
         async with open_console(site, login("root")) as console:
-            served_by_followers = [page for page in PAGES if page[0] in ("settings", "search") or "key" in page[1]] * (
-                outage is Site.lose_majority
-            )
+            served_by_followers = [page for page in PAGES if page[0] == "settings"] * (outage is Site.lose_majority)
             assert await console.complete_pages() == served_by_followers
             groups = (await console.read("groups", {}))["data"]
             assert ([row["lag"] for row in groups["rows"]], list(groups["silent"])) == ([1], ["broker-a"])
@@ -169,4 +167,4 @@ async def test_a_partial_result_is_marked(
             }
             assert leaders.keys() == {"broker-a", "broker-b"}
             assert leaders["broker-a"] is None
-            assert await console.successes(ACTIONS) == ["definitions"] * (outage is Site.lose_majority)
+            assert await console.successes(ACTIONS) == []
