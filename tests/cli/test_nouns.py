@@ -11,7 +11,7 @@ import trio
 import trimq
 from tests.broker.support import LoopClock
 from tests.cli.helpers.output_values import says
-from tests.cli.site import open_site
+from tests.cli.site import login, open_site
 from trimq import bench
 from trimq.cli import output
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
@@ -276,6 +276,16 @@ async def test_a_mistyped_name_is_an_error(monkeypatch, autojump_clock):
             result = await site.run(line)
             assert (result.exit_code, result.stdout, "X" in result.stderr) == (1, "", True), line
             assert "--yes" not in result.stderr, line
+
+
+@pytest.mark.parametrize(("group", "dead"), [("g", 2), ("healthy", 0)])
+async def test_an_ordinary_account_lists_its_groups(group, dead, monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        await site.succeed("group create healthy")
+        await site.succeed(f"account create shop --secret secret-of-shop --read T --use {group}")
+        site.environment = login("shop")
+        assert [(row["group"], row["dead_letters"]) for row in await read(site, "group list")] == [(group, dead)]
 
 
 @pytest.mark.parametrize("ending", ["normal", "error", "signal"])

@@ -61,7 +61,11 @@ def list_groups(topic: str | None, system: bool, deleted: bool, namesrv: str, as
         if topic is not None:
             await admin.topic_info(topic)  # so that a typo is not mistaken for a topic without readers
         groups = await admin.group_summaries(topic)
-        dead = {each.group: each.open for each in await admin.dead_letter_queues()}
+        try:
+            queues = await admin.dead_letter_queues()
+        except Denied:  # the account sees no dead-letter topic, but may still ask about its own groups
+            queues = [queue for each in groups for queue in await admin.dead_letter_queues(each.group)]
+        dead = {each.group: each.open for each in queues}
         rows = [
             {
                 "group": each.group,
