@@ -36,6 +36,7 @@ HEAD = """\
 A broker reads one file per replica (`trimq-broker -c FILE`), and a name server at most one (`trimq-namesrv -c FILE`). A file has
 `key=value` lines as in RocketMQ, or TOML if its name ends in `.toml`. `deploy/conf` has complete examples. Keys are
 case-insensitive, and numbers may have a unit: `48h`, `64MiB`, `75%`. A `#` after a value starts a comment, except in a password.
+After an unquoted `storePathRootDir` or `kvConfigPath` it is an error.
 
 An invalid value prevents startup, and the error lists the allowed values. An unknown key is ignored, and logged with the closest
 known key. If it asks for authentication or TLS that the server would not provide, it prevents startup.
