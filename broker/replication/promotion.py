@@ -180,6 +180,8 @@ def _missing(core: RaftCore, votes: dict[NodeId, bool]) -> str:
     granted = [node for node in membership.voter_ids if votes.get(node)]
     refused = [node for node in membership.voter_ids if votes.get(node) is False]
     silent = [node for node in membership.voter_ids if node not in votes]
+    if core.leader and not refused:  # the master's next append ended the campaign before its refusal arrived
+        return f"its master {core.leader} is running; use trimq broker transfer"
     words = [f"{len(granted)} of {needed} votes ({needed - len(granted)} missing, {detail.strategy})"]
     if refused:
         words.append(

@@ -184,6 +184,21 @@ async def test_a_promotion_is_refused_while_the_master_is_alive(autojump_clock: 
         assert c.leader("g") is master or (await full(c)).replicator.node_id == "n0"
 
 
+async def test_a_promotion_does_not_call_a_busy_master_silent(autojump_clock: MockClock) -> None:
+    async with cluster(strategy="async") as c, trio.open_nursery() as nursery:
+        master = await full(c)
+
+        async def keep_busy() -> None:
+            while True:
+                await put(master, b"load")
+                await trio.sleep(0.0002)
+
+        nursery.start_soon(keep_busy)
+        with pytest.raises(PromotionRefused, match=r"^its master n0 is running; use trimq broker transfer$"):
+            await c.machines["n1"].replicas["g"].replicator.promote()
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_living_master_hands_over_without_loss(autojump_clock: MockClock) -> None:
     async with cluster(strategy="async") as c:
         master = await full(c)
