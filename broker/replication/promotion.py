@@ -190,5 +190,6 @@ def _missing(core: RaftCore, votes: dict[NodeId, bool]) -> str:
         words.append("if the master is running, use trimq broker transfer")
     elif silent:
         words.append(f"no response from {', '.join(silent)}")
-    words.append("restore them, or pass --force and lose the messages that only they have")
+    if not refused or core.outvoted_by:
+        words.append("restore them, or pass --force and lose the messages that only they have")
     return "; ".join(words)

@@ -179,8 +179,9 @@ async def test_a_promotion_reports_what_is_missing(autojump_clock: MockClock) ->
 async def test_a_promotion_is_refused_while_the_master_is_alive(autojump_clock: MockClock) -> None:
     async with cluster(strategy="sync") as c:
         master = await full(c)
-        with pytest.raises(PromotionRefused, match="refused: it is in contact with a master"):
+        with pytest.raises(PromotionRefused, match="refused: it is in contact with a master") as refused:
             await c.machines["n1"].replicas["g"].replicator.promote()
+        assert "--force" not in str(refused.value)
         assert c.leader("g") is master or (await full(c)).replicator.node_id == "n0"
 
 
