@@ -112,7 +112,10 @@ async def last_incarnation(fs: FileSystem, boot_id: str) -> LastIncarnation:
     boot, _, rest = noted.partition("\n")
     word, _, entry = rest.partition("\n")
     belief = next((each for each in LogTrust if each.value == word), LogTrust.DOUBTED)
-    diverged_at = StoredEntryId(*map(int, entry.split())) if belief is LogTrust.DIVERGED else None
+    try:
+        diverged_at = StoredEntryId(*map(int, entry.split())) if belief is LogTrust.DIVERGED else None
+    except (TypeError, ValueError):  # the file has no checksum, and a damaged one vouches for nothing
+        belief, diverged_at = LogTrust.DOUBTED, None
     return LastIncarnation(same_boot=bool(boot_id) and boot == boot_id, belief=belief, diverged_at=diverged_at)
 
 

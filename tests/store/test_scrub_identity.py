@@ -6,8 +6,9 @@ import pytest
 import trio
 
 from broker.store.commit_log import open_commit_log
+from broker.store.entry import StoredEntryId
 from broker.store.errors import StoreRefused
-from broker.store.identity import check_identity
+from broker.store.identity import LogTrust, check_identity, last_incarnation, record_incarnation
 from broker.store.scrub import scrub, scrub_once
 from broker.store.segment import HEADER_BLOCK_BYTES
 from tests.store.support import data, fill, memory, whole
@@ -60,3 +61,16 @@ async def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> Non
         await check_identity(fs, cluster="one", group="broker-a")
     with pytest.raises(StoreRefused, match="format 3"):
         await check_identity(fs, cluster="one", group="broker-a")
+
+
+@pytest.mark.trio
+async def test_no_flipped_bit_in_the_boot_file_prevents_a_start() -> None:
+    fs, entry = memory(), StoredEntryId(7, 256, 3_390_510_817, 900)
+    await record_incarnation(fs, "boot-1", LogTrust.DIVERGED, entry)
+    beliefs = set()
+    for position in range(len(fs.content("boot"))):
+        for bit in range(8):
+            await record_incarnation(fs, "boot-1", LogTrust.DIVERGED, entry)
+            fs.flip("boot", position, 1 << bit)
+            beliefs.add((await last_incarnation(fs, "boot-1")).belief)
+    assert beliefs == {LogTrust.DIVERGED, LogTrust.DOUBTED}
