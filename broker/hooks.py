@@ -21,6 +21,7 @@ __all__ = [
     "Marker",
     "background_task",
     "before_serving",
+    "blocks_drain",
     "leader_task",
     "marked",
     "on_accounts_changed",
@@ -111,3 +112,6 @@ on_accounts_changed = Hook()
 
 retains_log = Hook()
 """`async () -> int | None`: returns the oldest log position still needed. Retention deletes nothing at or after it."""
+
+blocks_drain = Hook()
+"""`async () -> int | None`: returns a log position while messages have yet to reach their topics."""

@@ -275,6 +275,7 @@ class Wiring:
                 cursors,
                 peers,
                 self.registration,
+                partial(hooks.blocks_drain.methods, self._components),
             )
         )
         add(
@@ -786,6 +787,7 @@ class Wiring:
             self.clock,
             self.access,
             self.replicator.proposals,
+            self.counters,
             self.queues,
             dispatcher.serve,
             pop_waits,

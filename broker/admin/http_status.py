@@ -416,7 +416,7 @@ def _of_followers(replicator: Replicator, configured: int) -> list[Family]:
         return [gauge("trimq_unlinked_voters", "Number of voters to which a follower has no link.", unlinked)]
     voters = {node for node, _ in replicator.replicas.voters}
     others = [peer for peer in status.peers if peer.node_id in voters]
-    following = sum(peer.connected and peer.lag_bytes <= CAUGHT_UP_BYTES for peer in others)
+    following = sum(peer.connected and peer.is_storing and peer.lag_bytes <= CAUGHT_UP_BYTES for peer in others)
     families = [
         Family(
             "trimq_replica_lag_bytes",

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from broker.consuming.cursor import Change, Cursor, Cursors
 from broker.consuming.lease_timers import LeaseTimer, LeaseTimers
 from broker.deferred.quarantine import Copier, PendingCopy
-from broker.hooks import Component, leader_task, on_term_begin, retains_log
+from broker.hooks import Component, blocks_drain, leader_task, on_term_begin, retains_log
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.leases import Lease, LeaseState
 from broker.metadata.retry_topics import is_retry, retry_destination, subscribed_topic
@@ -310,6 +310,7 @@ class LeaseExpiry(Component):
         note_first_pop(message, pop_ms)
         return message
 
+    @blocks_drain
     @retains_log
     async def oldest_position(self) -> int | None:
         """Return the oldest log position of a message that may yet have to be copied."""

@@ -20,7 +20,7 @@ import trio
 
 from broker.config import BrokerConfig
 from broker.deferred.quarantine import Copier, PendingCopy
-from broker.hooks import Component, leader_task, on_stored, retains_log
+from broker.hooks import Component, blocks_drain, leader_task, on_stored, retains_log
 from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Refused
 from broker.log.steady_time import STEP_MS
@@ -293,6 +293,7 @@ class DelayLevels(DeliveryLoop):
             for number in range(1, topic.write_queues + 1)
         }
 
+    @blocks_drain
     @retains_log
     async def oldest_position(self) -> int | None:
         """Return the position of the oldest undelivered message, from which every replica must retain the log."""

@@ -55,7 +55,7 @@ from broker.deferred.delay_routing import (
     stored_at,
 )
 from broker.deferred.quarantine import Copier
-from broker.hooks import Component, background_task, on_stored, retains_log
+from broker.hooks import Component, background_task, blocks_drain, on_stored, retains_log
 from broker.log.admission import Admission
 from broker.log.requests import PutMessage, Response, refusal_frame
 from broker.log.steady_time import stored_shift_ms
@@ -734,6 +734,32 @@ class TimerProcessor(Component):
         ).to_json()
         return request.success(ListTimersResponse(next=following).to_ext(), body=body)
 
+    @blocks_drain
+    async def any_pending(self) -> int | None:
+        """Return the oldest timer's position, unless all were recalled or belong to deleted topics."""
+        if (info := self._state.topics.get(TIMER_TOPIC.encode())) is None:
+            return None
+        waiting, scanned = self._timer.waiting(), 0
+        for queue, (start, end) in waiting.items():
+            offset = start
+            while offset < end:
+                if (queue, offset) in self._state.timers.cancelled:
+                    offset += 1
+                    if not offset % UNITS:
+                        await trio.lowlevel.checkpoint()
+                    continue
+                records = await self._read(key_of(info.tid, queue), offset)
+                scanned += len(records)
+                if not records or scanned > SCAN_MAX or any(self._is_pending(record) for record in records):
+                    return await self._timer.oldest_position()
+                offset = records[-1].queue_offset + 1
+                await trio.lowlevel.checkpoint()
+        return None if self._timer.waiting() == waiting else await self._timer.oldest_position()  # one may have rolled
+
+    def _is_pending(self, record: Record) -> bool:
+        waits = self._state.timers.waits(record.queue_id, due_of(record), record.queue_offset)
+        return waits and not self._state.topics.is_orphan(record)
+
     async def _with_key(self, key: str) -> list[TimedMessage]:
         """Return the pending messages among the newest ones with this key or unique id."""
         found: list[TimedMessage] = []
@@ -765,9 +791,7 @@ class TimerProcessor(Component):
         return [record for part in found.parts for record in unpack_records(part)]
 
     def _shown(self, record: Record, topic: str) -> TimedMessage | None:
-        if not self._state.timers.waits(record.queue_id, due_of(record), record.queue_offset):
-            return None
-        if self._state.topics.is_orphan(record):
+        if not self._is_pending(record):
             return None
         found = properties.parse(record.properties)
         real, unique = found.get("REAL_TOPIC", ""), found.get("UNIQ_KEY", "")

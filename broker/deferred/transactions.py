@@ -44,7 +44,7 @@ from broker.config import BrokerConfig
 from broker.deferred.check_schedule import Audience, CheckSchedule
 from broker.deferred.delay import addressed, divert, real_queue, undiverted
 from broker.deferred.delay_routing import TIMER_TOPIC, DelayRouter, due_of
-from broker.hooks import Component, leader_task, retains_log
+from broker.hooks import Component, blocks_drain, leader_task, retains_log
 from broker.log.admission import Admission
 from broker.log.dedup import stamped
 from broker.log.requests import PutMessage, Refused
@@ -474,6 +474,7 @@ class TransactionChecks(Component):
             },
         )
 
+    @blocks_drain
     @retains_log
     async def oldest_position(self) -> int | None:
         """Return the log position from which every replica must retain the log."""

@@ -34,6 +34,7 @@ from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.replication.base import Gate
 from broker.server.access import Access
+from broker.server.metrics import Counters
 from broker.topics.keys import KeyRouter, implied_key
 from trimq.env import Clock
 from trimq.errors import BadRequest, NoRoute, RecordError, topic_may_be_down
@@ -333,6 +334,7 @@ class Sending:
         clock: Clock,
         access: Access,
         gate: Gate,
+        counters: Counters,
         start: Callable[[GrpcClient, Steps], None],
     ) -> None:
         """`start` runs steps in the background on behalf of a client."""
@@ -341,12 +343,20 @@ class Sending:
         self._clock = clock
         self._access = access
         self._gate = gate
+        self._counters = counters
         self._start = start
         self._keys = KeyRouter(self._config.broker_name, self._state.tables, QUEUES_OF_NEW)
         self._turn = 0
         self._log = ThrottledLog(log)
 
     def send(self, exchange: Exchange, request: pb.SendMessageRequest) -> Steps:
+        try:
+            return (yield from self._send(exchange, request))
+        except Refusal as refusal:
+            self._counters.refused(str(refusal))
+            raise
+
+    def _send(self, exchange: Exchange, request: pb.SendMessageRequest) -> Steps:
         if not request.messages:
             raise Refusal(Code.MESSAGE_CORRUPTED, "the request contains no messages")
         if len(request.messages) > ENTRIES_MAX:

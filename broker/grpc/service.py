@@ -36,6 +36,7 @@ from broker.metadata.lite import LiteSettings
 from broker.metadata.state import GroupState
 from broker.replication.base import Gate
 from broker.server.access import Access
+from broker.server.metrics import Counters
 from broker.topics.resolver import Queues
 from trimq.env import Clock
 from trimq.grpc import rocketmq_pb2 as pb
@@ -216,6 +217,7 @@ def open_calls(
     clock: Clock,
     access: Access,
     gate: Gate,
+    counters: Counters,
     queues: Queues,
     serve: Callable[[GrpcClient, Sequence[bytes]], object],
     waits: PopWaits,
@@ -237,7 +239,7 @@ def open_calls(
     assigning = Assigning(config, state, clients, routing, address)
     lite = LiteCalls(config, state)
     sending, receiving, membership = (
-        Sending(config, state, clock, access, gate, grpc.start),
+        Sending(config, state, clock, access, gate, counters, grpc.start),
         Receiving(config, state, clock, queues, renewal, assigning, lite),
         ClientRegistry(config, state, clock, access, renewal),
     )

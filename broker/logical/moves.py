@@ -19,7 +19,7 @@ never arrives, the new owner chooses that offset itself.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Annotated, Any, TypeAlias
@@ -161,6 +161,7 @@ class Moves(Component):
         cursors: Cursors,
         peers: Peers,
         registration: Registration,
+        deferred: Callable[[], Iterable[Callable[[], Awaitable[int | None]]]],
     ) -> None:
         self._config = config
         self._state = state
@@ -175,6 +176,7 @@ class Moves(Component):
         self._leases = leases
         self._cursors = cursors
         self._peers = peers
+        self._deferred = deferred
         self._registration = registration
         self._name = self._config.broker_name
         self.resolved: set[str] = set()  # membership only
@@ -325,7 +327,7 @@ class Moves(Component):
         await self._replicator.barrier()
         left: list[str] = []
         # Check deferred messages first, because they move from there into the topics.
-        if [oldest for oldest in self._store.waiting if await oldest() is not None]:
+        if [oldest for oldest in self._deferred() if await oldest() is not None]:
             left.append("delayed messages, retries or undecided transactions are pending")
         async for info in Sliced(self._state.topics.all(), size=32):
             if isinstance(info, LogicalTopic):

@@ -15,7 +15,7 @@ import trio
 from broker.config import BrokerConfig
 from broker.deferred.delay import BATCH_MAX, real_message, transit_topic
 from broker.deferred.quarantine import Copier
-from broker.hooks import Component, leader_task, retains_log
+from broker.hooks import Component, blocks_drain, leader_task, retains_log
 from broker.log.admission import Admission
 from broker.metadata.ops import LEVEL_4, Trim, key_of, tid_of
 from broker.metadata.state import GroupState
@@ -99,6 +99,7 @@ class TransitForwarder(Component):
         key = key_of(info.tid, 0)
         return key, range(self._store.queues.first_offset(key), self._store.queues.next_offset(key))
 
+    @blocks_drain
     @retains_log
     async def oldest_position(self) -> int | None:
         """Return the log position from which every replica must retain the log."""

@@ -125,6 +125,8 @@ class Shortfall(enum.Enum):
     FLUSH_DISK_TIMEOUT = "flush_disk_timeout"
     FLUSH_SLAVE_TIMEOUT = "flush_slave_timeout"
     SLAVE_NOT_AVAILABLE = "slave_not_available"
+    NO_SLAVES = "no_slaves"
+    """The same status, from a master that is its group's only member. No promotion can lose the entry."""
 
 
 class WriteOutcome(Struct, frozen=True, gc=False):
@@ -267,6 +269,8 @@ class FollowerStatus:
     connected: bool
     state: str = ""
     """probe, replicate or install."""
+    is_storing: bool = True
+    """False if its store is full or damaged, or it has stopped storing entries."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,6 +52,7 @@ from raft.core.types import EntryLike, Member, StorageFault
 from raft.core.types import Health as CoreHealth
 from raft.core.types import Role as CoreRole
 from raft.group import RaftGroup
+from raft.log_writer import STALLED_S
 from raft.storage import LogStorage, StorageDamaged
 from trimq.wire.body.group import INCOMPLETE
 
@@ -512,7 +513,8 @@ def _peers(group: RaftGroup | None) -> tuple[FollowerStatus, ...]:
         matched = core.entry_id(peer.match)
         lag = core.last.end - (matched.end if matched is not None else 0)
         connected = group.members.connected(peer.id)
-        peers.append(FollowerStatus(peer.id, peer.match, lag, connected, peer.state.name.lower()))
+        is_storing = peer.health == CoreHealth.OK and peer.stalled_ms < STALLED_S * 1000
+        peers.append(FollowerStatus(peer.id, peer.match, lag, connected, peer.state.name.lower(), is_storing))
     return tuple(peers)
 
 

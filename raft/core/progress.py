@@ -25,6 +25,8 @@ class Progress:
     """The state of one peer, as tracked by the leader of one term."""
 
     __slots__ = (
+        "advanced_ms",
+        "advanced_to",
         "catch_up_from_ms",
         "catch_up_ok",
         "catch_up_to",
@@ -77,6 +79,9 @@ class Progress:
         self.steady_from_ms = -1
         """Time since which the peer has been healthy and caught up, or -1 if it is not."""
         self.steady_to = 0
+        self.advanced_ms = now_ms
+        """Time of the last heartbeat reply by which the peer had stored further entries, or lacked none."""
+        self.advanced_to = 0
         self.catch_up_to = 0
         """The target of a learner's current catch-up round: the leader's last index when the round started."""
         self.catch_up_from_ms = now_ms

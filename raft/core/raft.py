@@ -497,6 +497,7 @@ class RaftCore:
                 health=p.health,
                 in_flight=len(p.in_flight),
                 silent_ms=now - p.last_contact_ms,
+                stalled_ms=now - p.advanced_ms,
                 steady_ms=now - p.steady_from_ms if p.steady_from_ms >= 0 and now - p.last_contact_ms < voting else 0,
                 losses=p.losses,
             )
@@ -1402,6 +1403,8 @@ class RaftCore:
         elif peer.steady_from_ms < 0:
             peer.steady_from_ms = self._clock_ms
         peer.steady_to = self.log.last.index
+        if peer.match != peer.advanced_to or peer.match == peer.steady_to:
+            peer.advanced_ms, peer.advanced_to = self._clock_ms, peer.match
 
     def _watch_catch_up(self, peer: Progress) -> None:
         """Track a learner's catch-up rounds. A round ends at the index that was the leader's last when it started."""

@@ -417,6 +417,8 @@ class PeerStatus:
     """How long the peer has continuously been healthy and caught up. Leader rebalancing waits for 30 s."""
     losses: int
     """Number of times that the peer silently lost acknowledged entries, which means its storage is unreliable."""
+    stalled_ms: int = 0
+    """How long the peer has been silent, or has stored none of the entries that it lacks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -179,7 +179,7 @@ def simulated_tools() -> Iterator[None]:
 
     def env(*, seed: str, **fields: Any) -> Env:
         bucket = buckets.setdefault(seed.partition("/")[0], Objects())
-        return Env(seed=seed, pid=1, open_tier=lambda _: bucket, **fields)
+        return Env(seed=seed, open_tier=lambda _: bucket, **fields)
 
     import_module(
         "anyio._backends._trio"

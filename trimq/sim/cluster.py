@@ -326,6 +326,7 @@ class SimNode:
             network=network,
             open_fs=self._open_fs,
             seed=f"{sim.seed}/{self.name}/{self.lives}",
+            pid=1,
             boot_id=f"{self.name}/{self.boots}",
         )
         try:
