@@ -215,6 +215,8 @@ class HeldPull(HeldRequest):
     """Whether it may read a topic that is closed to consumers."""
     uid: int | None = None
     """The queue's identity, if the client has requested it."""
+    epoch: int | None = None
+    """The latest epoch in which its offset is known to be valid, or -1. None if the client does not use epochs."""
     origin: str | None = None
     """The client's address, if another replica group has forwarded the pull."""
 

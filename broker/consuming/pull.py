@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from broker.auth.rights import CONSUME
 from broker.config import BrokerConfig
+from broker.consuming.epochs import Epochs
 from broker.consuming.long_poll import HeldPull, HoldTable
 from broker.consuming.offsets import OffsetCommits
 from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilter
@@ -164,6 +165,7 @@ class PullProcessor(Component):
         self._holds = holds
         self._disk = disk
         self._remote = remote
+        self._epochs = Epochs(admission, replicator, store)
         self._filters = FilterCache()
         self._lines: dict[ReplyTo, deque[tuple[HeldPull, bool]]] = {}
         """The queued pulls of clients that have not read their earlier responses."""
@@ -223,6 +225,7 @@ class PullProcessor(Component):
             is_trimq=is_trimq,
             inspect=bool(header.inspect),
             uid=uid,
+            epoch=header.log_epoch,
             origin=header.origin,
             deadline=now + self._hold_s(header) if header.sys_flag & PullFlag.SUSPEND else 0.0,
         )
@@ -420,6 +423,9 @@ class PullProcessor(Component):
             if not (may_hold and self._hold(pull)):
                 self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.offset, remark=FORMER_MASTER)
             return
+        if self._is_from_past_epoch(pull):
+            self._validate_offset(pull, may_hold)
+            return
         low, end = pull.queue.bounds()
         if not low <= pull.scanned < end:
             self._outside(pull, low, end, may_hold)
@@ -442,6 +448,28 @@ class PullProcessor(Component):
             self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark=str(error))
             return False
         return True
+
+    def _is_from_past_epoch(self, pull: HeldPull) -> bool:
+        return pull.epoch is not None and 0 <= pull.epoch < self._epochs.current
+
+    def _validate_offset(self, pull: HeldPull, may_hold: bool) -> None:
+        """Send a reader back if the log has lost messages before its offset. Otherwise serve it."""
+
+        async def work() -> None:
+            current = self._epochs.current
+            try:
+                end = await self._epochs.end_of(pull.epoch or 0, pull.queue)
+            except (LookupError, OSError, StoreError) as error:
+                self._respond(pull, ResponseCode.SYSTEM_ERROR, 0, remark=f"cannot validate the offset: {error}")
+                return
+            if pull.offset > end:
+                self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, end, remark="OFFSET_MOVED")
+            else:
+                pull.epoch = current
+                self.resume(pull, may_hold)
+
+        if not self._disk.offer(work, 0):
+            self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark=self._disk.full)
 
     def _wait_in_line(self, pull: HeldPull, may_hold: bool) -> None:
         """Queue a pull until its client reads earlier responses, so that a thousand pulls do not buffer a gigabyte."""
@@ -577,7 +605,8 @@ class PullProcessor(Component):
                 return
             if not self._is_served(pull):
                 return
-            if self._replicator.is_ready and (stale or pull.offset > pull.queue.pending_end()):
+            is_past_end = pull.offset > pull.queue.pending_end() and not self._is_from_past_epoch(pull)
+            if self._replicator.is_ready and (stale or is_past_end):
                 restart = stale or self._has_group_offset(pull) or self._may_have_read_predecessor(pull)
                 target = self._restart_offset(pull) if restart else pull.queue.bounds()[1]
                 self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark="OFFSET_MOVED")
@@ -630,6 +659,9 @@ class PullProcessor(Component):
         if self._commits.lost_tail.is_checking and next_offset != pull.offset:  # an echoed offset may be unchecked
             self._commits.lost_tail.allow(pull.place, pull.peer, next_offset)
         low, end = pull.queue.bounds()
+        epoch = pull.epoch
+        if epoch is not None and (next_offset != pull.offset or (epoch < 0 and next_offset <= end)):
+            epoch = self._epochs.current
         size = sum(map(len, parts))
         if size and next_offset < end:
             suggest = self._redirect.suggest(pull.group, pull.queue.position_of(next_offset))
@@ -646,6 +678,7 @@ class PullProcessor(Component):
             suggest=suggest,
             remark=remark,
             queue_uid=pull.uid,
+            log_epoch=epoch,
         )
         if size >= APART_BYTES and isinstance(pull.reply, Connection):
             pull.reply.send_parts((head, *parts))

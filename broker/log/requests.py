@@ -20,6 +20,7 @@ from trimq.remoting.server import Replies, ReplyTo
 from trimq.wire.body.atomic import encode_places
 from trimq.wire.codes import ResponseCode, SerializeType
 from trimq.wire.command import decode, encode, encode_response
+from trimq.wire.reasons import Reason
 from trimq.wire.responses import encode_send_response, joined_ids, send_response_parts
 
 __all__ = [
@@ -187,6 +188,7 @@ _SHORT: Final = {
     Shortfall.FLUSH_DISK_TIMEOUT: int(ResponseCode.FLUSH_DISK_TIMEOUT),
     Shortfall.FLUSH_SLAVE_TIMEOUT: int(ResponseCode.FLUSH_SLAVE_TIMEOUT),
     Shortfall.SLAVE_NOT_AVAILABLE: int(ResponseCode.SLAVE_NOT_AVAILABLE),
+    Shortfall.NO_SLAVES: int(ResponseCode.SLAVE_NOT_AVAILABLE),
 }
 
 
@@ -309,6 +311,8 @@ def with_shortfall(response: Response, frame: bytes, shortfall: Shortfall) -> by
     cmd = decode(frame[4:])
     cmd.code = _SHORT.get(shortfall, int(ResponseCode.SYSTEM_ERROR))
     cmd.remark = shortfall.value
+    if shortfall is Shortfall.NO_SLAVES:
+        cmd.ext |= Reason.NO_SLAVES.ext
     return encode(cmd)
 
 

@@ -30,6 +30,7 @@ __all__ = [
     "CLOCK_SHIFT",
     "DELAY_OFFSETS",
     "DOUBTED_FOR",
+    "EPOCHS",
     "EXPIRING_RETRIES",
     "EXPIRING_TOPICS",
     "FAILOVERS",
@@ -200,6 +201,8 @@ LOST_TAIL: Final = SingleRow("recovery", "lost tail", NUMBER)
 """The last term that began with a promotion or a power loss, and so may lack entries that consumers have read."""
 SURVIVED_TO: Final = SingleRow("recovery", "survived to", NUMBER)
 """Where the log ended then, while consumers are expected back. Otherwise 0."""
+EPOCHS: Final = SingleRow("recovery", "epochs", packed(tuple[tuple[int, int], ...]))
+"""Each recent term that began with a loss of either kind, and where the log ended then."""
 FAILOVERS: Final = SingleRow("leaders", "failovers", packed(tuple[tuple[int, int], ...]))
 """The term and the wall time of each recent failover."""
 
@@ -248,6 +251,7 @@ SINGLE_ROWS: Final = (
     CATALOG_STATE,
     CLOCK_SHIFT,
     DOUBTED_FOR,
+    EPOCHS,
     EXPIRING_RETRIES,
     FAILOVERS,
     HIGHEST_OLD_TOPIC,

@@ -127,7 +127,7 @@ class Proposals:
             return Shortfall.NONE
         if durable is not None and position >= durable.end:
             return Shortfall.FLUSH_DISK_TIMEOUT
-        return Shortfall.SLAVE_NOT_AVAILABLE if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
+        return _too_few(core) if self._rules.short(core) else Shortfall.FLUSH_SLAVE_TIMEOUT
 
     @property
     def visible(self) -> int:
@@ -287,13 +287,19 @@ class Proposals:
         elif core.plain or self._rules.raft_only(core):
             self._batches.settle(by_commit(core.log.term_at, self.commit, now, hint))
         else:
-            marks = core.acknowledged, core.durable
-            self._batches.settle(lambda entry: put_status(self._config, entry, core.term, *marks, now, hint))
+            marks, too_few = (core.acknowledged, core.durable), _too_few(core)
+            self._batches.settle(lambda entry: put_status(self._config, entry, core.term, *marks, now, hint, too_few))
 
     def give_up(self, hint: KnownLeader) -> None:
         """Settle all entries in flight as UNKNOWN, because this replica can no longer learn their outcome."""
         unknown = WriteOutcome(EntryFate.UNKNOWN, hint)
         self._batches.settle(lambda _: unknown)
+
+
+def _too_few(core: RaftCore) -> Shortfall:
+    members = core.membership
+    is_alone = members is not None and len(members.voters) + len(members.learners) == 1
+    return Shortfall.NO_SLAVES if is_alone else Shortfall.SLAVE_NOT_AVAILABLE
 
 
 def by_commit(term_at: Callable[[int], int | None], commit: int, now: float, leader: KnownLeader) -> Fate:

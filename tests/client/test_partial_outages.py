@@ -34,6 +34,7 @@ def test_a_stream_warns_once_of_messages_that_no_slave_has(key, caplog):
                 await stream.send(Message.of("t", "x", idempotency_key=key))
                 await stream.drain()
         (warning,) = (each for each in caplog.records if "not flushed or replicated" in each.getMessage())
+        assert stream.stored == stream.unacknowledged == 3
         assert warning.status == "SLAVE_NOT_AVAILABLE"
 
     scenario()

@@ -37,7 +37,7 @@ async def promote(mq, master, slave):
 
 
 @asynccontextmanager
-async def consuming(cluster, mode="subscribe", **options):
+async def consuming(cluster, kind="subscribe", **options):
     """Yield the bodies that reach a handler. It takes 25 s for those that start with "slow"."""
     seen = []
 
@@ -47,7 +47,7 @@ async def consuming(cluster, mode="subscribe", **options):
 
     async with (
         cluster.connect() as mq,
-        getattr(mq, mode)("pay", group="g", start=Start.FIRST, **options) as consumer,
+        getattr(mq, kind)("pay", group="g", start=Start.FIRST, **options) as consumer,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(partial(consumer.run, handle, concurrency=5))

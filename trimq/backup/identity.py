@@ -25,12 +25,12 @@ async def queue_identity(reader: trimq.PullConsumer, queue: trimq.Queue, end: in
 async def is_same_queue(reader: trimq.PullConsumer, queue: trimq.Queue, end: int, uid: int, last: str) -> bool:
     """Return whether a queue still has the identity that it had when it ended at `end`.
 
-    RocketMQ has no uid, so there it must still reach that far, and have no other message in the last place.
+    It must have no other message in the last place, as after a lost tail. RocketMQ has no uid, so there it must also
+    reach that far.
     """
     found_uid, found_last, reaches = await _read_last(reader, queue, end, uid)
-    if uid and found_uid:
-        return uid == found_uid
-    return reaches and (not last or found_last in ("", last))
+    is_same = uid == found_uid if uid and found_uid else reaches
+    return is_same and (not last or found_last in ("", last))
 
 
 async def _read_last(reader: trimq.PullConsumer, queue: trimq.Queue, end: int, uid: int) -> tuple[int, str, bool]:

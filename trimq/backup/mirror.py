@@ -386,7 +386,7 @@ class Mirror:
         while True:
             try:
                 got = await reader.read_stored(span.place, track.source, max=READ_MAX, wait=wait, uid=track.uid)
-                if not (got.uid and track.uid):
+                if not (wait and got.uid and track.uid):
                     await _check_source(reader, span.place, track)
             except _Recreated:
                 raise
@@ -492,7 +492,7 @@ class Mirror:
 class _Recreated(BadInput):
     def __init__(self, queue: trimq.Queue) -> None:
         super().__init__(
-            f"cannot continue copying {queue}: its topic was deleted and recreated",
+            f"cannot continue copying {queue}: its topic was deleted and recreated, or has lost copied messages",
             advice="delete the topic at the destination too, and run this command again",
         )
 

@@ -206,7 +206,8 @@ async def _check_source(reader: trimq.PullConsumer, manifest: Manifest, span: Qu
     identity = manifest.identities.get(str(span.place))
     if identity is not None and not await is_same_queue(reader, span.place, span.end, *identity):
         raise BadRequest(
-            f"{span.place} is not the queue that this backup began with: it is in another cluster, or was recreated",
+            f"{span.place} is not the queue that this backup began with: it is in another cluster, was recreated, "
+            "or has lost messages",
             advice="check the name server's address, or start again in an empty directory",
         )
 

@@ -984,7 +984,8 @@ class PullConsumer:
     ) -> Batch:
         """Read a batch of messages from one queue.
 
-        An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset.
+        An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
+        broker has lost messages that this consumer read, the next read beyond them returns the first one's offset.
 
         Args:
             queue: The queue to read.
@@ -1186,8 +1187,13 @@ class SendStream:
 
     @property
     def stored(self) -> int:
-        """The number of messages acknowledged so far."""
+        """The number of messages stored so far."""
         return self._inner.stored
+
+    @property
+    def unacknowledged(self) -> int:
+        """How many of them were not flushed or replicated as configured (see `SendStatus`). Always 0 with Raft."""
+        return self._inner.unacknowledged
 
     def send(self, message: Message, /, *, queue: Queue | None = None, timeout: float | None = None) -> None:
         """Queue one message, without waiting for it to be stored.
@@ -1231,7 +1237,10 @@ class Transaction:
         return self._inner.outcome
 
     def begin(self, *, timeout: float | None = None) -> None:
-        """Store the half message. Entering the block calls this. Raises the same errors as `Producer.send`."""
+        """Store the half message. Entering the block calls this. Raises the same errors as `Producer.send`.
+
+        Raises `NotStored` if a master lacks its slaves: a promotion could lose the message after the local work.
+        """
         self._portal.call(self._inner.begin, timeout)
 
     def commit(self, *, timeout: float | None = None) -> None:

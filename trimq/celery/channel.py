@@ -18,6 +18,7 @@ from kombu.utils.uuid import uuid
 
 from trimq.celery import worker
 from trimq.celery.apps import ConfiguredBinding
+from trimq.celery.confirms import Unconfirmed
 from trimq.celery.envelope import Envelope, task_id
 from trimq.celery.feeds import Binding, Feed
 from trimq.celery.leases import Lease, Outcome
@@ -234,6 +235,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             with untraced() if is_housekeeping else nullcontext():
                 for send in self._route(session, message, exchange or "", routing_key or ""):
                     session.runtime.call(partial(_within, timeout, send) if timeout else send)
+        except Unconfirmed as error:
+            raise OperationalError(str(error)) from error
         except Denied:
             is_optional = exchange == "celeryev" or (
                 worker.is_running() and (is_event or command.get("method") == "hello")

@@ -18,6 +18,7 @@ from typing import Any
 import anyio
 import msgspec
 
+from trimq.celery.confirms import send_confirmed
 from trimq.celery.envelope import Envelope, task_id
 from trimq.celery.names import Names, digest, task_key
 from trimq.celery.topics import Topics
@@ -109,7 +110,9 @@ class Revocations:
         at = before - LEAD if before is not None and before - LEAD > from_ms(now_ms) else None
         for queue in (await self._topics.ensure(topic)).write_queues:
             if queue.id == 0:
-                await self._producer.send(Message(topic=topic, body=body, at=at), queue=queue)
+                await send_confirmed(
+                    self._instance, self._producer, Message(topic=topic, body=body, at=at), queue=queue
+                )
 
     async def catch_up(self, group: str, *, max_age_s: float = 0.0) -> None:
         """Read the new records for tasks of this replica group, unless that was done within `max_age_s`."""

@@ -16,6 +16,8 @@ from math import inf
 import anyio
 import anyio.abc
 
+from trimq.celery import worker
+from trimq.celery.confirms import send_confirmed
 from trimq.celery.envelope import FLAG, OLD_TOPIC_FLAG, Envelope, eta_of, pack, priority_of, task_id
 from trimq.celery.feeds import Feed
 from trimq.celery.names import task_key
@@ -166,7 +168,7 @@ class Session:
             tag=self.names.tag if flag == OLD_TOPIC_FLAG else None,
         )
         if id is None or not wait:
-            await self._producer.send(message)
+            await self._send(message)
             return
         receipt, wait = await self._set_timer(message, wait)
         headers = envelope["headers"]
@@ -176,12 +178,16 @@ class Session:
             with suppress(Denied):
                 await self.revocations.carry_over(envelope, sent_ms, receipt.queue.group, now + wait)
 
+    async def _send(self, message: Message) -> Receipt:
+        # A worker must not give up: it would fail a task, or leave a group half sent, although the message is stored.
+        return await send_confirmed(self.mq.instance, self._producer, message, forever=worker.is_running())
+
     async def _set_timer(self, message: Message, wait: timedelta) -> tuple[Receipt, timedelta]:
         """Send with a delay, capped at the broker's limit. A worker that gets the task early sets another timer."""
         while True:
             wait = min(wait, self._longest_timer)
             try:
-                return await self._producer.send(replace(message, delay=wait + timedelta(milliseconds=1))), wait
+                return await self._send(replace(message, delay=wait + timedelta(milliseconds=1))), wait
             except TrimqError as error:
                 limit = _TIMER_LIMIT.search(str(error))
                 if limit is None or (longest := timedelta(seconds=int(limit[1]), milliseconds=-1)) >= wait:

@@ -37,6 +37,7 @@ from trimq.client.timing import map_concurrently
 from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.names import retry_topic
+from trimq.wire.headers.pull import NO_EPOCH
 
 __all__ = ["REBALANCE_S", "Assignment"]
 
@@ -111,16 +112,16 @@ class Assignment:
         self._rebalance_lock = anyio.Lock()
         """Held during a rebalance."""
         self._shares = Shares(instance, self._api, group, options.allocation, everything=options.broadcast)
-        self._released: dict[Queue, int | None] = {}
-        """The uids of released queues whose final offsets are being stored."""
+        self._released: dict[Queue, Reader] = {}
+        """The readers of released queues whose final offsets are being stored."""
         self._holds = holds
         self._offsets = holds.offsets
         self._draining: set[Reader] = set()  # membership only
         """The readers of queues that are no longer assigned, and are released when their handlers have ended."""
         path = options.offsets_file
-        self._local = LocalOffsets(Path(path), group, self.consumed, self._uid_of) if path is not None else None
-        self._left_at: dict[Queue, tuple[Taken, int]] = {}
-        """For a broadcast member, the progress and uid of each queue that has left its route, and may return."""
+        self._local = LocalOffsets(Path(path), group, self.consumed, self._reader_of) if path is not None else None
+        self._left_at: dict[Queue, tuple[Taken, int, int]] = {}
+        """For a broadcast member, the progress, uid and epoch of each queue that has left its route, and may return."""
         self._locks = QueueLocks(self._api, group)
         self._rebalance_now = anyio.Event()
         self._scope = anyio.CancelScope()
@@ -131,9 +132,8 @@ class Assignment:
         """Return, for each assigned queue, the offset below which all messages are finished."""
         return {queue: reader.process.commit_offset for queue, reader in self.readers.items()}
 
-    def _uid_of(self, queue: Queue) -> int | None:
-        reader = self.readers.get(queue)
-        return self._released.get(queue) if reader is None else reader.uid
+    def _reader_of(self, queue: Queue) -> Reader | None:
+        return self.readers.get(queue) or self._released.get(queue)
 
     def rebalance_soon(self) -> None:
         """Request a rebalance, because the members, routes or locks have changed."""
@@ -385,7 +385,8 @@ class Assignment:
 
     async def _acquire(self, queue: Queue, taken: Taken) -> bool:
         uid = self._local.uids.get(queue) if self._local is not None else None
-        taken, uid = self._left_at.pop(queue, (taken, uid))
+        epoch = self._local.epochs.get(queue, NO_EPOCH) if self._local is not None else NO_EPOCH
+        taken, uid, epoch = self._left_at.pop(queue, (taken, uid, epoch))
         try:
             offset = await self._first_offset(queue) if taken.offset is None else taken.offset
         except TrimqError as error:
@@ -406,6 +407,7 @@ class Assignment:
             self._sink,
             partial(self._holds.corrected, queue),
             uid,
+            epoch=epoch,
             history=QueueHistory(taken.progress),
             check_hold=partial(self._holds.check, queue),
         )
@@ -473,9 +475,9 @@ class Assignment:
             reader = self.readers.pop(queue, None)
             if reader is None:
                 continue  # already released: a rebalance and a lost lock coincided
-            consumed[queue], self._released[queue] = reader.process.commit_offset, reader.uid
+            consumed[queue], self._released[queue] = reader.process.commit_offset, reader
             if self._broadcast and reader.uid and queue.topic in self.topics:
-                self._left_at[queue] = Taken(consumed[queue], reader.lease.progress()), reader.uid
+                self._left_at[queue] = Taken(consumed[queue], reader.lease.progress()), reader.uid, reader.epoch
             if self._needs_locks and not self._sink.is_settled(reader.lease):
                 log.warning(
                     "handler has not finished, its queue stays locked until the lock expires",

@@ -30,6 +30,7 @@ import anyio
 import anyio.abc
 
 from trimq.client.filter_conflicts import ConflictReport, FilterConflicts
+from trimq.client.model import Queue
 from trimq.client.routes import GroupView, NameServers, Routes, split_addresses
 from trimq.client.timing import Backoff, EventLoop, deadline_for, open_background
 from trimq.client.tracing import Tracer
@@ -45,10 +46,10 @@ from trimq.wire.codes import STORED_CODES, VERSION_5, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.client import LeaderHint, NotifyIdsChangedHeader, UnregisterClientHeader
 from trimq.wire.paging import all_pages, starts_paging
-from trimq.wire.reasons import broker_error, reason_of
+from trimq.wire.reasons import Reason, broker_error, reason_of
 from trimq.wire.signature import Credentials
 
-__all__ = ["Consuming", "Instance", "Link", "Links", "open_instance", "refusal", "require_acknowledged"]
+__all__ = ["Consuming", "Instance", "Link", "Links", "open_instance", "refusal"]
 
 log = library_log(__name__)
 
@@ -249,6 +250,8 @@ class Instance:
         self._conflicts = FilterConflicts()
         self._rejections: dict[str, str | None] = {}
         """For each broker that rejects the heartbeats, the reason that has been logged."""
+        self._is_alone: dict[str, bool] = {}
+        """Whether a replica group's last shortfall came from a master that no slave has joined."""
         self._quiet_until: dict[str, float] = {}
         """For each replica group, when to warn again that it stores messages less durably than configured."""
         self._served: dict[int, Callable[[str, Command], Command | None]] = {}
@@ -366,15 +369,29 @@ class Instance:
         return view.hinted(self.namesrv.advertised.get(hint.leader_addr, hint.leader_addr), hint.leader_term)
 
     def note_durability(self, group: str, response: Command) -> None:
-        """Warn of a send that was not acknowledged as configured, because streams, relays and tools show no receipt."""
+        """Warn of a send that was not acknowledged as configured, because streams and tools show no receipt."""
         if response.code == ResponseCode.SUCCESS or response.code not in STORED_CODES:
             return
+        self._is_alone[group] = reason_of(response) == Reason.NO_SLAVES
         if (now := anyio.current_time()) >= self._quiet_until.get(group, now):
             self._quiet_until[group] = now + WARN_AGAIN_S
             log.warning(
                 "messages were stored, but not flushed or replicated as configured, so a failure may lose them",
                 extra={"group": group, "status": ResponseCode(response.code).name},
             )
+
+    def shortfall(self, status: int, queue: Queue, id: str) -> SendUnknown | None:
+        """Return the error for a message that was stored, but not flushed or replicated as configured, or None.
+
+        A master that is its replica group's only member has nobody to wait for, and cannot be replaced.
+        """
+        if status == ResponseCode.SUCCESS or self._is_alone.get(self.routes.owner(queue)):
+            return None
+        return SendUnknown(
+            f"message {id} is stored, but a failure of its broker may lose it ({ResponseCode(status).name})",
+            id=id,
+            advice="run trimq doctor; a retry with the same idempotency key stores no duplicate",
+        )
 
     # Memberships
 
@@ -535,16 +552,6 @@ def _overruled(view: GroupView, responses: Mapping[str, Command]) -> list[str]:
     codes = {addr: responses[addr].code for addr in view.all_addresses if addr in responses}
     denying = [addr for addr, code in codes.items() if code == ResponseCode.NO_PERMISSION and addr != view.leader]
     return denying if ResponseCode.SUCCESS in codes.values() else []
-
-
-def require_acknowledged(status: int, id: str) -> None:
-    """Raise `SendUnknown` for a message that was stored, but not flushed or replicated as configured."""
-    if status != ResponseCode.SUCCESS:
-        raise SendUnknown(
-            f"message {id} is stored, but a failure of its broker may lose it ({ResponseCode(status).name})",
-            id=id,
-            advice="run trimq doctor; a retry with the same idempotency key stores no duplicate",
-        )
 
 
 def refusal(response: Command, addr: str) -> TrimqError:

@@ -19,6 +19,7 @@ import anyio.abc
 import anyio.to_thread
 
 from trimq.client.model import Queue
+from trimq.client.queue_reader import Reader
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
@@ -48,16 +49,26 @@ class LocalOffsets:
     """The offsets of one consumer, stored in a file."""
 
     def __init__(
-        self, path: Path, consumer_group: str, current: Callable[[], Mapping[Queue, int]], uid_of: UidOf = _unknown
+        self,
+        path: Path,
+        consumer_group: str,
+        current: Callable[[], Mapping[Queue, int]],
+        reader_of: Callable[[Queue], Reader | None] = _unknown,
     ) -> None:
         self._path = path
         self._group = consumer_group
         self._current = current
-        self._uid_of = uid_of
+        self._reader_of = reader_of
         self._known: dict[Queue, int] = {}
         self.uids: dict[Queue, int] = {}
         """The uids of the queues that the offsets refer to."""
-        self._written: tuple[dict[Queue, int], dict[Queue, int]] = {}, {}
+        self.epochs: dict[Queue, int] = {}
+        """The epochs in which the offsets are valid."""
+        self._written = self._text()
+
+    def _text(self) -> str:
+        rows = {"offsets": _rows(self._known), "uids": _rows(self.uids), "epochs": _rows(self.epochs)}
+        return json.dumps({"group": self._group, **rows})
 
     async def load(self) -> None:
         """Load the offsets of an earlier run, if the file exists. Raises `BadRequest` if it is invalid."""
@@ -72,9 +83,10 @@ class LocalOffsets:
             if data["group"] != self._group:
                 raise ValueError(f"it belongs to consumer group {data['group']!r}")
             self._known, self.uids = _from_rows(data["offsets"]), _from_rows(data.get("uids", []))
+            self.epochs = _from_rows(data.get("epochs", []))
         except (ValueError, KeyError, TypeError) as error:
             raise self._unusable(error) from error
-        self._written = dict(self._known), dict(self.uids)
+        self._written = self._text()
 
     def _unusable(self, error: Exception) -> BadRequest:
         return BadRequest(
@@ -97,18 +109,17 @@ class LocalOffsets:
         for queue, offset in (self._current() if queues is None else queues).items():
             self._known[queue] = offset
             self.uids.pop(queue, None)
-            if uid := self._uid_of(queue):
-                self.uids[queue] = uid
-        if (self._known, self.uids) == self._written:
+            self.epochs.pop(queue, None)
+            if (reader := self._reader_of(queue)) is not None and reader.uid:
+                self.uids[queue], self.epochs[queue] = reader.uid, reader.epoch
+        if (text := self._text()) == self._written:
             return True
-        state = dict(self._known), dict(self.uids)
-        text = json.dumps({"group": self._group, "offsets": _rows(self._known), "uids": _rows(self.uids)})
         try:
             await anyio.to_thread.run_sync(self._write, text)
         except OSError as error:
             log.warning("cannot write the offsets file", extra={"path": str(self._path), "error": error})
             return False
-        self._written = state
+        self._written = text
         return True
 
     def _write(self, text: str) -> None:

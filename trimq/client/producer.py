@@ -33,7 +33,7 @@ from trimq.client.atomic import place_atomic, refresh_routes
 from trimq.client.batcher import GivenUp, Slot, StoredBatch
 from trimq.client.connection import Instance
 from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields
-from trimq.client.model import Message, Queue, Receipt
+from trimq.client.model import Message, Queue, Receipt, SendStatus
 from trimq.client.once import OnceSender, idempotency_key_of
 from trimq.client.options import ProducerOptions
 from trimq.client.partitioner import Partitioner, Partitioners
@@ -71,7 +71,9 @@ class SendStream:
         self._idle: anyio.Event | None = None
         self._errors: list[TrimqError] = []
         self.stored = 0
-        """The number of messages acknowledged so far."""
+        """The number of messages stored so far."""
+        self.unacknowledged = 0
+        """How many of them were not flushed or replicated as configured (see `SendStatus`). Always 0 with Raft."""
 
     async def send(self, message: Message, /, *, queue: Queue | None = None) -> None:
         """Queue one message, without waiting for it to be stored.
@@ -84,11 +86,12 @@ class SendStream:
         if message.idempotency_key is not None and self._send is not None:
             await self._wait_idle()
             try:
-                await self._send(message, queue=queue)
+                receipt = await self._send(message, queue=queue)
             except (NotStored, SendUnknown) as error:
                 self._errors.append(error)
             else:
                 self.stored += 1
+                self.unacknowledged += receipt.status is not SendStatus.OK
             return
         try:
             slot = await self._admit(message, queue, self)
@@ -143,8 +146,9 @@ class SendStream:
         outcome = slot.outcome
         if isinstance(outcome, TrimqError):
             self._errors.append(outcome)
-        else:
+        elif outcome is not None:
             self.stored += 1
+            self.unacknowledged += outcome.status is not SendStatus.OK
 
     def _abandon(self) -> None:
         """Abandon the pending messages, because the block is exiting early."""

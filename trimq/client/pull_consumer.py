@@ -32,6 +32,7 @@ from trimq.client.timing import open_background
 from trimq.errors import BadRequest, Busy, Disconnected, TrimqError
 from trimq.message.retry import Failure
 from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.pull import NO_EPOCH
 from trimq.wire.reasons import Reason
 
 __all__ = ["Following", "PullConsumer", "Replay", "keyed", "open_pull_consumer"]
@@ -69,6 +70,8 @@ class PullConsumer:
         self._tasks = tasks
         self._readers: dict[Queue, Reader] = {}
         self._positions: dict[Queue, int] = {}
+        self._read_to: dict[Queue, tuple[int, int]] = {}
+        """For single reads, each queue's latest epoch and how far it was read in that."""
         self._ahead = _ReadAhead(instance)
         self._owner = _Unacknowledged(instance)
 
@@ -105,7 +108,8 @@ class PullConsumer:
     ) -> Batch:
         """Read a batch of messages from one queue.
 
-        An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset.
+        An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
+        broker has lost messages that this consumer read, the next read beyond them returns the first one's offset.
 
         Args:
             queue: The queue to read.
@@ -144,11 +148,20 @@ class PullConsumer:
         routes = self._instance.routes
         addresses = [replica] if replica else routes.group(await routes.find_owner(queue)).targets(replicas=True)
         failure: Disconnected | None = None
+        group, epoch = self.group or ANONYMOUS, self._epoch_at(queue, at) if at == offset else NO_EPOCH
         while addresses:
-            addr = addresses[0]
             try:
-                return await self._api.pull(
-                    addr, self.group or ANONYMOUS, queue, at, filter, count=max, hold_s=wait, uid=uid, inspect=inspect
+                pulled = await self._api.pull(
+                    addresses[0],
+                    group,
+                    queue,
+                    at,
+                    filter,
+                    count=max,
+                    hold_s=wait,
+                    uid=uid,
+                    inspect=inspect,
+                    epoch=epoch,
                 )
             except Disconnected as error:
                 failure, addresses = error, addresses[1:]
@@ -157,7 +170,16 @@ class PullConsumer:
                     raise
                 self._throttled += 1
                 await anyio.sleep(error.retry_after)
+            else:
+                if pulled.epoch not in (NO_EPOCH, self._epoch_at(queue, pulled.next_offset)):
+                    self._read_to[queue] = pulled.epoch, pulled.next_offset
+                return pulled
         raise failure or Disconnected(f"no address is known for replica group {queue.group}")
+
+    def _epoch_at(self, queue: Queue, offset: int) -> int:
+        """Return the epoch in which single reads have reached an offset."""
+        epoch, end = self._read_to.get(queue, (NO_EPOCH, 0))
+        return epoch if offset <= end else NO_EPOCH
 
     # Replay
 

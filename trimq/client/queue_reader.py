@@ -38,6 +38,7 @@ from trimq.logs import library_log
 from trimq.message.retry import Failure
 from trimq.wire.body.holds import QueueProgress
 from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.pull import NO_EPOCH
 
 __all__ = ["HOLD_S", "ProcessQueue", "QueueLease", "Reader", "Sink"]
 
@@ -285,12 +286,15 @@ class Reader:
         moved: Callable[[], None] = lambda: None,
         uid: int | None = None,
         *,
+        epoch: int = NO_EPOCH,
         history: QueueHistory | None = None,
         check_hold: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self.queue = queue
         self.uid = uid
         """The uid of the queue that the offsets refer to. None if not requested yet, or 0 if the broker has none."""
+        self.epoch = epoch
+        """The log's epoch in which the offsets are valid."""
         self._moved = moved
         """Called when the broker redirects the reader to another offset, which invalidates the cached commit."""
         self._check_hold = check_hold
@@ -334,7 +338,7 @@ class Reader:
     def seek(self, offset: int, history: QueueHistory | None = None) -> None:
         """Continue from another offset, and discard the messages that were already fetched."""
         self._begin_at(offset, history)
-        self.uid = None
+        self.uid, self.epoch = None, NO_EPOCH
         self.interrupt()
         self.nudge()
 
@@ -447,6 +451,7 @@ class Reader:
             count=count,
             hold_s=hold_s,
             uid=self.uid or 0,
+            epoch=self.epoch,
         )
         self.last_pull_ms = self._instance.clock.wall_ms()
         self.last_pull_s = anyio.current_time() - began
@@ -468,7 +473,7 @@ class Reader:
             await anyio.sleep(QUIET_S)
 
     def _take(self, pulled: Pulled, offset: int) -> None:
-        self._suggested = pulled.suggested_id
+        self._suggested, self.epoch = pulled.suggested_id, pulled.epoch
         if self._suggested == LEADER_ID:
             self._replica = 0
         if pulled.code == ResponseCode.PULL_OFFSET_MOVED:
@@ -480,11 +485,13 @@ class Reader:
                 else "offset is out of range and was corrected by the broker",
                 extra={"queue": str(self.queue), "offset": offset, "corrected": pulled.next_offset},
             )
-            if pulled.next_offset > offset and not (self._recreated or pulled.is_reset):
+            if self._recreated or pulled.is_reset:
+                self._begin_at(pulled.next_offset, None)
+            elif pulled.next_offset > offset:
                 self._sink.drop_prefetched([self])  # they were deleted. Those that have started still get their retries
                 self.process.skip_to(pulled.next_offset)
-            else:
-                self._begin_at(pulled.next_offset, None)
+            else:  # the log has lost its tail, but unfinished messages may have survived
+                self._begin_at(min(pulled.next_offset, self.process.commit_offset), None)
             self._moved()
             return
         self.uid = self.uid or pulled.uid

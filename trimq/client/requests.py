@@ -46,7 +46,7 @@ from trimq.wire.headers.offset import (
     SearchOffsetHeader,
     UpdateOffsetHeader,
 )
-from trimq.wire.headers.pull import OFFSET_RESET, PullFlag, PullHeader, PullResponse
+from trimq.wire.headers.pull import NO_EPOCH, OFFSET_RESET, PullFlag, PullHeader, PullResponse
 from trimq.wire.headers.send import SendBackHeader, SendBackResponse, SendHeader
 from trimq.wire.headers.transaction import ListTimersHeader, ListTimersResponse, RecallHeader, make_handle
 from trimq.wire.reasons import Reason, reason_of
@@ -96,6 +96,8 @@ class Pulled:
     """The queue's unique id, which changes when its topic is recreated. 0 if it was not requested or not reported."""
     is_reset: bool = False
     """Whether the offset has moved because the consumer group was reset."""
+    epoch: int = NO_EPOCH
+    """The log's epoch in which `next_offset` is valid. It changes whenever the log may have lost messages."""
 
 
 class BrokerApi:
@@ -484,11 +486,13 @@ class BrokerApi:
         commit: int | None = None,
         uid: int | None = None,
         inspect: bool = False,
+        epoch: int = NO_EPOCH,
     ) -> Pulled:
         """Pull from one replica, which waits up to `hold_s` if there are no new messages.
 
         `uid` is the `Pulled.uid` that the offset refers to, or 0 to find it out. A queue with another uid returns no
-        messages. Raises `Disconnected` if the replica does not respond, or the error that it returns.
+        messages. With the offset's `Pulled.epoch`, the broker moves it back if messages before it were lost. Raises
+        `Disconnected` if the replica does not respond, or the error that it returns.
         """
         flags = PullFlag.SUBSCRIPTION
         if hold_s > 0:
@@ -507,6 +511,7 @@ class BrokerApi:
             subscription=wanted.expression,
             expression_type=filter_kind(wanted),
             queue_uid=uid,
+            log_epoch=epoch,
             inspect=inspect or None,
             bname=queue.group,
         )
@@ -534,6 +539,7 @@ class BrokerApi:
             got.suggest_which_broker_id,
             got.queue_uid or 0,
             response.code == ResponseCode.PULL_OFFSET_MOVED and response.remark == OFFSET_RESET,
+            NO_EPOCH if got.log_epoch is None else got.log_epoch,
         )
 
 

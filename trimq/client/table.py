@@ -250,7 +250,7 @@ class Table(Mapping[str, bytes]):
         return Batch(messages, pulled.next_offset, pulled.first_offset, pulled.end_offset)
 
     def _recreated(self, queue: Queue) -> None:
-        cause = f"the topic of {queue} was deleted and recreated, or has lost messages in a recovery"
+        cause = f"the topic of {queue} was deleted and recreated, or has lost messages in a recovery or a failure"
         self._fail(BadRequest(cause, advice="open the table again"))
 
     def _fail(self, error: TrimqError) -> None:

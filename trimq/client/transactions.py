@@ -114,8 +114,17 @@ class Transaction:
         return self._outcome
 
     async def begin(self) -> None:
-        """Store the half message. Entering the block calls this. Raises the same errors as `Producer.send`."""
-        self._half = _check_half(await self._send_half())
+        """Store the half message. Entering the block calls this. Raises the same errors as `Producer.send`.
+
+        Raises `NotStored` if a master lacks its slaves: a promotion could lose the message after the local work.
+        """
+        half = self._half = _check_half(await self._send_half())
+        if self._instance.shortfall(half.status, half.queue, half.id):
+            await self.rollback()
+            raise NotStored(
+                f"transaction {half.id} was rolled back: it was not replicated as configured ({half.status.name})",
+                advice="run trimq doctor, and start the transaction again",
+            )
 
     async def commit(self) -> None:
         """Commit the transaction, which makes the message visible to consumers.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self
 from trimq.client.bodies import JSON, explain
 from trimq.client.callbacks import report_recovery
 from trimq.client.client import Client
-from trimq.client.connection import Instance, require_acknowledged
+from trimq.client.connection import Instance
 from trimq.client.model import Message, MessageFields, Receipt
 from trimq.client.unawaited import noted
 from trimq.errors import BadRequest, NoRoute, TrimqError
@@ -151,7 +151,8 @@ class Definition:
             topic.doubt()
             raise
         await topic.protect(receipt.queue.group, receipt.offset)
-        require_acknowledged(receipt.status, receipt.id)
+        if shortfall := client.instance.shortfall(receipt.status, receipt.queue, receipt.id):
+            raise shortfall
         return receipt
 
     async def result(self, job: str, client: Client) -> Any:

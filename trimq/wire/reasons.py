@@ -53,6 +53,8 @@ class Reason(StrEnum):
     """The replica group's feature level is too low for the request."""
     KEYS_FULL = "keys_full"
     """The replica group has no room for another idempotency key."""
+    NO_SLAVES = "no_slaves"
+    """The message is stored by a master that requires slaves, but is its replica group's only member."""
     DISK_FULL = "disk_full"
     NO_CONSUMER_ONLINE = "no_consumer_online"
     NOT_FOUND = "not_found"

@@ -133,6 +133,7 @@ def encode_pull_head(
     suggest: int = 0,
     remark: str = "",
     queue_uid: int | None = None,
+    log_epoch: int | None = None,
 ) -> bytes:
     """Encode the head of a pull response, to be followed by `body_bytes` of records. Every code has all four fields."""
     if serialize != 0 or body_bytes > 0xFFFFFF:
@@ -142,9 +143,11 @@ def encode_pull_head(
             min_offset=min_offset,
             max_offset=max_offset,
             queue_uid=queue_uid,
+            log_epoch=log_epoch,
         ).to_ext()
         return encode_response_head(opaque, serialize, code, ext, remark, body_bytes)
     encoded_remark = b',"remark":' + json_text(remark) if remark else b""
     uid = b"" if queue_uid is None else b',"queueUid":"%d"' % queue_uid
-    header = _PULL % (code, max_offset, min_offset, next_offset, suggest, uid, opaque, encoded_remark)
+    epoch = b"" if log_epoch is None else b',"logEpoch":"%d"' % log_epoch
+    header = _PULL % (code, max_offset, min_offset, next_offset, suggest, uid + epoch, opaque, encoded_remark)
     return _WORDS.pack(len(header) + 4 + body_bytes, len(header)) + header

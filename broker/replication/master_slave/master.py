@@ -102,11 +102,19 @@ class InSyncTracker:
 
 
 def put_status(
-    config: HaConfig, entry: ProposedEntry, term: int, acknowledged: int, durable: int, now: float, leader: KnownLeader
+    config: HaConfig,
+    entry: ProposedEntry,
+    term: int,
+    acknowledged: int,
+    durable: int,
+    now: float,
+    leader: KnownLeader,
+    too_few: Shortfall = Shortfall.SLAVE_NOT_AVAILABLE,
 ) -> WriteOutcome | None:
     """Return the outcome to report to an entry's producers, or None if they must keep waiting.
 
     `acknowledged` is the last entry that enough replicas have, and `durable` the last one that this replica has.
+    `too_few` is what to report if too few slaves were in sync.
     """
     if entry.term != term:
         return WriteOutcome(EntryFate.UNKNOWN, leader)
@@ -116,7 +124,7 @@ def put_status(
     if entry.index > durable:
         shortfall = Shortfall.FLUSH_DISK_TIMEOUT if waited_s >= config.flush_timeout_s else None
     elif entry.short:
-        shortfall = Shortfall.SLAVE_NOT_AVAILABLE
+        shortfall = too_few
     else:
         shortfall = Shortfall.FLUSH_SLAVE_TIMEOUT if waited_s >= config.slave_timeout_s else None
     return None if shortfall is None else WriteOutcome(EntryFate.SHORT, leader, shortfall)

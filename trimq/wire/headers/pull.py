@@ -9,6 +9,7 @@ import msgspec
 from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
+    "NO_EPOCH",
     "OFFSET_RESET",
     "PullFlag",
     "PullHeader",
@@ -19,6 +20,8 @@ __all__ = [
     "ViewMessageResponse",
 ]
 
+NO_EPOCH = -1
+"""The `log_epoch` of a reader that does not know its own yet."""
 OFFSET_RESET = "OFFSET_RESET"
 """RocketMQ's status code for a pull that a reset redirects. It is sent as the remark of PULL_OFFSET_MOVED."""
 
@@ -95,6 +98,8 @@ class PullHeader(Header, frozen=True, kw_only=True):
     request_source: I32 | None = None
     queue_uid: I64 | None = None
     """trimq extension: the identity of the queue that the offset belongs to. 0 only requests the identity."""
+    log_epoch: I64 | None = None
+    """trimq extension: the log's epoch in which the reader reached the offset. -1 only requests the epoch."""
     inspect: bool | None = None
     """trimq extension: read even a topic or queue that is closed to consumers, as a query by key does."""
     bname: str = ""
@@ -115,6 +120,8 @@ class PullResponse(Header, frozen=True, kw_only=True):
     offset_delta: I64 | None = None
     queue_uid: I64 | None = None
     """trimq extension, if requested: the queue's identity, which changes when the topic is recreated."""
+    log_epoch: I64 | None = None
+    """trimq extension, if requested: the epoch to send with the next offset."""
     topic_sys_flag: I32 | None = None
     group_sys_flag: I32 | None = None
     forbidden_type: I32 | None = None

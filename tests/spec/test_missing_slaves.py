@@ -1,0 +1,64 @@
+"""Interfaces without a receipt report no success that a promotion could undo."""
+
+from datetime import timedelta
+from functools import partial
+
+import pytest
+import trio
+
+from tests.client.helpers.clusters import in_cluster, stored
+from tests.spec.test_lost_tail import GROUP, in_pair, master_and_slave, promote
+from trimq import Message, Outcome, SendStatus
+from trimq.celery.confirms import Unconfirmed, send_confirmed
+from trimq.errors import NotStored
+
+
+@in_pair()
+async def test_a_transaction_does_not_begin_without_the_slave(cluster, mq):
+    _, slave = await master_and_slave(cluster, mq)
+    await slave.kill()
+    message = Message.of("pay", "order")
+    async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
+        with pytest.raises(NotStored, match="not replicated"):
+            async with producer.transaction(message):
+                pytest.fail("the local work ran")
+        await slave.start()
+        await trio.sleep(40)
+        assert await stored(mq, "pay") == []
+        async with producer.transaction(message):
+            pass
+    assert await stored(mq, "pay") == ["order"]
+
+
+@pytest.mark.parametrize("delay", [None, timedelta(seconds=3)])
+@pytest.mark.parametrize("is_promoted", [False, True])
+def test_a_confirmed_send_waits_for_the_slave_and_is_stored_once(is_promoted, delay):
+    @in_pair()
+    async def scenario(cluster, mq):
+        master, slave = await master_and_slave(cluster, mq)
+        await slave.kill()
+        async with mq.producer() as producer, trio.open_nursery() as nursery:
+            send = partial(send_confirmed, mq.instance, producer)
+            with pytest.raises(Unconfirmed, match="SLAVE_NOT_AVAILABLE"):
+                await send(Message.of("pay", "unconfirmed", delay=delay))
+            nursery.start_soon(partial(send, Message.of("pay", "confirmed", delay=delay), forever=True))
+            await trio.sleep(130)
+            assert nursery.child_tasks
+            await (promote(mq, master, slave) if is_promoted else slave.start())
+        await trio.sleep(5)
+        assert await stored(mq, "pay") == (["confirmed"] if is_promoted else ["confirmed", "unconfirmed"])
+
+    scenario()
+
+
+@in_cluster(groups=1)
+async def test_a_master_that_never_had_a_slave_does_not_wait_for_one(cluster, mq):
+    await mq.admin.create_topic("pay", queues=1)
+    await mq.admin.set_strategy(GROUP, "sync")
+    await trio.sleep(3)
+    async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
+        receipt = await send_confirmed(mq.instance, producer, Message.of("pay", "task"))
+        assert receipt.status is SendStatus.SLAVE_NOT_AVAILABLE
+        async with producer.transaction(Message.of("pay", "order")):
+            pass
+    assert await stored(mq, "pay") == ["order", "task"]
