@@ -228,6 +228,9 @@ def work_with_topics_and_groups(user: Visitor, *, reason: str) -> None:
     message_id = user.text("td.wrap")
     user.press("Send a copy")
     user.confirm(body="another")
+    user.press("View")
+    user.sees("another")
+    user.sees("weight\t3")
     for way in ("key=p1", f"key={message_id}", "q=parcel", "from=1000"):
         user.go(f"messages?topic=parcels&{way}")
         user.sees("a parcel")

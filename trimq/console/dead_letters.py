@@ -26,7 +26,7 @@ CACHED_GROUPS = 8
 REDRIVEN_MAX = 10_000
 REDRIVEN_MAX_BYTES = 64 << 20
 """Limits of one redrive action: the number of dead letters, and the bytes buffered when selecting by reason."""
-EXPORTED_MAX_CHARS = 8 << 20
+EXPORTED_MAX_BYTES = 8 << 20
 
 
 class DeadLetterPages:
@@ -114,13 +114,14 @@ class DeadLetterPages:
 
     async def export_letters(self, arguments: Arguments) -> Row:
         """Return a consumer group's dead letters as JSON lines, as many as fit in one response."""
-        lines, capacity = list[str](), EXPORTED_MAX_CHARS
+        lines, capacity = list[str](), EXPORTED_MAX_BYTES
         async with self._admin.dead_letters(needed(arguments, "group")) as dead, aclosing(dead.read()) as letters:
             async for letter in letters:
-                if capacity < 0:
+                line = _exported(letter)
+                capacity -= len(line.encode(errors="replace")) + 1
+                if capacity < 0 and lines:
                     return {"lines": lines, "more": True}
-                lines.append(_exported(letter))
-                capacity -= len(lines[-1])
+                lines.append(line)
         return {"lines": lines, "more": False}
 
 

@@ -46,7 +46,7 @@ class MessagePages:
         if key := arguments.get("key", "").strip():
             found = await self._admin.find(topic, key, since=since, limit=MESSAGES_MAX)
             rows = [_row(each) for each in found if word in each.body and queue in (None, each.queue)]
-            return {"rows": rows, "looked": len(found), "next": ""}
+            return {"rows": rows, "looked": len(found), "next": "", "limited": len(found) == MESSAGES_MAX}
         page = await self._admin.browse(
             topic, queue=queue, limit=MESSAGES_MAX, contains=word, since=since, cursor=arguments.get("cursor", "")
         )
@@ -75,6 +75,8 @@ class MessagePages:
             "host": message.born_host,
             "offset_id": message.offset_id,
             "properties": message.all_properties,
+            "user_properties": dict(message.properties),
+            "order_key": message.order_key,
             "tracks": tracks,
             "steps": steps,
         }

@@ -46,6 +46,7 @@ function list(data, at) {
   const live = !(key || cursor || oldestFirst);
   const pause = () => location.replace(changed(at, { cursor: data.pin }));
   const state = [key ? t('With key or ID {key}', { key }) : oldestFirst ? t('Oldest first') : live ? t('Newest first, live') : t('Newest first'), q ? t('{messages} searched', { messages: count(data.looked, 'message') }) : null];
+  if (data.limited) state.push(t('Only the newest {messages} with this key', { messages: count(data.looked, 'message') }));
   const controls = () => [
     h('span', {}, state.filter(Boolean).join(' · ')),
     key ? null : [

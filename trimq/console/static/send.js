@@ -9,6 +9,7 @@ import { number, t } from './words.js';
 export const NAME_PATTERN = '[%\\|a-zA-Z0-9_\\-]+';
 
 export function sendDialog(topic = '', from = {}) {
+  const properties = Object.entries(from.user_properties ?? {}).map((pair) => pair.join('=')).join('\n');
   openDialog({
     title: topic ? t('Send a message to {topic}', { topic }) : t('Send a message'),
     button: t('Send'),
@@ -20,11 +21,12 @@ export function sendDialog(topic = '', from = {}) {
         field(t('Keys'), input('keys', { value: (from.keys ?? []).join(' ') }), t('For searching; separate them with spaces.'))),
       h('div.pair', {},
         field(t('Delay'), input('delay', { type: 'number', min: 0, step: 'any' }), t('In seconds. Leave empty to deliver now.')),
-        field(t('Order key'), input('order_key'), t('Messages with the same key keep their order.'))),
-      field(t('Properties'), h('textarea', { name: 'properties', rows: 2, spellcheck: 'false', placeholder: 'NAME=VALUE' }), t('One per line.')),
+        field(t('Order key'), input('order_key', { value: from.order_key ?? '' }), t('Messages with the same key keep their order.'))),
+      field(t('Properties'), h('textarea', { name: 'properties', rows: 2, spellcheck: 'false', placeholder: 'NAME=VALUE', value: properties }), t('One per line.')),
     ],
     run: async (form) => {
-      const done = await act('send', { topic, ...form });
+      const isUnchanged = form.body === from.body?.replace(/\r\n?/g, '\n'); // a textarea changes line endings
+      const done = await act('send', { topic, ...form, body: isUnchanged ? from.body : form.body });
       const to = form.delay ? address('waiting') : address('messages', '', { topic: done.topic, queue: done.queue, offset: done.offset });
       notify(form.delay ? t('The message is scheduled.') : t('Stored in {queue} at offset {offset}.', { queue: done.queue, offset: number(done.offset) }), { to, text: t('View') });
     },
