@@ -15,6 +15,7 @@ from broker.metadata.row_kinds import EPOCHS
 from broker.replication.replicator import RaftReplicator
 from broker.store.message_store import MessageStore
 from broker.topics.queue import Queue
+from trimq.message.record import iter_records
 
 __all__ = ["Epochs"]
 
@@ -33,7 +34,7 @@ class Epochs:
         known = tables.rows.single(EPOCHS) or ()
         if term <= (known[-1][0] if known else 0) or tables.settings.feature_level < LEVEL_7:
             return []
-        return [EPOCHS.put((*known, (term, self._store.log.last.end))[-EPOCHS_KEPT:])]
+        return [EPOCHS.put((*known, (term, self._store.log.last.end, self._admission.log_time()))[-EPOCHS_KEPT:])]
 
     @property
     def current(self) -> int:
@@ -43,6 +44,22 @@ class Epochs:
 
     async def end_of(self, epoch: int, queue: Queue) -> int:
         """Return the offset at which a past epoch's surviving messages end. Raises the errors of reading the index."""
-        position = min(start for term, start in self._admission.state.rows.single(EPOCHS) or () if term > epoch)
-        physical = await self._store.queues.offset_at_position(queue.tail.key, position)
+        _, position, time_ms = min(each for each in self._admission.state.rows.single(EPOCHS) or () if each[0] > epoch)
+        key, queues = queue.tail.key, self._store.queues
+        physical = await queues.offset_at_position(key, position)
+        if physical <= queues.first_unit(key):
+            physical = await self._first_compacted_since(time_ms, key, physical)
         return queue.bounds()[1] - (queue.tail.bounds()[1] - physical)
+
+    async def _first_compacted_since(self, time_ms: int, key: int, end: int) -> int:
+        """Return the first offset from a store time on, or `end`. Compaction has changed these records' positions."""
+        low, high = self._store.queues.first_offset(key), end
+        while low < high:
+            middle = (low + high) // 2
+            found = await self._store.get_from_disk(key, middle, 1, 1, None)
+            record = next((record for part in found.parts for record in iter_records(part)), None)
+            if record is not None and record.store_ms < time_ms:
+                low = record.queue_offset + 1
+            else:
+                high, end = middle, end if record is None else min(end, record.queue_offset)
+        return end

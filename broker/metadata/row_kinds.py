@@ -201,8 +201,8 @@ LOST_TAIL: Final = SingleRow("recovery", "lost tail", NUMBER)
 """The last term that began with a promotion or a power loss, and so may lack entries that consumers have read."""
 SURVIVED_TO: Final = SingleRow("recovery", "survived to", NUMBER)
 """Where the log ended then, while consumers are expected back. Otherwise 0."""
-EPOCHS: Final = SingleRow("recovery", "epochs", packed(tuple[tuple[int, int], ...]))
-"""Each recent term that began with a loss of either kind, and where the log ended then."""
+EPOCHS: Final = SingleRow("recovery", "epochs", packed(tuple[tuple[int, int, int], ...]))
+"""Each recent term that began with a loss of either kind, with the log's end and time then."""
 FAILOVERS: Final = SingleRow("leaders", "failovers", packed(tuple[tuple[int, int], ...]))
 """The term and the wall time of each recent failover."""
 

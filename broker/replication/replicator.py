@@ -570,7 +570,10 @@ class RaftReplicator:
         leader = self.leader.leader_id
         if leader and self.reachable(leader) and leader not in self.forwarder.receipt_peers():
             return False
-        raise TrustRefused(f"{self.node_id} needs a leader to determine which messages only it has: try again")
+        raise TrustRefused(
+            f"{self.node_id} needs a leader to determine which messages only it has: try again. If too few other "
+            "replicas remain to elect one, continue from one of them with trimq broker recover"
+        )
 
     def admit_slave(self, member: Member) -> str:
         """On the master, admit a slave and return the peer address to follow. Raises NotLeading or JoinRefused."""

@@ -1,4 +1,4 @@
-"""Readers that keep their own offsets skip nothing after a lost tail, however late they return, and repeat nothing."""
+"""Readers that keep their own offsets skip nothing after a lost tail, even if they return much later."""
 
 from itertools import count
 from random import Random
@@ -66,21 +66,24 @@ async def test_a_busy_broadcast_consumer_skips_nothing(cluster, mq):
         await check_new_messages_arrive(mq, seen)
 
 
-def test_an_offsets_file_from_before_the_loss_skips_nothing(tmp_path):
+@pytest.mark.parametrize("compacted", [False, True])
+def test_an_offsets_file_from_before_the_loss_skips_nothing(tmp_path, compacted):
     @in_pair()
     async def scenario(cluster, mq):
         async def consume():
             async with consuming(cluster, mode="broadcast", offsets_file=tmp_path / "offsets") as seen:
                 await trio.sleep(3)
-            return sorted(seen)
+            return sorted(body for body in seen if len(body) < 10)
 
-        master, slave = await master_and_slave(cluster, mq)
+        master, slave = await master_and_slave(cluster, mq, compacted=compacted)
         await send_all(mq, "first")
         await slave.kill()
         await send_all(mq, "lost")
         assert await consume() == ["first", "lost"]
         await promote(mq, master, slave)
         await send_all(mq, "a", "b")
+        for _ in range(60 * compacted):
+            await mq.send("pay", cluster.sim.rng.randbytes(30_000).hex(), keys=["filler"])
         await trio.sleep(610)
         assert await consume() == ["a", "b"]
         assert await consume() == []
@@ -116,3 +119,32 @@ async def test_a_copy_cannot_resume_after_messages_that_were_lost(cluster, mq):
     await send_all(mq, "a", "b")
     async with mq.pull() as reader:
         assert [await is_same_queue(reader, queue, end, *identities[end]) for end in (1, 2)] == [True, False]
+
+
+@in_pair()
+async def test_other_reads_neither_go_back_nor_stop_a_reader_from_going_back(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+    queue = await send_all(mq, "first")
+    await slave.kill()
+    await send_all(mq, *["lost"] * 3)
+    await trio.sleep(1)
+    async with mq.pull() as reader:
+        assert (await reader.read(queue, 0)).next_offset == 4
+        await promote(mq, master, slave)
+        await send_all(mq, *"abcd")
+        assert [message.text async for message in reader.iterate("pay", start=2)] == list("bcd")
+        assert (await reader.read(queue, 4)).next_offset == 1
+
+
+@in_pair()
+async def test_a_broadcast_consumer_repeats_no_finished_message(cluster, mq):
+    master, slave = await master_and_slave(cluster, mq)
+    async with consuming(cluster, mode="broadcast") as seen:
+        await send_all(mq, "slow", "finished")
+        await slave.kill()
+        await send_all(mq, "lost")
+        await trio.sleep(1)
+        await promote(mq, master, slave)
+        await send_all(mq, "new")
+        await trio.sleep(30)
+    assert [body for body in seen if body != "slow"] == ["finished", "lost", "new"]

@@ -44,5 +44,5 @@ async def test_an_invalid_grpc_send_counts_as_refused(cluster, mq):
     properties = pb.SystemProperties(message_id="1", tag="a|b")
     message = pb.Message(topic=pb.Resource(name="pay"), body=b"x", system_properties=properties)
     (response,) = await client.request("SendMessage", pb.SendMessageRequest(messages=[message]))
-    counters = node.broker.replicas[0].counters
+    counters = node.broker.replicas[0].parts.counters
     assert (counters.put_refused, counters.last_refusal) == (1, response.status.message)

@@ -18,8 +18,8 @@ GROUP = "broker-a"
 in_pair = partial(in_cluster, Setup(nodes=2, master_slave=True), groups=1)
 
 
-async def master_and_slave(cluster, mq):
-    await mq.admin.create_topic("pay", queues=1)
+async def master_and_slave(cluster, mq, **topic):
+    await mq.admin.create_topic("pay", queues=1, **topic)
     await mq.admin.set_strategy(GROUP, "sync")
     await trio.sleep(3)
     master = cluster.sim.leader(GROUP)

@@ -39,7 +39,7 @@ def test_a_confirmed_send_waits_for_the_slave_and_is_stored_once(is_promoted, de
         await slave.kill()
         async with mq.producer() as producer, trio.open_nursery() as nursery:
             send = partial(send_confirmed, mq.instance, producer)
-            with pytest.raises(Unconfirmed, match="SLAVE_NOT_AVAILABLE"):
+            with trio.fail_after(8 if delay else 20), pytest.raises(Unconfirmed, match="SLAVE_NOT_AVAILABLE"):
                 await send(Message.of("pay", "unconfirmed", delay=delay))
             nursery.start_soon(partial(send, Message.of("pay", "confirmed", delay=delay), forever=True))
             await trio.sleep(130)

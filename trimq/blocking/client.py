@@ -985,7 +985,7 @@ class PullConsumer:
         """Read a batch of messages from one queue.
 
         An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
-        broker has lost messages that this consumer read, the next read beyond them returns the first one's offset.
+        broker has lost messages that this consumer read, continuing at a `next_offset` leads back to the first of them.
 
         Args:
             queue: The queue to read.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import anyio
 
 from trimq.client.connection import Instance
@@ -11,6 +13,9 @@ from trimq.client.timing import Backoff
 from trimq.errors import TrimqError
 
 __all__ = ["Unconfirmed", "send_confirmed"]
+
+MARGIN_S = 0.1
+"""How long before the caller's deadline the wait ends, because kombu would retry after a timeout."""
 
 
 class Unconfirmed(TrimqError):
@@ -24,18 +29,20 @@ async def send_confirmed(
 
     Raises `Unconfirmed` after the client's default timeout, unless `forever` is set, or the errors of `Producer.send`.
     """
-    deadline = anyio.current_time() + instance.default_timeout
+    deadline = inf if forever else anyio.current_time() + instance.default_timeout
     receipt = await producer.send(message, queue=queue)
     if receipt.status is SendStatus.OK or not instance.was_trimq(instance.routes.owner(receipt.queue)):
         return receipt  # RocketMQ would store every repeat
+    if (shortfall := instance.shortfall(receipt.status, receipt.queue, receipt.id)) is None:
+        return receipt
     backoff = Backoff(instance.rng, first_s=0.1, most_s=2.0)
-    while (shortfall := instance.shortfall(receipt.status, receipt.queue, receipt.id)) is not None:
-        if not forever and anyio.current_time() >= deadline:
-            raise Unconfirmed(shortfall.message, advice="run trimq doctor")
-        await anyio.sleep(backoff.next_s())
-        try:
-            receipt = await producer.send(message, queue=queue)
-        except TrimqError as error:
-            if not error.retriable:
-                raise
-    return receipt
+    with anyio.CancelScope(deadline=min(deadline, anyio.current_effective_deadline() - MARGIN_S)):
+        while instance.shortfall(receipt.status, receipt.queue, receipt.id):
+            await anyio.sleep(backoff.next_s())
+            try:
+                receipt = await producer.send(message, queue=queue)
+            except TrimqError as error:
+                if not error.retriable:
+                    raise
+        return receipt
+    raise Unconfirmed(shortfall.message, advice="run trimq doctor")

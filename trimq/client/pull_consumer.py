@@ -70,8 +70,8 @@ class PullConsumer:
         self._tasks = tasks
         self._readers: dict[Queue, Reader] = {}
         self._positions: dict[Queue, int] = {}
-        self._read_to: dict[Queue, tuple[int, int]] = {}
-        """For single reads, each queue's latest epoch and how far it was read in that."""
+        self._cursors: dict[Queue, dict[int, int]] = {}
+        """The offsets at which single reads have ended and not continued yet, each with its epoch."""
         self._ahead = _ReadAhead(instance)
         self._owner = _Unacknowledged(instance)
 
@@ -109,7 +109,7 @@ class PullConsumer:
         """Read a batch of messages from one queue.
 
         An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset. If a trimq
-        broker has lost messages that this consumer read, the next read beyond them returns the first one's offset.
+        broker has lost messages that this consumer read, continuing at a `next_offset` leads back to the first of them.
 
         Args:
             queue: The queue to read.
@@ -148,12 +148,13 @@ class PullConsumer:
         routes = self._instance.routes
         addresses = [replica] if replica else routes.group(await routes.find_owner(queue)).targets(replicas=True)
         failure: Disconnected | None = None
-        group, epoch = self.group or ANONYMOUS, self._epoch_at(queue, at) if at == offset else NO_EPOCH
+        cursors = self._cursors.setdefault(queue, {})
+        epoch = cursors.get(at, NO_EPOCH) if at == offset else NO_EPOCH
         while addresses:
             try:
                 pulled = await self._api.pull(
                     addresses[0],
-                    group,
+                    self.group or ANONYMOUS,
                     queue,
                     at,
                     filter,
@@ -171,15 +172,13 @@ class PullConsumer:
                 self._throttled += 1
                 await anyio.sleep(error.retry_after)
             else:
-                if pulled.epoch not in (NO_EPOCH, self._epoch_at(queue, pulled.next_offset)):
-                    self._read_to[queue] = pulled.epoch, pulled.next_offset
+                if at == offset:
+                    cursors.pop(at, None)
+                cursors[pulled.next_offset] = pulled.epoch
+                if len(cursors) > CURSORS_MAX:
+                    del cursors[next(iter(cursors))]
                 return pulled
         raise failure or Disconnected(f"no address is known for replica group {queue.group}")
-
-    def _epoch_at(self, queue: Queue, offset: int) -> int:
-        """Return the epoch in which single reads have reached an offset."""
-        epoch, end = self._read_to.get(queue, (NO_EPOCH, 0))
-        return epoch if offset <= end else NO_EPOCH
 
     # Replay
 
@@ -475,6 +474,8 @@ async def open_pull_consumer(instance: Instance, options: PullOptions) -> AsyncI
         yield PullConsumer(instance, options, tasks)
 
 
+CURSORS_MAX = 16
+"""For how many interleaved series of single reads in one queue a consumer notices lost messages."""
 READ_COUNT = 256
 """The number of messages that a replay requests at a time."""
 
@@ -593,7 +594,7 @@ class _Run:
     ) -> None:
         self._consumer = consumer
         self._queue = queue
-        self._offset = offset
+        self._start = self._offset = offset
         self._end = end
         self._wanted = wanted
         self._key = key
@@ -603,6 +604,9 @@ class _Run:
         while not self._messages and self._offset < self._end:
             count = min(READ_COUNT, self._end - self._offset)
             batch = await self._consumer.read(self._queue, self._offset, max=count, wait=0, filter=self._wanted)
+            if batch.next_offset < self._offset and max(batch.next_offset, self._start) < batch.end_offset:
+                self._offset = max(batch.next_offset, self._start)  # other messages have replaced lost ones
+                continue
             if not batch.messages and batch.next_offset <= self._offset:
                 return None  # the remaining messages have expired meanwhile
             self._messages.extend(

@@ -473,6 +473,7 @@ class Reader:
             await anyio.sleep(QUIET_S)
 
     def _take(self, pulled: Pulled, offset: int) -> None:
+        is_new_epoch = self.epoch not in (NO_EPOCH, pulled.epoch)
         self._suggested, self.epoch = pulled.suggested_id, pulled.epoch
         if self._suggested == LEADER_ID:
             self._replica = 0
@@ -485,13 +486,16 @@ class Reader:
                 else "offset is out of range and was corrected by the broker",
                 extra={"queue": str(self.queue), "offset": offset, "corrected": pulled.next_offset},
             )
-            if self._recreated or pulled.is_reset:
-                self._begin_at(pulled.next_offset, None)
-            elif pulled.next_offset > offset:
+            is_restart = self._recreated or pulled.is_reset
+            if pulled.next_offset > offset and not is_restart:
                 self._sink.drop_prefetched([self])  # they were deleted. Those that have started still get their retries
                 self.process.skip_to(pulled.next_offset)
+            elif is_restart or not is_new_epoch:
+                self._begin_at(pulled.next_offset, None)
             else:  # the log has lost its tail, but unfinished messages may have survived
-                self._begin_at(min(pulled.next_offset, self.process.commit_offset), None)
+                end = pulled.next_offset
+                finished = tuple((low, min(high, end)) for low, high in self.lease.progress().finished if low < end)
+                self._begin_at(min(end, self.process.commit_offset), QueueHistory(QueueProgress(finished=finished)))
             self._moved()
             return
         self.uid = self.uid or pulled.uid
