@@ -37,7 +37,8 @@ async def send_confirmed(
         return receipt
     backoff = Backoff(instance.rng, first_s=0.1, most_s=2.0)
     with anyio.CancelScope(deadline=min(deadline, anyio.current_effective_deadline() - MARGIN_S)):
-        while instance.shortfall(receipt.status, receipt.queue, receipt.id):
+        while latest := instance.shortfall(receipt.status, receipt.queue, receipt.id):
+            shortfall = latest
             await anyio.sleep(backoff.next_s())
             try:
                 receipt = await producer.send(message, queue=queue)

@@ -473,7 +473,6 @@ class Reader:
             await anyio.sleep(QUIET_S)
 
     def _take(self, pulled: Pulled, offset: int) -> None:
-        is_new_epoch = self.epoch not in (NO_EPOCH, pulled.epoch)
         self._suggested, self.epoch = pulled.suggested_id, pulled.epoch
         if self._suggested == LEADER_ID:
             self._replica = 0
@@ -490,7 +489,7 @@ class Reader:
             if pulled.next_offset > offset and not is_restart:
                 self._sink.drop_prefetched([self])  # they were deleted. Those that have started still get their retries
                 self.process.skip_to(pulled.next_offset)
-            elif is_restart or not is_new_epoch:
+            elif is_restart:
                 self._begin_at(pulled.next_offset, None)
             else:  # the log has lost its tail, but unfinished messages may have survived
                 end = pulled.next_offset
