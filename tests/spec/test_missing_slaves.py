@@ -1,7 +1,6 @@
 """Interfaces without a receipt report no success that a promotion could undo."""
 
 from datetime import timedelta
-from functools import partial
 
 import pytest
 import trio
@@ -9,7 +8,7 @@ import trio
 from tests.client.helpers.clusters import in_cluster, stored
 from tests.spec.test_lost_tail import GROUP, in_pair, master_and_slave, promote
 from trimq import Message, Outcome, SendStatus
-from trimq.celery.confirms import Unconfirmed, send_confirmed
+from trimq.celery.confirms import Confirms, Unconfirmed
 from trimq.errors import NotStored
 
 
@@ -32,20 +31,22 @@ async def test_a_transaction_does_not_begin_without_the_slave(cluster, mq):
 
 @pytest.mark.parametrize("delay", [None, timedelta(seconds=3)])
 @pytest.mark.parametrize("is_promoted", [False, True])
-def test_a_confirmed_send_waits_for_the_slave_and_is_stored_once(is_promoted, delay):
+def test_a_celery_send_fails_or_survives_and_is_stored_once(is_promoted, delay):
     @in_pair()
     async def scenario(cluster, mq):
         master, slave = await master_and_slave(cluster, mq)
         await slave.kill()
-        async with mq.producer() as producer, trio.open_nursery() as nursery:
-            send = partial(send_confirmed, mq.instance, producer)
-            with trio.fail_after(8 if delay else 20), pytest.raises(Unconfirmed, match="SLAVE_NOT_AVAILABLE"):
-                await send(Message.of("pay", "unconfirmed", delay=delay))
-            nursery.start_soon(partial(send, Message.of("pay", "confirmed", delay=delay), forever=True))
+        await trio.sleep(4)
+        async with mq.producer() as producer:
+            application = Confirms(mq.instance, producer, is_worker=lambda: False)
+            worker = Confirms(mq.instance, producer, is_worker=lambda: True)
+            with trio.fail_after(2 if delay else 20), pytest.raises(Unconfirmed, match="SLAVE_NOT_AVAILABLE"):
+                await application.send(Message.of("pay", "unconfirmed", delay=delay))
+            with trio.fail_after(1):
+                await worker.send(Message.of("pay", "confirmed", delay=delay))
             await trio.sleep(130)
-            assert nursery.child_tasks
             await (promote(mq, master, slave) if is_promoted else slave.start())
-        await trio.sleep(5)
+            await trio.sleep(15)
         assert await stored(mq, "pay") == (["confirmed"] if is_promoted else ["confirmed", "unconfirmed"])
 
     scenario()
@@ -57,7 +58,7 @@ async def test_a_master_that_never_had_a_slave_does_not_wait_for_one(cluster, mq
     await mq.admin.set_strategy(GROUP, "sync")
     await trio.sleep(3)
     async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
-        receipt = await send_confirmed(mq.instance, producer, Message.of("pay", "task"))
+        receipt = await Confirms(mq.instance, producer, lambda: False).send(Message.of("pay", "task"))
         assert receipt.status is SendStatus.SLAVE_NOT_AVAILABLE
         async with producer.transaction(Message.of("pay", "order")):
             pass

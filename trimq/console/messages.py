@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 
+import msgspec
+
 from trimq.admin.session import in_parallel, note_gap, optional
 from trimq.client.client import Client
 from trimq.client.model import Message, Queue, Received
@@ -193,6 +195,8 @@ def _delay(text: str) -> timedelta:
 
 
 def _properties(text: str) -> dict[str, str]:
+    with suppress(msgspec.DecodeError):  # for values that do not fit on a line
+        return msgspec.json.decode(text, type=dict[str, str])
     found: dict[str, str] = {}
     for line in filter(None, map(str.strip, text.splitlines())):
         name, equals, value = line.partition("=")

@@ -8,8 +8,15 @@ import { number, t } from './words.js';
 
 export const NAME_PATTERN = '[%\\|a-zA-Z0-9_\\-]+';
 
+// One NAME=VALUE per line, or JSON if lines would change them.
+function propertiesText(properties) {
+  const pairs = Object.entries(properties);
+  const isPlain = pairs.flat().every((text) => !/[\s=]/.test(text));
+  return isPlain ? pairs.map((pair) => pair.join('=')).join('\n') : JSON.stringify(properties);
+}
+
 export function sendDialog(topic = '', from = {}) {
-  const properties = Object.entries(from.user_properties ?? {}).map((pair) => pair.join('=')).join('\n');
+  const properties = propertiesText(from.user_properties ?? {});
   openDialog({
     title: topic ? t('Send a message to {topic}', { topic }) : t('Send a message'),
     button: t('Send'),
