@@ -311,8 +311,8 @@ def with_shortfall(response: Response, frame: bytes, shortfall: Shortfall) -> by
     cmd = decode(frame[4:])
     cmd.code = _SHORT.get(shortfall, int(ResponseCode.SYSTEM_ERROR))
     cmd.remark = shortfall.value
-    if shortfall is Shortfall.NO_SLAVES:
-        cmd.ext |= Reason.NO_SLAVES.ext
+    if shortfall is not Shortfall.NO_SLAVES:
+        cmd.ext |= Reason.UNCONFIRMED.ext
     return encode(cmd)
 
 

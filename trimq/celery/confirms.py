@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 import anyio
 
-from trimq.client.connection import Instance
+from trimq.client.connection import Instance, unacknowledged
 from trimq.client.model import Message, Queue, Receipt
 from trimq.client.producer import Producer
 from trimq.client.timing import Backoff
-from trimq.errors import SendUnknown, TrimqError
+from trimq.errors import TrimqError
 from trimq.logs import library_log
 
 __all__ = ["Confirms", "Unconfirmed"]
@@ -45,25 +45,21 @@ class Confirms:
         """Like `Producer.send`. Outside a worker, also raises `Unconfirmed` after the client's default timeout."""
         deadline = anyio.current_time() + self._instance.default_timeout
         receipt = await self._producer.send(message, queue=queue)
-        if (shortfall := self._shortfall(receipt)) is None:
+        if not self._instance.is_unconfirmed(receipt.status, receipt.queue):
             return receipt
-        if not self._instance.was_trimq(group := self._instance.routes.owner(receipt.queue)):
-            return receipt  # RocketMQ would store every repeat
         if self._is_worker():
-            self._confirm_later(group, message)
+            self._confirm_later(self._instance.routes.owner(receipt.queue), message)
             return receipt
         with anyio.CancelScope(deadline=min(deadline, anyio.current_effective_deadline() - MARGIN_S)):
             return await self._confirm(message)
-        raise Unconfirmed(shortfall.message, advice="run trimq doctor")
-
-    def _shortfall(self, receipt: Receipt) -> SendUnknown | None:
-        return self._instance.shortfall(receipt.status, receipt.queue, receipt.id)
+        raise Unconfirmed(unacknowledged(receipt.status, receipt.id).message, advice="run trimq doctor")
 
     async def _confirm(self, message: Message) -> Receipt:
         backoff = Backoff(self._instance.rng, first_s=0.1, most_s=2.0)
         while True:
             try:
-                if self._shortfall(receipt := await self._producer.send(message)) is None:
+                receipt = await self._producer.send(message)
+                if not self._instance.is_unconfirmed(receipt.status, receipt.queue):
                     return receipt
             except TrimqError as error:
                 if not error.retriable:

@@ -49,7 +49,7 @@ from trimq.wire.paging import all_pages, starts_paging
 from trimq.wire.reasons import Reason, broker_error, reason_of
 from trimq.wire.signature import Credentials
 
-__all__ = ["Consuming", "Instance", "Link", "Links", "open_instance", "refusal"]
+__all__ = ["Consuming", "Instance", "Link", "Links", "open_instance", "refusal", "unacknowledged"]
 
 log = library_log(__name__)
 
@@ -250,8 +250,8 @@ class Instance:
         self._conflicts = FilterConflicts()
         self._rejections: dict[str, str | None] = {}
         """For each broker that rejects the heartbeats, the reason that has been logged."""
-        self._is_alone: dict[str, bool] = {}
-        """Whether a replica group's last shortfall came from a master that no slave has joined."""
+        self._confirms: dict[str, bool] = {}
+        """Whether a replica group's last shortfall was one that it can confirm later."""
         self._quiet_until: dict[str, float] = {}
         """For each replica group, when to warn again that it stores messages less durably than configured."""
         self._served: dict[int, Callable[[str, Command], Command | None]] = {}
@@ -372,7 +372,7 @@ class Instance:
         """Warn of a send that was not acknowledged as configured, because streams and tools show no receipt."""
         if response.code == ResponseCode.SUCCESS or response.code not in STORED_CODES:
             return
-        self._is_alone[group] = reason_of(response) == Reason.NO_SLAVES
+        self._confirms[group] = reason_of(response) == Reason.UNCONFIRMED
         if (now := anyio.current_time()) >= self._quiet_until.get(group, now):
             self._quiet_until[group] = now + WARN_AGAIN_S
             log.warning(
@@ -380,18 +380,12 @@ class Instance:
                 extra={"group": group, "status": ResponseCode(response.code).name},
             )
 
-    def shortfall(self, status: int, queue: Queue, id: str) -> SendUnknown | None:
-        """Return the error for a message that was stored, but not flushed or replicated as configured, or None.
+    def is_unconfirmed(self, status: int, queue: Queue) -> bool:
+        """Return whether a stored message lacks an acknowledgement that a repeat of its send can get.
 
-        A master that is its replica group's only member has nobody to wait for, and cannot be replaced.
+        There is none to wait for from a master that is its group's only member, from RocketMQ, or from 0.3 and earlier.
         """
-        if status == ResponseCode.SUCCESS or self._is_alone.get(self.routes.owner(queue)):
-            return None
-        return SendUnknown(
-            f"message {id} is stored, but a failure of its broker may lose it ({ResponseCode(status).name})",
-            id=id,
-            advice="run trimq doctor; a retry with the same idempotency key stores no duplicate",
-        )
+        return status != ResponseCode.SUCCESS and self._confirms.get(self.routes.owner(queue), True)
 
     # Memberships
 
@@ -552,6 +546,15 @@ def _overruled(view: GroupView, responses: Mapping[str, Command]) -> list[str]:
     codes = {addr: responses[addr].code for addr in view.all_addresses if addr in responses}
     denying = [addr for addr, code in codes.items() if code == ResponseCode.NO_PERMISSION and addr != view.leader]
     return denying if ResponseCode.SUCCESS in codes.values() else []
+
+
+def unacknowledged(status: int, id: str) -> SendUnknown:
+    """Return the error for a message that was stored, but not flushed or replicated as configured."""
+    return SendUnknown(
+        f"message {id} is stored, but a failure of its broker may lose it ({ResponseCode(status).name})",
+        id=id,
+        advice="run trimq doctor; a retry with the same idempotency key stores no duplicate",
+    )
 
 
 def refusal(response: Command, addr: str) -> TrimqError:

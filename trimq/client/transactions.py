@@ -119,7 +119,7 @@ class Transaction:
         Raises `NotStored` if a master lacks its slaves: a promotion could lose the message after the local work.
         """
         half = self._half = _check_half(await self._send_half())
-        if self._instance.shortfall(half.status, half.queue, half.id):
+        if self._instance.is_unconfirmed(half.status, half.queue):
             await self.rollback()
             raise NotStored(
                 f"transaction {half.id} was rolled back: it was not replicated as configured ({half.status.name})",

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 import anyio
 import anyio.to_thread
 
-from trimq.client.connection import Instance, refusal
+from trimq.client.connection import Instance, refusal, unacknowledged
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, check_flag, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, Receipt
 from trimq.client.partitioner import queue_key
@@ -216,8 +216,8 @@ class Relay:
             try:
                 if (receipt := self._repeats.get(row.message.id)) is None:
                     (receipt,) = await self._producer._send_once([row.message], None, again=row.alone)
-                    if shortfall := self._instance.shortfall(receipt.status, receipt.queue, receipt.id):
-                        raise shortfall
+                    if self._instance.is_unconfirmed(receipt.status, receipt.queue):
+                        raise unacknowledged(receipt.status, receipt.id)
             except TrimqError as error:
                 if isinstance(error, BadRequest | Denied) and error.reason not in _TEMPORARY:
                     ended.append((row, str(error)))
@@ -355,9 +355,8 @@ class Relay:
                     extra={"path": self._place.name, "group": group},
                 )
         elif response.code in STORED_CODES:
-            shortfall = self._instance.shortfall(response.code, batch.queue, batch.rows[0].message.id)
-            if shortfall and self._instance.was_trimq(group):  # RocketMQ would store every retry
-                raise shortfall
+            if self._instance.is_unconfirmed(response.code, batch.queue):
+                raise unacknowledged(response.code, batch.rows[0].message.id)
             self._instance.routes.stored(batch.queue.topic, group)
             self._confirmed[stream] = (batch.pid, batch.first + len(batch.rows))
             self.sent += len(batch.rows)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self
 from trimq.client.bodies import JSON, explain
 from trimq.client.callbacks import report_recovery
 from trimq.client.client import Client
-from trimq.client.connection import Instance
-from trimq.client.model import Message, MessageFields, Receipt
+from trimq.client.connection import Instance, unacknowledged
+from trimq.client.model import Message, MessageFields, Receipt, SendStatus
 from trimq.client.unawaited import noted
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
@@ -151,8 +151,8 @@ class Definition:
             topic.doubt()
             raise
         await topic.protect(receipt.queue.group, receipt.offset)
-        if shortfall := client.instance.shortfall(receipt.status, receipt.queue, receipt.id):
-            raise shortfall
+        if receipt.status is not SendStatus.OK:
+            raise unacknowledged(receipt.status, receipt.id)
         return receipt
 
     async def result(self, job: str, client: Client) -> Any:
