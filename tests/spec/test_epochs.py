@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import stored
-from tests.spec.test_lost_tail import check_new_messages_arrive, consuming, in_pair, master_and_slave, promote
+from tests.spec.pairs import check_new_messages_arrive, consuming, in_pair, master_and_slave, promote
 from trimq.backup.identity import is_same_queue, queue_identity
 
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from tests.client.helpers.clusters import in_cluster, stored
-from tests.spec.test_lost_tail import GROUP, in_pair, master_and_slave, promote
+from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
 from trimq import Message, Outcome, SendStatus
 from trimq.celery.confirms import Confirms, Unconfirmed
 from trimq.errors import NotStored
