@@ -1,6 +1,7 @@
 """Interfaces without a receipt report no success that a promotion could undo."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import trio
@@ -8,7 +9,7 @@ import trio
 from tests.client.helpers.clusters import in_cluster, stored
 from tests.spec.pairs import GROUP, in_pair, master_and_slave, promote
 from trimq import Message, Outcome, SendStatus
-from trimq.celery.confirms import Confirms, Unconfirmed
+from trimq.celery.confirms import Unconfirmed, send_confirmed
 from trimq.errors import NotStored
 
 
@@ -37,16 +38,16 @@ def test_a_celery_send_fails_or_survives_and_is_stored_once(is_promoted, delay):
         master, slave = await master_and_slave(cluster, mq)
         await slave.kill()
         await trio.sleep(4)
-        async with mq.producer() as producer:
-            application = Confirms(mq.instance, producer, is_worker=lambda: False)
-            worker = Confirms(mq.instance, producer, is_worker=lambda: True)
+        async with mq.producer() as producer, trio.open_nursery() as nursery:
+            send = partial(send_confirmed, mq.instance, producer)
             with trio.fail_after(2 if delay else 20), pytest.raises(Unconfirmed, match="SLAVE_NOT_AVAILABLE"):
-                await application.send(Message.of("pay", "unconfirmed", delay=delay))
-            with trio.fail_after(1):
-                await worker.send(Message.of("pay", "confirmed", delay=delay))
-            await trio.sleep(130)
+                await send(Message.of("pay", "unconfirmed", delay=delay))
+            mq.instance.default_timeout = 60
+            nursery.start_soon(send, Message.of("pay", "confirmed", delay=delay))
+            await trio.sleep(5)
+            assert nursery.child_tasks
             await (promote(mq, master, slave) if is_promoted else slave.start())
-            await trio.sleep(15)
+        await trio.sleep(5)
         assert await stored(mq, "pay") == (["confirmed"] if is_promoted else ["confirmed", "unconfirmed"])
 
     scenario()
@@ -58,7 +59,7 @@ async def test_a_master_that_never_had_a_slave_does_not_wait_for_one(cluster, mq
     await mq.admin.set_strategy(GROUP, "sync")
     await trio.sleep(3)
     async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
-        receipt = await Confirms(mq.instance, producer, lambda: False).send(Message.of("pay", "task"))
+        receipt = await send_confirmed(mq.instance, producer, Message.of("pay", "task"))
         assert receipt.status is SendStatus.SLAVE_NOT_AVAILABLE
         async with producer.transaction(Message.of("pay", "order")):
             pass

@@ -18,12 +18,13 @@ from typing import Any
 import anyio
 import msgspec
 
-from trimq.celery.confirms import Confirms
+from trimq.celery.confirms import send_confirmed
 from trimq.celery.envelope import Envelope, task_id
 from trimq.celery.names import Names, digest, task_key
 from trimq.celery.topics import Topics
 from trimq.client.client import Client
 from trimq.client.model import Message, Queue, from_ms
+from trimq.client.producer import Producer
 from trimq.client.pull_consumer import PullConsumer
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import map_concurrently
@@ -72,7 +73,7 @@ class _Log:
 
 
 class Revocations:
-    def __init__(self, mq: Client, producer: Confirms, reader: PullConsumer, topics: Topics, names: Names) -> None:
+    def __init__(self, mq: Client, producer: Producer, reader: PullConsumer, topics: Topics, names: Names) -> None:
         self._instance = mq.instance
         self._producer = producer
         self._reader = reader
@@ -109,7 +110,9 @@ class Revocations:
         at = before - LEAD if before is not None and before - LEAD > from_ms(now_ms) else None
         for queue in (await self._topics.ensure(topic)).write_queues:
             if queue.id == 0:
-                await self._producer.send(Message(topic=topic, body=body, at=at), queue=queue)
+                await send_confirmed(
+                    self._instance, self._producer, Message(topic=topic, body=body, at=at), queue=queue
+                )
 
     async def catch_up(self, group: str, *, max_age_s: float = 0.0) -> None:
         """Read the new records for tasks of this replica group, unless that was done within `max_age_s`."""

@@ -16,8 +16,7 @@ from math import inf
 import anyio
 import anyio.abc
 
-from trimq.celery import worker
-from trimq.celery.confirms import Confirms
+from trimq.celery.confirms import send_confirmed
 from trimq.celery.envelope import FLAG, OLD_TOPIC_FLAG, Envelope, eta_of, pack, priority_of, task_id
 from trimq.celery.feeds import Feed
 from trimq.celery.names import task_key
@@ -90,8 +89,8 @@ class Session:
         self.mq = mq
         self.reader = reader
         self.topics = Topics(mq)
-        self._confirms = Confirms(mq.instance, producer, worker.is_running)
-        self.revocations = Revocations(mq, self._confirms, reader, self.topics, self.names)
+        self._send_confirmed = partial(send_confirmed, mq.instance, producer)
+        self.revocations = Revocations(mq, producer, reader, self.topics, self.names)
         self._memberships: dict[str, _Membership] = {}
         self._old_topic_until: dict[str, float] = {}
         """For each queue whose own topic is unusable, the time of the next attempt to use it."""
@@ -169,7 +168,7 @@ class Session:
             tag=self.names.tag if flag == OLD_TOPIC_FLAG else None,
         )
         if id is None or not wait:
-            await self._confirms.send(message)
+            await self._send_confirmed(message)
             return
         receipt, wait = await self._set_timer(message, wait)
         headers = envelope["headers"]
@@ -184,7 +183,7 @@ class Session:
         while True:
             wait = min(wait, self._longest_timer)
             try:
-                return await self._confirms.send(replace(message, delay=wait + timedelta(milliseconds=1))), wait
+                return await self._send_confirmed(replace(message, delay=wait + timedelta(milliseconds=1))), wait
             except TrimqError as error:
                 limit = _TIMER_LIMIT.search(str(error))
                 if limit is None or (longest := timedelta(seconds=int(limit[1]), milliseconds=-1)) >= wait:
