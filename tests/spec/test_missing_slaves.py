@@ -19,13 +19,14 @@ async def test_a_transaction_does_not_begin_without_the_slave(cluster, mq):
     await slave.kill()
     message = Message.of("pay", "order")
     async with mq.producer("shop", check=lambda _: Outcome.UNKNOWN) as producer:
+        transaction = producer.transaction(message)
         with pytest.raises(NotStored, match="not replicated"):
-            async with producer.transaction(message):
+            async with transaction:
                 pytest.fail("the local work ran")
         await slave.start()
         await trio.sleep(40)
         assert await stored(mq, "pay") == []
-        async with producer.transaction(message):
+        async with transaction:
             pass
     assert await stored(mq, "pay") == ["order"]
 

@@ -118,13 +118,16 @@ class Transaction:
 
         Raises `NotStored` if a master lacks its slaves: a promotion could lose the message after the local work.
         """
-        half = self._half = _check_half(await self._send_half())
+        half = _check_half(await self._send_half())
         if self._instance.is_unconfirmed(half.status, half.queue):
-            await self.rollback()
+            with suppress(TrimqError):  # otherwise `check` finds no local work
+                group = await self._find_group(half)
+                await end_half(self._instance, group, self._producer_group, half, Outcome.ROLLBACK)
             raise NotStored(
-                f"transaction {half.id} was rolled back: it was not replicated as configured ({half.status.name})",
+                f"transaction {half.id} has not begun: it was not replicated as configured ({half.status.name})",
                 advice="run trimq doctor, and start the transaction again",
             )
+        self._half = half
 
     async def commit(self) -> None:
         """Commit the transaction, which makes the message visible to consumers.
