@@ -316,7 +316,9 @@ async def _(p):
     p.disk(1).capacity = total
 
 
-@fault("a disk hangs", "n0 of broker-a is unhealthy.*disk hangs", {"TrimqReplicaUnhealthy"})
+@fault(
+    "a disk hangs", "n0 of broker-a is unhealthy.*disk hangs", {"TrimqReplicaUnhealthy", "TrimqNextFailureStopsWrites"}
+)
 async def _(p):
     p.disk(0).stall("sync", p.patience_s + 60, times=1)
     yield
@@ -391,7 +393,7 @@ async def _(p):
 @fault(
     "a replica returns with messages that its group has lost",
     "n0 .* unhealthy.*diverged",
-    {"TrimqReplicaUnhealthy", "TrimqMessagesDiverged"},
+    {"TrimqReplicaUnhealthy", "TrimqMessagesDiverged", "TrimqNextFailureStopsWrites"},
 )
 async def _(p):
     old, behind, restored = p.nodes
