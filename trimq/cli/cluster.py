@@ -11,6 +11,7 @@ import shlex
 import shutil
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ from trimq.cli.output import INTERRUPTED, echo, fail, json_option, print_table, 
 from trimq.errors import TrimqError, first_cause
 from trimq.remoting.client import login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork
-from trimq.testing.local_cluster import DEFAULT_BASE_PORT, STATE_FILE, ClusterError, LocalCluster
+from trimq.testing.local_cluster import DEFAULT_BASE_PORT, STATE_FILE, ClusterError, LocalCluster, delete_files
 from trimq.testing.status import ObservedGroup, name_server_responds, observe_after_elections, query, wait_ready
 
 __all__ = ["command"]
@@ -307,16 +308,26 @@ def down(cluster: LocalCluster) -> None:
 @_directory_option
 @click.option("--base-port", type=int, hidden=True)
 def wipe(directory: Path, base_port: int | None) -> None:
-    """Stop the cluster and delete its directory."""
+    """Stop the cluster and delete its data."""
     if not directory.exists():
         return
-    if not (directory / STATE_FILE).exists():
+    drills = [directory / name for name in ("jobs", "namespaces", "trouble")]
+    clusters = [each for each in (*drills, directory) if (each / STATE_FILE).exists()]
+    if not clusters:
         raise ClusterError(f"refusing to delete {directory}: it has no {STATE_FILE}")
-    try:
-        _load(directory, base_port).stop()
-    except ClusterError as error:
-        echo(f"trimq: {error}", err=True)
-    shutil.rmtree(directory)
+    for each in clusters:
+        try:
+            _load(each, base_port if each == directory else None).stop()
+        except ClusterError as error:
+            echo(f"trimq: {error}", err=True)
+        if each in drills:
+            shutil.rmtree(each)
+        else:
+            delete_files(each)
+    with suppress(OSError):
+        directory.rmdir()
+    if directory.exists():
+        echo(f"the cluster is deleted; {directory} is kept, with any other files")
 
 
 @command.command()

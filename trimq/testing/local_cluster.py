@@ -19,13 +19,14 @@ import errno
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -521,3 +522,24 @@ class LocalCluster:
         except OSError:
             return ""
         return "\n".join(text.splitlines()[-lines:])
+
+
+_OWN_FILES = {
+    "conf": ("namesrv.conf", "n[0-9]*-broker-?.conf"),
+    "logs": ("namesrv.log", "n[0-9].log"),
+    "store": ("namesrv", "n[0-9]"),
+    "trouble": ("n[0-9].json",),
+    ".": (f"{STATE_FILE}.tmp", STATE_FILE),
+}
+
+
+def delete_files(directory: Path) -> None:
+    """Delete a stopped cluster's files, and the folders that this empties. The user may keep others beside them."""
+    for folder, patterns in _OWN_FILES.items():
+        for path in [path for pattern in patterns for path in (directory / folder).glob(pattern)]:
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        with suppress(OSError):
+            (directory / folder).rmdir()

@@ -66,6 +66,22 @@ def test_wipe_deletes_only_a_cluster(tmp_path):
     assert (tmp_path / "thesis").exists()
 
 
+@pytest.mark.parametrize("others", [[], ["logs/shop.log", "store/orders.db", "thesis"]])
+@pytest.mark.parametrize("clusters", [["."], ["trouble"], [".", "jobs"]])
+def test_wipe_keeps_the_files_beside_a_cluster(tmp_path, clusters, others):
+    directory = tmp_path / "project"
+    for name in clusters:
+        cluster = LocalCluster.create(directory / name, base_port=0)
+        cluster.store_path("n0", "broker-a").mkdir(parents=True)
+        cluster.log_path("n0").touch()
+    for name in others:
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).touch()
+    assert run("wipe", "--dir", directory).exit_code == 0
+    assert sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()) == others
+    assert directory.exists() == bool(others)
+
+
 def test_clusters_that_are_not_started_yet_never_get_the_same_ports():
     for _ in range(200):
         ports = [port for groups in (1, 3, 1, 3) for port in free_layout(nodes=3, groups=groups).all_ports()]
