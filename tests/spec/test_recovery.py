@@ -43,7 +43,10 @@ def test_random_disasters(seed):
 
 @pytest.mark.long
 def test_the_disasters_notice_consumers_that_are_not_sent_back():
-    with patch("broker.consuming.rewinding.RecoveryRewind._positions", return_value=[]):
+    with (
+        patch("broker.consuming.rewinding.RecoveryRewind._positions", return_value=[]),
+        patch("broker.consuming.epochs.Epochs._first_ops", return_value=[]),
+    ):
         assert "subscribe skipped" in explore(21, Counter())
 
 
