@@ -19,7 +19,7 @@ from its consumer group and logs the remaining members. Around a failover that i
 lost the majority needed to log the change, and a new leader that has just started never had a connection to the client.
 It would wait the full 35 s for the member, whose queues would have no reader in the meantime. So a follower forwards a
 departure like any request for the leader, and every replica remembers departures for as long as inherited members
-count.
+count. The leader also logs a departure before it serves a list without that member.
 
 **Queue locks** (`Leases`) for ordered consumption are served by the ready leader. Their owners are in the log (op 10)
 and their leases in memory (see `broker.metadata.locks` for both tables and the rule). This service starts the leases
@@ -491,6 +491,22 @@ class GroupMembers(Component):
         """Log a new member now, because it acquires queues that the next leader must keep for it."""
         if group in self._dirty and client_id not in (self._state.members.get(gid) or ()):
             self.log_sets()
+
+    async def log_departures(self, group: str) -> None:
+        """Log a group's departures now, so that the next leader cannot undo a consumer list. Raises `NotLeading`."""
+        info, ids = self._state.groups.get(group), tuple(self.consumer_ids(group))
+        if info is None or not self._replicator.is_ready or set(self._state.members.get(info.gid) or ()) <= set(ids):
+            return
+        try:
+            if group in self._dirty:  # otherwise its set is in flight
+                del self._dirty[group]
+                self._admission.put_ops([MembersPut(info.gid, ids)])
+            await self._admission.settle()
+        except (Overloaded, Refused):
+            pass  # consumers must be able to rebalance while the log takes no writes
+        finally:
+            self._dirty[group] = None
+            self._wake.set()
 
     def log_sets(self) -> None:
         """Log the changed member sets and silences. Also called ahead of time when leadership is transferred."""
