@@ -492,21 +492,22 @@ class GroupMembers(Component):
         if group in self._dirty and client_id not in (self._state.members.get(gid) or ()):
             self.log_sets()
 
-    async def log_departures(self, group: str) -> None:
-        """Log a group's departures now, so that the next leader cannot undo a consumer list. Raises `NotLeading`."""
-        info, ids = self._state.groups.get(group), tuple(self.consumer_ids(group))
+    async def logged_ids(self, group: str) -> list[str]:
+        """Like `consumer_ids`, but log departures first, or the next leader could undo them. Raises `NotLeading`."""
+        info, ids = self._state.groups.get(group), self.consumer_ids(group)
         if info is None or not self._replicator.is_ready or set(self._state.members.get(info.gid) or ()) <= set(ids):
-            return
-        try:
-            if group in self._dirty:  # otherwise its set is in flight
-                del self._dirty[group]
-                self._admission.put_ops([MembersPut(info.gid, ids)])
-            await self._admission.settle()
-        except (Overloaded, Refused):
-            pass  # consumers must be able to rebalance while the log takes no writes
-        finally:
-            self._dirty[group] = None
-            self._wake.set()
+            return ids
+        # Consumers must be able to rebalance while the log is stalled or takes no writes.
+        with trio.move_on_after(PERIOD_S), suppress(Overloaded, Refused):
+            try:
+                if group in self._dirty:  # otherwise its set is in flight
+                    del self._dirty[group]
+                    self._admission.put_ops([MembersPut(info.gid, tuple(ids))])
+                await self._admission.settle()
+            finally:
+                self._dirty[group] = None
+                self._wake.set()
+        return sorted({*ids, *self.consumer_ids(group)})  # with those that have joined meanwhile
 
     def log_sets(self) -> None:
         """Log the changed member sets and silences. Also called ahead of time when leadership is transferred."""
