@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import shutil
 import signal
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,7 +26,14 @@ from trimq.cli.output import INTERRUPTED, echo, fail, json_option, print_table, 
 from trimq.errors import TrimqError, first_cause
 from trimq.remoting.client import login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork
-from trimq.testing.local_cluster import DEFAULT_BASE_PORT, STATE_FILE, ClusterError, LocalCluster, delete_files
+from trimq.testing.local_cluster import (
+    DEFAULT_BASE_PORT,
+    STATE_FILE,
+    ClusterError,
+    LocalCluster,
+    delete_files,
+    holds_cluster,
+)
 from trimq.testing.status import ObservedGroup, name_server_responds, observe_after_elections, query, wait_ready
 
 __all__ = ["command"]
@@ -312,18 +318,17 @@ def wipe(directory: Path, base_port: int | None) -> None:
     if not directory.exists():
         return
     drills = [directory / name for name in ("jobs", "namespaces", "trouble")]
-    clusters = [each for each in (*drills, directory) if (each / STATE_FILE).exists()]
+    clusters = [each for each in (*drills, directory) if holds_cluster(each)]
     if not clusters:
-        raise ClusterError(f"refusing to delete {directory}: it has no {STATE_FILE}")
+        raise ClusterError(f"refusing to delete {directory}: it has no {STATE_FILE} of trimq")
     for each in clusters:
         try:
-            _load(each, base_port if each == directory else None).stop()
+            LocalCluster.load(each)
         except ClusterError as error:
             echo(f"trimq: {error}", err=True)
-        if each in drills:
-            shutil.rmtree(each)
         else:
-            delete_files(each)
+            _load(each, base_port if each == directory else None).stop()
+        delete_files(each)
     with suppress(OSError):
         directory.rmdir()
     if directory.exists():

@@ -524,6 +524,7 @@ class LocalCluster:
         return "\n".join(text.splitlines()[-lines:])
 
 
+_JOB_DRILL_FILES = {"workers": ("w[0-9]*",), ".": ("history.json",)}
 _OWN_FILES = {
     "conf": ("namesrv.conf", "n[0-9]*-broker-?.conf"),
     "logs": ("namesrv.log", "n[0-9].log"),
@@ -533,9 +534,15 @@ _OWN_FILES = {
 }
 
 
+def holds_cluster(directory: Path) -> bool:
+    """Return whether a directory has a local cluster, even one whose state file is damaged."""
+    return (directory / STATE_FILE).exists() and (directory / "conf" / "namesrv.conf").exists()
+
+
 def delete_files(directory: Path) -> None:
     """Delete a stopped cluster's files, and the folders that this empties. The user may keep others beside them."""
-    for folder, patterns in _OWN_FILES.items():
+    has_run_jobs = (directory / "workers" / "w0" / "worker.py").exists()
+    for folder, patterns in (*(_JOB_DRILL_FILES.items() if has_run_jobs else ()), *_OWN_FILES.items()):
         for path in [path for pattern in patterns for path in (directory / folder).glob(pattern)]:
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)

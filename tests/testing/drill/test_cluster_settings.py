@@ -66,7 +66,9 @@ def test_wipe_deletes_only_a_cluster(tmp_path):
     assert (tmp_path / "thesis").exists()
 
 
-@pytest.mark.parametrize("others", [[], ["logs/shop.log", "store/orders.db", "thesis"]])
+@pytest.mark.parametrize(
+    "others", [[], ["jobs/etl.py", "logs/shop.log", "namespaces/cluster.json", "store/orders.db", "thesis"]]
+)
 @pytest.mark.parametrize("clusters", [["."], ["trouble"], [".", "jobs"]])
 def test_wipe_keeps_the_files_beside_a_cluster(tmp_path, clusters, others):
     directory = tmp_path / "project"
@@ -74,6 +76,10 @@ def test_wipe_keeps_the_files_beside_a_cluster(tmp_path, clusters, others):
         cluster = LocalCluster.create(directory / name, base_port=0)
         cluster.store_path("n0", "broker-a").mkdir(parents=True)
         cluster.log_path("n0").touch()
+    if "jobs" in clusters:
+        (directory / "jobs/workers/w0").mkdir(parents=True)
+        (directory / "jobs/workers/w0/worker.py").touch()
+        (directory / "jobs/history.json").touch()
     for name in others:
         (directory / name).parent.mkdir(exist_ok=True)
         (directory / name).touch()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -12,7 +11,7 @@ import trio
 from trimq.remoting.client import RemotingClient
 from trimq.testing import status
 from trimq.testing.drill import Fault
-from trimq.testing.local_cluster import STATE_FILE, LocalCluster, node_names
+from trimq.testing.local_cluster import STATE_FILE, LocalCluster, delete_files, node_names
 from trimq.testing.namespaces import enter, open_namespaces
 
 _SETTLED_LAG_BYTES = 1024 * 1024
@@ -54,7 +53,7 @@ def delete_cluster(directory: Path) -> None:
     """Stop and delete the cluster of an earlier drill, if there is one."""
     if (directory / STATE_FILE).exists():
         LocalCluster.load(directory).stop()
-        shutil.rmtree(directory)
+        delete_files(directory)
 
 
 async def wait_settled(remoting: RemotingClient, cluster: LocalCluster, group: str | None = None) -> str:
