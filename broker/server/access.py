@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hmac
 import logging
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
@@ -296,7 +297,7 @@ class Access:
                         "consumer group, or grant the rights on that one too"
                     )
                 if set(need.actions).issubset(MANAGE):
-                    grant = f"; to allow it, run as an admin: trimq account grant {account.name} --configure {name}"
+                    grant = f"; {_remedy(account)} --configure {shlex.quote(name)}"
                     raise _lacks_right(
                         f"{account.name} may not {need.actions[0].lower()} {need.kind.lower()} {name}"
                         f" ({decision.reason}): that needs an admin, or a policy that names {need.actions[0]}"
@@ -452,14 +453,18 @@ _WORDS: Final[Mapping[tuple[str, ...], tuple[str, str]]] = {
 }
 
 
+def _remedy(account: Account) -> str:
+    return f"to allow it, run as an admin: trimq account grant {shlex.quote(account.name)}"
+
+
 def _explain(account: Account, need: Need, name: str, address: str) -> str:
-    remedy = f"to allow it, run as an admin: trimq account grant {account.name}"
+    remedy = _remedy(account)
     if need.kind == CLUSTER:
         return f"{account.name} may not see the state of the cluster; {remedy} --look"
     if (need.kind, name) == (GROUP, ANONYMOUS):
         return f"{name} is reserved for reading without a consumer group: use another group"
     word, option = _WORDS.get((need.kind, *need.actions), (f"see {need.kind.lower()}", "--look"))
-    more = "" if option == "--look" else f" {name}"
+    more = "" if option == "--look" else f" {shlex.quote(name)}"
     return f"{account.name} may not {word} {name} from {address}; {remedy} {option}{more}"
 
 
