@@ -345,6 +345,8 @@ class RaftCore:
         reached, released = self.writes.done(seq)
         self.log.written(reached)
         for message in released:
+            if type(message) is VoteReply and not self._still_stands(message):
+                continue
             if message.to == self.id:
                 self.step(message, now_ms)
             elif not (type(message) is AppendReply and message.term < self.term and message.match > self.log.durable):
@@ -360,7 +362,12 @@ class RaftCore:
         if self.health == Health.IMPAIRED:
             return
         for message in self.writes.hard_state_done(seq):
-            self._send(message)
+            if type(message) is not VoteReply or self._still_stands(message):
+                self._send(message)
+
+    def _still_stands(self, reply: VoteReply) -> bool:
+        """Return False for a vote if the log was found damaged or suspect while it was written (invariant S19)."""
+        return not reply.granted or self.health in (Health.OK, Health.FULL)
 
     def storage_failed(self, fault: StorageFault, now_ms: int) -> None:
         """Handle a `StorageFault`. A leader steps down, or transfers leadership if its disk is only slow or hung."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from raft.core import (
     AppendReply,
+    AppendRequest,
     CampaignNow,
     HardState,
     Health,
@@ -376,3 +378,16 @@ def test_a_replica_with_a_full_disk_votes_ahead_of_its_blocked_entries() -> None
     c.core.storage_recovered(c.now_ms)
     cluster.time(400)
     assert b.core.commit == c.core.commit == 3
+
+
+def test_a_vote_is_withheld_if_the_log_diverges_while_it_is_written() -> None:
+    cluster, leader = running()
+    b = cluster["b"]
+    b.step(VoteRequest(9, "c", "b", leader.core.last, 4, False, transfer=True))
+    assert b.core.vote == "c"
+    cluster.checker.diverged.add("b")
+    other = replace(leader.core.last, crc=leader.core.last.crc ^ 1)
+    b.step(AppendRequest(9, "c", "b", other, other, 0, leader.core.peers["b"].incarnation))
+    assert b.core.health == Health.DAMAGED
+    cluster.settle()
+    assert not [m for m in cluster.trace if isinstance(m, VoteReply) and m.nonce == 4]
