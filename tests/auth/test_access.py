@@ -36,6 +36,11 @@ async def test_authentication_is_required_once_an_account_exists(autojump_clock:
         assert (await nobody.request(Code.HELLO)).code == 0
 
 
+async def test_the_suggested_grant_is_quoted_for_a_shell(autojump_clock: MockClock) -> None:
+    async with with_accounts() as (_replica, _nobody, _admin, orders, _world):
+        assert (await orders.send("eu|bills", b"x")).remark.endswith("trimq account grant orders --send 'eu|bills'")
+
+
 async def test_each_permission_is_limited_to_its_policy(autojump_clock: MockClock) -> None:
     async with with_accounts() as (_replica, _nobody, admin, orders, _world):
         await orders.send("orders", b"read me")

@@ -29,7 +29,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
 from broker.config import ConfigError, parse_settings
@@ -288,15 +287,19 @@ class LocalCluster:
         """Load the cluster in `directory`. Raise ClusterError if there is none or its state is unreadable."""
         path = directory / STATE_FILE
         try:
-            state: dict[str, Any] = json.loads(path.read_text())
+            return cls._from_state(directory, json.loads(path.read_bytes()))
         except FileNotFoundError:
             raise ClusterError(f"no cluster in {directory}: start one with `trimq cluster up`") from None
-        except (OSError, ValueError) as error:
-            raise ClusterError(f"cannot read {path} ({error}); `trimq cluster wipe` deletes the cluster") from error
+        except (OSError, ValueError, TypeError, KeyError) as error:
+            cause = f"it lacks {error}" if isinstance(error, KeyError) else error
+            raise ClusterError(f"cannot read {path} ({cause}); `trimq cluster wipe` deletes the cluster") from error
+
+    @classmethod
+    def _from_state(cls, directory: Path, state: object) -> LocalCluster:
+        if not isinstance(state, dict):
+            raise TypeError("it is not a JSON object")
         if state.get("version") != _VERSION:
-            raise ClusterError(
-                f"{path} was written by another version of trimq; `trimq cluster wipe` deletes the cluster"
-            )
+            raise ValueError("it was written by another version of trimq")
         return cls(
             directory=directory.resolve(),
             layout=Layout(base_port=state["base_port"], nodes=len(state["nodes"]), groups=len(state["groups"])),

@@ -60,6 +60,24 @@ def test_the_default_directory_is_in_the_home_or_for_run3_in_the_checkout(tmp_pa
     assert "--groups cannot change" in run("--root", tmp_path, "--groups", 2).stderr  # run3.sh implies `up`
 
 
+@pytest.mark.parametrize(
+    ("edit", "cause"),
+    [
+        (lambda text: "[]", "not a JSON object"),
+        (lambda text: "{}", "another version"),
+        (lambda text: text[:20], "line"),
+        (lambda text: text.replace('"pids"', '"pid"'), "it lacks 'pids'"),
+    ],
+)
+def test_a_damaged_state_file_is_reported_and_can_be_wiped(tmp_path, edit, cause):
+    LocalCluster.create(tmp_path, base_port=0)
+    path = tmp_path / "cluster.json"
+    path.write_text(edit(path.read_text()))
+    assert cause in run("status", "--dir", tmp_path).stderr
+    assert run("wipe", "--dir", tmp_path).exit_code == 0
+    assert not tmp_path.exists()
+
+
 def test_wipe_deletes_only_a_cluster(tmp_path):
     (tmp_path / "thesis").touch()
     assert run("wipe", "--dir", tmp_path).exit_code == 1
