@@ -51,6 +51,7 @@ from broker.metadata.state import GroupState
 from broker.replication.base import NO_LEADER, NotLeading, Overloaded
 from broker.replication.forwarding import Forwarder
 from broker.replication.replicator import RaftReplicator
+from broker.server.worker_pool import outside_pool
 from broker.slices import Sliced
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import FLAG_ONEWAY, Command, encode
@@ -495,19 +496,22 @@ class GroupMembers(Component):
     async def logged_ids(self, group: str) -> list[str]:
         """Like `consumer_ids`, but log departures first, or the next leader could undo them. Raises `NotLeading`."""
         info, ids = self._state.groups.get(group), self.consumer_ids(group)
-        if info is None or not self._replicator.is_ready or set(self._state.members.get(info.gid) or ()) <= set(ids):
+        if info is None or not self._replicator.is_ready:
+            return ids
+        admitted = set(self._admitted_ids(info.gid))
+        if admitted.union(self._state.members.get(info.gid) or ()).issubset(ids):
             return ids
         # Consumers must be able to rebalance while the log is stalled or takes no writes.
-        with trio.move_on_after(PERIOD_S), suppress(Overloaded, Refused):
-            try:
-                if group in self._dirty:  # otherwise its set is in flight
-                    del self._dirty[group]
-                    self._admission.put_ops([MembersPut(info.gid, tuple(ids))])
-                await self._admission.settle()
-            finally:
-                self._dirty[group] = None
-                self._wake.set()
+        with outside_pool(), trio.move_on_after(PERIOD_S), suppress(Overloaded, Refused):
+            if not admitted.issubset(ids):
+                self._admission.put_ops([MembersPut(info.gid, tuple(ids))])
+            await self._admission.settle()
         return sorted({*ids, *self.consumer_ids(group)})  # with those that have joined meanwhile
+
+    def _admitted_ids(self, gid: int) -> tuple[str, ...]:
+        """Return the member set that the log will have once the writes in flight are applied."""
+        tables = self._admission.view.tables if self._admission.admitting else self._state
+        return tuple(tables.members.get(gid) or ())
 
     def log_sets(self) -> None:
         """Log the changed member sets and silences. Also called ahead of time when leadership is transferred."""
@@ -519,7 +523,7 @@ class GroupMembers(Component):
                 continue  # not created yet, or deleted; the heartbeat that creates it marks it dirty again
             found = self._clients.consumer_group(name)
             ids = () if found is not None and found.broadcast else tuple(self.consumer_ids(name))
-            if tuple(self._state.members.get(info.gid) or ()) != ids:
+            if self._admitted_ids(info.gid) != ids:
                 ops.append(MembersPut(info.gid, ids))
         try:
             if ops:

@@ -5,6 +5,8 @@ import trio
 from tests.client.helpers.clusters import in_cluster
 from tests.spec.deployment import Setup
 from trimq.client.requests import BrokerApi
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
 
 GROUP = "broker-a"
 
@@ -25,3 +27,65 @@ async def test_a_leader_that_never_knew_a_departed_member_does_not_inherit_it(cl
         await cluster.sim.heal()
         await trio.sleep(5)
         assert await api.members("g", GROUP) == [mq.instance.client_id]
+
+
+async def join(mq, member):
+    body = f'{{"clientID":"{member}","consumerDataSet":[{{"groupName":"g","messageModel":"CLUSTERING"}}]}}'
+    assert (await mq.instance.call(GROUP, Command(code=RequestCode.HEART_BEAT, body=body.encode()))).code == 0
+
+
+async def leave(mq, member):
+    ext = {"clientID": member, "consumerGroup": "g"}
+    assert (await mq.instance.call(GROUP, Command(code=RequestCode.UNREGISTER_CLIENT, ext=ext))).code == 0
+
+
+async def list_members(mq):
+    assert await BrokerApi(mq.instance).members("g", GROUP) == ["a"]
+
+
+async def query_assignment(mq):
+    body = b'{"topic":"pay","consumerGroup":"g","clientId":"a"}'
+    response = await mq.instance.call(GROUP, Command(code=RequestCode.QUERY_ASSIGNMENT, body=body))
+    assert bytes(response.body).count(b"queueId") == 2
+
+
+async def join_and_leave_on_slow_disks(cluster, mq, seconds):
+    await mq.admin.create_topic("pay", queues=2)
+    await join(mq, "a")
+    await trio.sleep(3)
+    async with cluster.connect() as other:
+        for node in cluster.sim.nodes:
+            node.disks[GROUP].stall("sync", seconds, times=1)
+        await join(other, "b")
+        await trio.sleep(0.01)
+        await leave(other, "b")
+
+
+async def rebalance_and_restart(cluster, mq, rebalance):
+    await join_and_leave_on_slow_disks(cluster, mq, 0.1)
+    await rebalance(mq)
+    await trio.sleep(0.3)
+    for node in cluster.sim.nodes:
+        await node.kill()
+    await cluster.sim.heal()
+    await trio.sleep(5)
+    await rebalance(mq)
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_a_list_logs_a_departure_whose_join_is_still_in_flight(cluster, mq):
+    await rebalance_and_restart(cluster, mq, list_members)
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_an_assignment_logs_a_departure_too(cluster, mq):
+    await rebalance_and_restart(cluster, mq, query_assignment)
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_lists_that_wait_for_a_stalled_log_do_not_queue_behind_each_other(cluster, mq):
+    await join_and_leave_on_slow_disks(cluster, mq, 7)
+    with trio.fail_after(1.5):
+        async with trio.open_nursery() as nursery:
+            for _ in range(150):
+                nursery.start_soon(list_members, mq)
