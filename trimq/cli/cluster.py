@@ -26,14 +26,8 @@ from trimq.cli.output import INTERRUPTED, echo, fail, json_option, print_table, 
 from trimq.errors import TrimqError, first_cause
 from trimq.remoting.client import login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork
-from trimq.testing.local_cluster import (
-    DEFAULT_BASE_PORT,
-    STATE_FILE,
-    ClusterError,
-    LocalCluster,
-    delete_files,
-    holds_cluster,
-)
+from trimq.testing.cluster_deletion import delete_files, holds_cluster, holds_drill
+from trimq.testing.local_cluster import DEFAULT_BASE_PORT, STATE_FILE, ClusterError, LocalCluster
 from trimq.testing.status import ObservedGroup, name_server_responds, observe_after_elections, query, wait_ready
 
 __all__ = ["command"]
@@ -318,14 +312,15 @@ def wipe(directory: Path, base_port: int | None) -> None:
     if not directory.exists():
         return
     drills = [directory / name for name in ("jobs", "namespaces", "trouble")]
-    clusters = [each for each in (*drills, directory) if holds_cluster(each)]
+    clusters = [directory] if holds_cluster(directory) else []
+    clusters += [each for each in drills if holds_drill(each) and not each.is_symlink()]
     if not clusters:
         raise ClusterError(f"refusing to delete {directory}: it has no {STATE_FILE} of trimq")
     for each in clusters:
         try:
             LocalCluster.load(each)
-        except ClusterError as error:
-            echo(f"trimq: {error}", err=True)
+        except ClusterError:
+            echo(f"warning: cannot read {each / STATE_FILE}, so no process is stopped", err=True)
         else:
             _load(each, base_port if each == directory else None).stop()
         delete_files(each)

@@ -19,14 +19,13 @@ import errno
 import json
 import os
 import random
-import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote
@@ -525,31 +524,3 @@ class LocalCluster:
         except OSError:
             return ""
         return "\n".join(text.splitlines()[-lines:])
-
-
-_JOB_DRILL_FILES = {"workers": ("w[0-9]*",), ".": ("history.json",)}
-_OWN_FILES = {
-    "conf": ("namesrv.conf", "n[0-9]*-broker-?.conf"),
-    "logs": ("namesrv.log", "n[0-9].log"),
-    "store": ("namesrv", "n[0-9]"),
-    "trouble": ("n[0-9].json",),
-    ".": (f"{STATE_FILE}.tmp", STATE_FILE),
-}
-
-
-def holds_cluster(directory: Path) -> bool:
-    """Return whether a directory has a local cluster, even one whose state file is damaged."""
-    return (directory / STATE_FILE).exists() and (directory / "conf" / "namesrv.conf").exists()
-
-
-def delete_files(directory: Path) -> None:
-    """Delete a stopped cluster's files, and the folders that this empties. The user may keep others beside them."""
-    has_run_jobs = (directory / "workers" / "w0" / "worker.py").exists()
-    for folder, patterns in (*(_JOB_DRILL_FILES.items() if has_run_jobs else ()), *_OWN_FILES.items()):
-        for path in [path for pattern in patterns for path in (directory / folder).glob(pattern)]:
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
-        with suppress(OSError):
-            (directory / folder).rmdir()

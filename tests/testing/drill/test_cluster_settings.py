@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import fcntl
+import shutil
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from trimq.cli import main
+from trimq.testing.cluster_deletion import JOB_DRILL_MARKER
 from trimq.testing.local_cluster import LocalCluster, free_layout
 
 
@@ -85,25 +88,51 @@ def test_wipe_deletes_only_a_cluster(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "others", [[], ["jobs/etl.py", "logs/shop.log", "namespaces/cluster.json", "store/orders.db", "thesis"]]
+    "others",
+    [
+        [],
+        ["jobs/etl.py", "logs/shop.log", "namespaces/cluster.json", "store/orders.db", "thesis"],
+        ["conf/n0-old-broker-a.conf", "history.json", "jobs/workers/w2v/model.py", "workers/w0/worker.py"],
+    ],
 )
 @pytest.mark.parametrize("clusters", [["."], ["trouble"], [".", "jobs"]])
 def test_wipe_keeps_the_files_beside_a_cluster(tmp_path, clusters, others):
     directory = tmp_path / "project"
     for name in clusters:
-        cluster = LocalCluster.create(directory / name, base_port=0)
+        cluster = LocalCluster.create(directory / name, base_port=0, faulty=name == "trouble")
         cluster.store_path("n0", "broker-a").mkdir(parents=True)
         cluster.log_path("n0").touch()
     if "jobs" in clusters:
         (directory / "jobs/workers/w0").mkdir(parents=True)
         (directory / "jobs/workers/w0/worker.py").touch()
         (directory / "jobs/history.json").touch()
+        (directory / "jobs" / JOB_DRILL_MARKER).touch()
     for name in others:
-        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).touch()
     assert run("wipe", "--dir", directory).exit_code == 0
     assert sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()) == others
     assert directory.exists() == bool(others)
+
+
+def test_a_cluster_in_a_folder_named_like_a_drill_is_kept(tmp_path):
+    LocalCluster.create(tmp_path, base_port=0)
+    LocalCluster.create(tmp_path / "jobs", base_port=0)
+    assert run("wipe", "--dir", tmp_path).exit_code == 0
+    assert "has another cluster" in run("drill", "--jobs", "--dir", tmp_path).stderr
+    assert (tmp_path / "jobs/cluster.json").exists()
+
+
+def test_wipe_refuses_a_store_in_use_and_finishes_a_partial_deletion(tmp_path):
+    store = LocalCluster.create(tmp_path, base_port=0).store_path("n1", "broker-b")
+    store.mkdir(parents=True)
+    with (store / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert "is in use" in run("wipe", "--dir", tmp_path).stderr
+    assert store.exists()
+    shutil.rmtree(tmp_path / "conf")
+    assert run("wipe", "--dir", tmp_path).exit_code == 0
+    assert not tmp_path.exists()
 
 
 def test_clusters_that_are_not_started_yet_never_get_the_same_ports():

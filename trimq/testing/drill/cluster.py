@@ -10,8 +10,9 @@ import trio
 
 from trimq.remoting.client import RemotingClient
 from trimq.testing import status
+from trimq.testing.cluster_deletion import delete_files, holds_drill
 from trimq.testing.drill import Fault
-from trimq.testing.local_cluster import STATE_FILE, LocalCluster, delete_files, node_names
+from trimq.testing.local_cluster import STATE_FILE, ClusterError, LocalCluster, node_names
 from trimq.testing.namespaces import enter, open_namespaces
 
 _SETTLED_LAG_BYTES = 1024 * 1024
@@ -52,6 +53,8 @@ def open_cluster(fault: Fault, directory: Path, base_port: int | None) -> Iterat
 def delete_cluster(directory: Path) -> None:
     """Stop and delete the cluster of an earlier drill, if there is one."""
     if (directory / STATE_FILE).exists():
+        if not holds_drill(directory):
+            raise ClusterError(f"the drill needs {directory}, which has another cluster: wipe that, or change --dir")
         LocalCluster.load(directory).stop()
         delete_files(directory)
 

@@ -12,6 +12,8 @@ import msgspec
 import trio
 from rich.table import Table
 
+from trimq.platform import make_private_directory
+from trimq.testing.cluster_deletion import JOB_DRILL_MARKER
 from trimq.testing.drill import Fault
 from trimq.testing.drill.cluster import delete_cluster, open_cluster
 from trimq.testing.drill.jobs.history import JobHistory
@@ -26,6 +28,8 @@ def run_job_drill(directory: Path, plan: Plan, *, base_port: int | None, seed: i
     """Run the drill on a new cluster in `directory`/jobs, and return `JobResult.exit_status`."""
     directory /= "jobs"
     delete_cluster(directory)
+    make_private_directory(directory)
+    (directory / JOB_DRILL_MARKER).touch()
     with plain_interrupt(), open_cluster(Fault.KILL, directory, base_port) as cluster:
         rng = random.Random(f"{seed}/jobs")
         history, invalid = trio.run(_run, cluster, plan, rng, lambda line: click.echo(line, err=as_json))
