@@ -48,6 +48,7 @@ from broker.metadata.locks import LockLeases
 from broker.metadata.ops import LocksPut, MembersPut, Op, queue_of, tid_of
 from broker.metadata.row_kinds import LOCK_SILENCE, MEMBER_SILENCE
 from broker.metadata.state import GroupState
+from broker.metadata.tables import Overlaid
 from broker.replication.base import NO_LEADER, NotLeading, Overloaded
 from broker.replication.forwarding import Forwarder
 from broker.replication.replicator import RaftReplicator
@@ -498,7 +499,7 @@ class GroupMembers(Component):
         info, ids = self._state.groups.get(group), self.consumer_ids(group)
         if info is None or not self._replicator.is_ready:
             return ids
-        admitted = set(self._admitted_ids(info.gid))
+        admitted = set(self._admitted.members.get(info.gid) or ())
         if admitted.union(self._state.members.get(info.gid) or ()).issubset(ids):
             return ids
         # Consumers must be able to rebalance while the log is stalled or takes no writes.
@@ -508,22 +509,22 @@ class GroupMembers(Component):
             await self._admission.settle()
         return sorted({*ids, *self.consumer_ids(group)})  # with those that have joined meanwhile
 
-    def _admitted_ids(self, gid: int) -> tuple[str, ...]:
-        """Return the member set that the log will have once the writes in flight are applied."""
-        tables = self._admission.view.tables if self._admission.admitting else self._state
-        return tuple(tables.members.get(gid) or ())
+    @property
+    def _admitted(self) -> Overlaid | GroupState:
+        """The tables as they will be once the writes in flight are applied."""
+        return self._admission.view.tables if self._admission.admitting else self._state
 
     def log_sets(self) -> None:
         """Log the changed member sets and silences. Also called ahead of time when leadership is transferred."""
         ops: list[Op] = []
         dirty, self._dirty = self._dirty, {}
         for name in dirty:
-            info = self._state.groups.get(name)
+            info = self._admitted.groups.get(name)
             if info is None:
                 continue  # not created yet, or deleted; the heartbeat that creates it marks it dirty again
             found = self._clients.consumer_group(name)
             ids = () if found is not None and found.broadcast else tuple(self.consumer_ids(name))
-            if self._admitted_ids(info.gid) != ids:
+            if tuple(self._admitted.members.get(info.gid) or ()) != ids:
                 ops.append(MembersPut(info.gid, ids))
         try:
             if ops:

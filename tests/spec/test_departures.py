@@ -89,3 +89,26 @@ async def test_lists_that_wait_for_a_stalled_log_do_not_queue_behind_each_other(
         async with trio.open_nursery() as nursery:
             for _ in range(150):
                 nursery.start_soon(list_members, mq)
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_members_are_not_logged_behind_the_deletion_of_their_group(cluster, mq):
+    async with cluster.connect() as second, cluster.connect() as third:
+        await join(second, "b")
+        await join(third, "c")
+        await trio.sleep(3)
+        for node in cluster.sim.nodes:
+            node.disks[GROUP].stall("sync", 0.4, times=1)
+        delete = Command(code=RequestCode.DELETE_SUBSCRIPTIONGROUP, ext={"groupName": "g", "cleanOffset": "false"})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(mq.instance.call, GROUP, delete)
+            await trio.sleep(0.05)
+            await leave(second, "b")
+    await trio.sleep(3)
+    create = Command(code=RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=b'{"groupName":"g"}')
+    assert (await mq.instance.call(GROUP, create)).code == 0
+    await cluster.sim.leader(GROUP).kill()
+    await trio.sleep(3)
+    assert await BrokerApi(mq.instance).members("g", GROUP) == []
+    await join(mq, "a")
+    await list_members(mq)
