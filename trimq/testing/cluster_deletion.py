@@ -16,7 +16,7 @@ JOB_DRILL_MARKER = "job-drill"
 """An empty file in the directory of a cluster that the job drill has created."""
 
 _JOB_DRILL_FILES = (("workers", r"w\d+"), (".", r"history\.json"))
-_CLUSTER_FILES = (  # the files that identify a cluster come last, so that an interrupted deletion can be repeated
+_CLUSTER_FILES = (  # the state file comes last, so that the cluster is still recognised after an interruption
     ("store", r"namesrv|n\d"),
     ("logs", r"(namesrv|n\d)\.log"),
     ("trouble", r"n\d\.json"),
@@ -36,11 +36,13 @@ def holds_cluster(directory: Path) -> bool:
 
 def holds_drill(directory: Path) -> bool:
     """Return whether a directory has a cluster that a drill has created for itself."""
+    if (directory / JOB_DRILL_MARKER).is_file():
+        return holds_cluster(directory)
     try:
         cluster = LocalCluster.load(directory)
     except ClusterError:
         return False
-    return cluster.faulty or bool(cluster.hosts) or (directory / JOB_DRILL_MARKER).is_file()
+    return cluster.faulty or bool(cluster.hosts)
 
 
 def delete_files(directory: Path) -> None:

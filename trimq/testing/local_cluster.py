@@ -309,8 +309,8 @@ class LocalCluster:
             token=state["token"],
             extra=state["extra"],
             faulty=state.get("troubled", False),
-            hosts=state.get("hosts", {}),
-            pids=state["pids"],
+            hosts=dict(state.get("hosts", {})),
+            pids=dict(state["pids"]),
         )
 
     def save(self) -> None:

@@ -12,7 +12,6 @@ import msgspec
 import trio
 from rich.table import Table
 
-from trimq.platform import make_private_directory
 from trimq.testing.cluster_deletion import JOB_DRILL_MARKER
 from trimq.testing.drill import Fault
 from trimq.testing.drill.cluster import delete_cluster, open_cluster
@@ -28,7 +27,7 @@ def run_job_drill(directory: Path, plan: Plan, *, base_port: int | None, seed: i
     """Run the drill on a new cluster in `directory`/jobs, and return `JobResult.exit_status`."""
     directory /= "jobs"
     delete_cluster(directory)
-    make_private_directory(directory)
+    LocalCluster.create(directory, base_port=base_port or 0)
     (directory / JOB_DRILL_MARKER).touch()
     with plain_interrupt(), open_cluster(Fault.KILL, directory, base_port) as cluster:
         rng = random.Random(f"{seed}/jobs")
