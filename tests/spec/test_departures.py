@@ -110,5 +110,5 @@ async def test_members_are_not_logged_behind_the_deletion_of_their_group(cluster
     await cluster.sim.leader(GROUP).kill()
     await trio.sleep(3)
     assert await BrokerApi(mq.instance).members("g", GROUP) == []
-    await join(mq, "a")
-    await list_members(mq)
+    async with mq.subscribe("t", group="g"):
+        assert await BrokerApi(mq.instance).members("g", GROUP) == [mq.instance.client_id]
