@@ -275,6 +275,44 @@ def test_an_exchange_reaches_the_configured_queues_without_a_declaration(url: st
             stranger.send_task("note", ["lost"], exchange="jobs", routing_key="feed.import")
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", ""])
+def test_the_configured_queues_apply_to_a_url_without_a_port(broker: BrokerThread, url, vhost, host) -> None:
+    queue, options = Queue("feeds", Exchange("jobs", "topic"), "#"), {"namesrv": broker.namesrv}
+    with make_app(f"trimq://{host}/{vhost}", task_queues=[queue], broker_transport_options=options) as app:
+        app.send_task("note", ["sent"], exchange="jobs", routing_key="feed")
+    with reading(url, queue) as reader:
+        assert reader.words() == ["sent"]
+
+
+def test_a_declared_binding_applies_to_every_connection_until_it_is_removed(url: str) -> None:
+    queue = Queue("audit", Exchange("jobs", "topic"), "#")
+    with make_app(url) as app, Connection(url) as first, Connection(url) as second:
+        queue(first).declare()
+        publish = partial(app.send_task, "note", ["sent"], exchange="jobs", routing_key="feed", connection=second)
+        publish()
+        with reading(url, "audit") as reader:
+            assert reader.words() == ["sent"]
+        queue(first).queue_unbind()
+        with pytest.raises(BadRequest, match="no queue is bound"):
+            publish()
+
+
+def test_an_rpc_result_arrives_after_unused_routes_are_evicted(url: str) -> None:
+    replies = Queue(str(uuid.uuid3(uuid.NAMESPACE_OID, url)), auto_delete=True)
+    with Connection(url) as connection:
+        replies(connection).declare()
+        session = connection.transport.session
+
+        async def stay_idle() -> None:
+            for _ in range(2):
+                session.mq.instance.routes._forget_unused()
+
+        with Connection(url, transport_options={"tls": False}) as worker:  # other settings, so another client
+            worker.Producer().publish({"result": 7}, routing_key=replies.name)
+        session.runtime.call(stay_idle)
+        assert replies(connection).get(no_ack=True).payload == {"result": 7}
+
+
 def test_a_worker_retries_a_task_whose_binding_only_the_sender_knows(url: str, monkeypatch) -> None:
     monkeypatch.setattr("trimq.celery.worker._controller", object())
     send(url, "task", exchange="jobs", routing_key="png", declare=[Queue("images", Exchange("jobs", "topic"), "*")])

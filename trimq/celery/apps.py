@@ -13,6 +13,8 @@ from weakref import WeakKeyDictionary
 from celery._state import _get_active_apps
 from kombu.common import Broadcast
 
+from trimq.celery.settings import DEFAULT_PORT
+
 __all__ = ["Configured", "ConfiguredBinding"]
 
 
@@ -48,7 +50,13 @@ class Configured:
 
 
 def _address(connection: Any) -> tuple[object, ...]:
-    return connection.hostname, connection.port, connection.virtual_host, connection.transport_options.get("namesrv")
+    """Identify a broker and virtual host. kombu fills in the defaults only when it clones a connection."""
+    return (
+        connection.hostname or "localhost",
+        connection.port or DEFAULT_PORT,
+        connection.virtual_host or "/",
+        connection.transport_options.get("namesrv"),
+    )
 
 
 def _bindings(app: Any) -> list[ConfiguredBinding]:

@@ -87,6 +87,8 @@ class Feed:
         self._recent_ids: OrderedDict[str, None] = OrderedDict()
         self._listeners: list[Callable[[], None]] = []
         self._used_at = monotonic()
+        self._wanted: set[str] = set()
+        """The topics whose routes must stay cached while the feed is idle."""
         self._following: anyio.CancelScope | None = None
 
     def __len__(self) -> int:
@@ -133,6 +135,8 @@ class Feed:
     async def _stop(self) -> None:
         if self._following is not None:
             self._following.cancel()
+        while self._wanted:
+            self._mq.instance.routes.unwant(self._wanted.pop())
 
     def _notify(self) -> None:
         for listener in tuple(self._listeners):
@@ -157,6 +161,9 @@ class Feed:
                     extra={"topic": topic, "error": error},
                 )
             self._sources.setdefault(topic, source)
+        if topic not in self._wanted:
+            self._wanted.add(topic)
+            self._mq.instance.routes.want(topic)
         self._sources[topic].bindings = self._sources[topic].bindings | {binding}
 
     async def _start_at_end(self, source: _Source, queue: Queue) -> None:

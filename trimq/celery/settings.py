@@ -75,6 +75,8 @@ class Settings:
 def _ssl_context(given: Mapping[str, Any]) -> ssl.SSLContext:
     """Build a context from `broker_use_ssl`, with the AMQP or Redis transport's keys. Verification is on by default."""
     warn_ignored("these keys of broker_use_ssl", given.keys() - _SSL_KEYS)
+    if os.environ.get("TRIMQ_CA") and not given.keys() & {"ca_certs", "ca_data"}:
+        warn_once("trimq ignores TRIMQ_CA, because broker_use_ssl has settings: add ca_certs to them")
     try:
         context = ssl.create_default_context(cafile=given.get("ca_certs"), cadata=given.get("ca_data"))
         if given.get("certfile"):
