@@ -39,7 +39,7 @@ from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.message.keys import pick_by_key
 from trimq.wire.body.heartbeat import ConsumerData
 
-__all__ = ["Session", "session_for"]
+__all__ = ["PRIORITY_LEVELS", "Session", "session_for"]
 
 NEAR = timedelta(hours=1)
 """A timer up to this long fires before a revocation can expire, so the revocation need not be extended."""
