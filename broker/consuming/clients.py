@@ -131,6 +131,7 @@ class ClientProcessor(Component):
             self._notices.joined(group, request.reply)
         if changed:
             self._members.changed(changed)
+        self._members.log_if_missing(each.groupName for each in known)
         response = HeartbeatResponse()
         if client_of(request.reply) is not None:
             found = {each.groupName: text for each in known if (text := self._members.losing_conflict(each.groupName))}

@@ -494,6 +494,16 @@ class GroupMembers(Component):
         if group in self._dirty and client_id not in (self._state.members.get(gid) or ()):
             self.log_sets()
 
+    def log_if_missing(self, groups: Iterable[str]) -> None:
+        """Log the members that stayed connected while their consumer group was deleted and created again."""
+        if not self._replicator.is_ready:
+            return
+        for group in groups:
+            info, live = self._state.groups.get(group), self._clients.consumer_group(group)
+            if info is not None and live is not None and not live.broadcast and not self._state.members.get(info.gid):
+                self._dirty[group] = None
+                self._wake.set()
+
     async def logged_ids(self, group: str) -> list[str]:
         """Like `consumer_ids`, but log departures first, or the next leader could undo them. Raises `NotLeading`."""
         info, ids = self._state.groups.get(group), self.consumer_ids(group)

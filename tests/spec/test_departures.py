@@ -112,3 +112,16 @@ async def test_members_are_not_logged_behind_the_deletion_of_their_group(cluster
     assert await BrokerApi(mq.instance).members("g", GROUP) == []
     async with mq.subscribe("t", group="g"):
         assert await BrokerApi(mq.instance).members("g", GROUP) == [mq.instance.client_id]
+
+
+@in_cluster(Setup(nodes=3), groups=1)
+async def test_a_member_that_outlasts_the_deletion_of_its_group_is_logged_again(cluster, mq):
+    await join(mq, "a")
+    await trio.sleep(3)
+    await mq.instance.call(GROUP, Command(code=RequestCode.DELETE_SUBSCRIPTIONGROUP, ext={"groupName": "g"}))
+    await trio.sleep(3)
+    await join(mq, "a")
+    await trio.sleep(3)
+    await cluster.sim.leader(GROUP).kill()
+    await trio.sleep(3)
+    await list_members(mq)

@@ -100,10 +100,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         warn_ignored(f"these arguments of the exchange {exchange!r}", options.get("arguments") or ())
         super().exchange_declare(exchange, type, *args, **options)
 
-    def exchange_delete(self, exchange: str, *args: Any, **options: Any) -> None:
-        self._session.bindings.delete_exchange(exchange)
-        super().exchange_delete(exchange, *args, **options)
-
     def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
         return to_rabbitmq_queue_arguments(arguments, **options)
 
@@ -136,8 +132,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         warn_ignored(f"these binding arguments of the queue {queue!r}", arguments or ())
         if (binding := self._feed_binding(queue, exchange or "", routing_key)) is None:
             super().queue_bind(queue, exchange, routing_key, arguments, **options)
-            if exchange and not (declaration := self._transport.declared.get(queue, _UNDECLARED)).temporary:
-                self._session.bindings.bind(queue, exchange, routing_key, self._kind(exchange), declaration)
             return
         try:
             self._bind_feed(queue, binding)
@@ -156,7 +150,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         if feed is not None and binding is not None:
             self._session.runtime.call(feed.unbind, binding)
         else:
-            self._session.bindings.unbind(queue, exchange or "", routing_key)
             super().queue_unbind(queue, exchange, routing_key, *args, **kw)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
@@ -168,12 +161,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         elif not if_unused:
             self._purge(queue)
         self.state.queue_bindings_delete(queue)
-        self._session.bindings.delete_queue(queue)
         self._transport.declared.pop(queue, None)
 
     def _kind(self, exchange: str) -> str:
         kind: str = self.state.exchanges.get(exchange, {}).get("type", "")
-        return kind or self._session.bindings.kind(exchange)
+        return kind
 
     def _feed_binding(self, queue: str, exchange: str, key: str) -> Binding | None:
         kind, temporary = self._kind(exchange), self._transport.declared.get(queue, _UNDECLARED).temporary
@@ -281,15 +273,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             if session.runtime.call(session.topics.find, names.exchange("fanout", exchange)) is None:
                 raise _not_found("exchange", exchange)
             kind = "fanout"
-        shared = session.bindings.queues(exchange, key)
-        queues = sorted({*shared, *self._bound_queues(exchange, kind, key)}) if exchange else [key]
+        queues = self._bound_queues(exchange, kind, key) if exchange else [key]
         is_broadcast = kind == "fanout" or (kind == "topic" and not is_task)
         if not queues and not is_broadcast and self.deadletter_queue:
             warn_once(f"messages for the exchange {exchange!r} that match no queue go to {self.deadletter_queue!r}")
             queues = [self.deadletter_queue]
         sends: list[Callable[[], Awaitable[None]]] = []
         for queue in queues:
-            declaration = self._transport.declared.get(queue) or shared.get(queue, _UNDECLARED)
+            declaration = self._transport.declared.get(queue, _UNDECLARED)
             # A worker discards an expired task itself, and records that in its result.
             ttl = declaration.ttl(None if is_task else message["properties"].get("expiration"))
             sends.append(partial(session.send_to_queue, queue, message, levels=declaration.levels, ttl=ttl))
@@ -309,7 +300,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
 
     def _bound_queues(self, exchange: str, kind: str, key: str) -> list[str]:
         bindings = [bound for bound in self.state.bindings if bound.exchange == exchange]
-        return [bound.queue for bound in bindings if matches(kind, bound.routing_key, key)]
+        return sorted({bound.queue for bound in bindings if matches(kind, bound.routing_key, key)})
 
     # --- consuming
 

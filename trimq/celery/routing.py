@@ -16,11 +16,9 @@ from typing import Any
 from trimq.celery.feeds import Binding
 from trimq.celery.names import Names, digest, is_control_exchange, is_reply_exchange
 from trimq.celery.notices import warn_ignored, warn_once
+from trimq.celery.session import PRIORITY_LEVELS
 
-__all__ = ["PRIORITY_LEVELS", "Declaration", "feed_binding", "matches", "reply_binding", "topic_pattern", "topic_tag"]
-
-PRIORITY_LEVELS = 10
-"""Number of priority levels of a queue without `x-max-priority`."""
+__all__ = ["Declaration", "feed_binding", "matches", "reply_binding", "topic_pattern", "topic_tag"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,14 +16,12 @@ from math import inf
 import anyio
 import anyio.abc
 
-from trimq.celery.bindings import SharedBindings
 from trimq.celery.confirms import send_confirmed
 from trimq.celery.envelope import FLAG, OLD_TOPIC_FLAG, Envelope, eta_of, pack, priority_of, task_id
 from trimq.celery.feeds import Feed
 from trimq.celery.names import task_key
 from trimq.celery.places import Place, find_place, is_unusable, old_place, warn_old_names
 from trimq.celery.revocations import Revocations
-from trimq.celery.routing import PRIORITY_LEVELS
 from trimq.celery.runtime import Runtime
 from trimq.celery.settings import Settings
 from trimq.celery.topics import RECHECK_S, Topics
@@ -41,6 +39,8 @@ from trimq.wire.body.heartbeat import ConsumerData
 
 __all__ = ["PRIORITY_LEVELS", "Session", "session_for"]
 
+PRIORITY_LEVELS = 10
+"""Number of priority levels of a queue without `x-max-priority`."""
 NEAR = timedelta(hours=1)
 """A timer up to this long fires before a revocation can expire, so the revocation need not be extended."""
 _TIMER_LIMIT = re.compile(r"timerMaxDelaySec of (\d+) s")
@@ -89,7 +89,6 @@ class Session:
         self.mq = mq
         self.reader = reader
         self.topics = Topics(mq)
-        self.bindings = SharedBindings()
         self._send_confirmed = partial(send_confirmed, mq.instance, producer)
         self.revocations = Revocations(mq, producer, reader, self.topics, self.names)
         self._memberships: dict[str, _Membership] = {}
